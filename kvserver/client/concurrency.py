@@ -21,7 +21,7 @@ from typing import Any, ParamSpec, Self, TypeVar
 from kvserver.client.errors import CallFailed, Compacted, LockLost, Unavailable
 from kvserver.client.key_calls import KeyCalls
 from kvserver.client.key_ranges import Text, prefix_end, to_bytes
-from kvserver.client.sessions import ATTEMPT_SECONDS, RETRY_SECONDS, Session, repeat
+from kvserver.client.sessions import ATTEMPT_SECONDS, RETRY_SECONDS, Keeper, Session, repeat
 from kvserver.client.txn import Compare, Get, Put, Txn, txn_request
 from kvserver.client.waiting import Inbox, deadline_in, is_blocking, monotonic, run, sleep
 from kvserver.client.watch import AsyncWatch, watch_request
@@ -40,8 +40,8 @@ has a lease to renew while it waits for the others."""
 RECHECK_SECONDS = 30.0
 """How often a waiter reads the queue, because an old etcd can lose an event (spec/watch.md D5)."""
 WAITERS_MAX = 16
-"""How many tasks of a client are in one lock's queue in the cluster. Each has a lease to renew and
-makes every check of the queue slower, so further ones wait in the client."""
+"""How many tasks of a client are in one lock's queue in the cluster. Each has a lease to
+renew and makes every check of the queue slower, so further ones wait in the client."""
 
 _entered = ContextVar[tuple["_Use", ...]]("entered", default=())
 """The `with` blocks of the current context. A pool's thread can serve another request while a
@@ -364,13 +364,15 @@ class _Queued(_Holder):
         return self._session.guard
 
     async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
-        """Join the cluster's queue shortly before the deadline at the latest, because only the
-        cluster can say whether the lock is held."""
-        hold, join_by = partial(super()._hold, use, is_block, deadline), deadline - ATTEMPT_SECONDS
-        is_held = await self._client.transport.limits.in_turn(
-            self._prefix, WAITERS_MAX, hold, join_by
-        )
-        return await hold() if is_held is None else is_held
+        hold = partial(super()._hold, use, is_block, deadline)
+        if deadline - monotonic() < 1.25 * ATTEMPT_SECONDS:  # too early to notice an outage
+            return await hold()
+        transport = self._client.transport
+        keeper = transport.shared(Keeper)
+        is_held = await transport.limits.in_turn(self._prefix, WAITERS_MAX, hold, deadline)
+        if is_held is None and keeper.grant_failure:
+            raise transport.unavailable(keeper.grant_failure)
+        return bool(is_held)
 
     async def _begin(self, session: Session, answer_by: float) -> Any:
         await session.grant(answer_by)

@@ -129,8 +129,10 @@ class Session:
                 ttl = (await client.grant_lease(self.ttl_seconds, self.id)).TTL
             except CallFailed as failure:
                 if not failure.message.endswith("lease already exists"):
+                    self._keeper.grant_failure = failure.message if is_temporary(failure) else ""
                     raise
                 ttl = 0
+            self._keeper.grant_failure = ""
             if monotonic() - sent_at > ttl / 3:  # it was granted at an unknown time
                 sent_at, ttl = monotonic(), (await client.renew_lease(self.id)).TTL
             self.ttl_seconds, self.expires_at = ttl or self.ttl_seconds, sent_at + ttl
@@ -241,6 +243,8 @@ class Keeper(Background):
     def __init__(self, _: Transport) -> None:
         super().__init__()
         self.is_closing = False
+        self.grant_failure = ""
+        """Why the last grant went unanswered; empty if it didn't."""
 
     async def finish_revocations(self, seconds: float) -> None:
         """Release the leases of waiters, and wait for each released lease until `seconds` after its

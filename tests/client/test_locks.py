@@ -395,7 +395,7 @@ async def test_lock_that_is_tried_once_waits_for_its_turn(
 
 
 async def test_many_tasks_that_wait_for_one_lock_have_few_leases(
-    member: Member, other: Client, name: str
+    member: Member, other: Client, name: str, monkeypatch
 ) -> None:
     async def hold() -> int:
         async with etcd.lock(name, ttl_seconds=600):
@@ -411,14 +411,25 @@ async def test_many_tasks_that_wait_for_one_lock_have_few_leases(
                 "they wait",
             )
             assert not await etcd.lock(name).acquire(0)
+            with monkeypatch.context() as patch:
+                patch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", -SECONDS_MAX)
+                patch.delattr(Session, "grant")
+                assert not await etcd.lock(name).acquire(0.01)
         assert max(await lengths) <= WAITERS_MAX + 1
 
 
-async def test_tasks_that_wait_in_the_client_report_an_outage_too(monkeypatch) -> None:
-    monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", 0.1)
-    async with AsyncClient("127.0.0.1:1") as etcd:
-        tries = [etcd.lock("k").acquire(0) for _ in range(WAITERS_MAX + 1)]
-        assert {*map(type, await asyncio.gather(*tries, return_exceptions=True))} == {Unavailable}
+@pytest.mark.parametrize("seconds", [0, 0.2])
+async def test_task_behind_many_others_reports_an_outage(seconds: float, monkeypatch) -> None:
+    for module in ("concurrency", "sessions"):
+        monkeypatch.setattr(f"kvserver.client.{module}.ATTEMPT_SECONDS", 0.1)
+    async with AsyncClient("127.0.0.1:1") as etcd, asyncio.TaskGroup() as tasks:
+        keeper = etcd.transport.shared(Keeper)
+        earlier = [tasks.create_task(etcd.lock("k").acquire()) for _ in range(WAITERS_MAX)]
+        await asyncio.to_thread(wait_until, lambda: keeper.grant_failure, SECONDS_MAX, "one fails")
+        with pytest.raises(Unavailable):
+            await etcd.lock("k").acquire(seconds)
+        for task in earlier:
+            task.cancel()
 
 
 def test_waiter_gets_the_lock_although_its_watch_misses_the_deletion(
