@@ -413,6 +413,7 @@ spec:
                       name: {description: "The name of the member, its pod and its volume.", type: string}
                       id: {description: The member's ID in hexadecimal., type: string}
                       node: {description: The node of the member's pod., type: string}
+                      hash: {description: The hash of its data while the members' hashes differ., type: integer, format: int64}
                       learner: {description: Whether the member is still joining and doesn't vote., type: boolean}
                       healthy:
                         description: Whether the pod is ready and, if the operator can ask the cluster, the member responds and has a leader.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
@@ -13,6 +12,7 @@ from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
 from kvserver.admin.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES
+from kvserver.tools.operator.hashes import read_hashes
 from kvserver.tools.operator.spec import ClusterSpec
 
 CALL_SECONDS, HASH_SECONDS = 5.0, 30.0
@@ -91,12 +91,8 @@ class Members:
     def hashes(self, names: Collection[str], revision: int) -> dict[str, int]:
         """Return the members' hashes at a revision; none if they can't be compared."""
         patient = self._client.with_options(timeout_seconds=HASH_SECONDS)
-        clients = [patient.with_options(endpoint=self._endpoints[name]) for name in names]
-        with suppress(CallFailed), ThreadPoolExecutor(len(clients)) as threads:
-            found = list(threads.map(lambda client: client.hash_kv(revision=revision), clients))
-            if len({each.compact_revision for each in found}) == 1:
-                return {name: each.hash for name, each in zip(names, found, strict=True)}
-        return {}
+        clients = {name: patient.with_options(endpoint=self._endpoints[name]) for name in names}
+        return read_hashes(clients, revision)
 
     def _locate(self, member: Member) -> list[Endpoint]:
         endpoint = self._endpoints.get(name_of(self._spec, member))

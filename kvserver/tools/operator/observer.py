@@ -107,6 +107,7 @@ class ClusterObserver:
         foreign_url = _foreign_url(spec, found, volumes)
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
+        hashes = {m["name"]: m["hash"] for m in last.get("members", []) if "hash" in m}
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         is_unclear = len(ready) > 1 and not ready <= {
@@ -124,7 +125,7 @@ class ClusterObserver:
             known_voters=frozenset(member.name for member in members if not member.is_learner),
             leader=health.leader.id if report and health.leader else 0,
             leaders=self.members.leaders(ready) if self.members and is_unclear else (),
-            hashes=self._hashes(pods, found, members, report) if report else {},
+            hashes=self._hashes(pods, found, members, report, hashes) if report else hashes,
             problem="" if report else problem or problem_text(health),
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
             foreign_url=foreign_url,
@@ -188,6 +189,7 @@ class ClusterObserver:
         found: Sequence[Instance],
         members: Sequence[Member],
         report: Report,
+        last: Mapping[str, int],
     ) -> Mapping[str, int]:
         assert self.members is not None
         used = {i.name for i in found if i.has_data and not i.is_retired}
@@ -199,8 +201,8 @@ class ClusterObserver:
         }
         revision = min((s.revision for s in report.statuses if not s.is_learner), default=0)
         read = partial(self.members.hashes, containers, revision)
-        names = [member.name for member in voters]
-        return self._hash_check.differences(names, containers, read, self._clock.monotonic())
+        known = {m.name: last[m.name] for m in voters if m.name in last}
+        return self._hash_check.differences(known, containers, read, self._clock.monotonic())
 
     def _image(
         self,

@@ -107,6 +107,10 @@ def new_status(
         ready = {found.name for found in state.instances if found.pod and found.pod.is_ready}
         ready &= serving(state)
         members = [{**m, "healthy": m["name"] in ready} for m in last.get("members", [])]
+        for member in members:
+            member.pop("hash", None)
+            if member["name"] in state.hashes:
+                member["hash"] = state.hashes[member["name"]]
     healthy = sum(member["healthy"] and not member["learner"] for member in members)
     conditions = _Conditions(last, state.now)
     conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
