@@ -331,6 +331,7 @@ class Transport:
                 raise _closed(endpoint, is_sent_write=is_write) from None
             if monotonic() >= stubs.well_until:  # the caller's timeouts may be shorter than ours
                 stubs.fail()
+                self._mark_failed(endpoint)
             pool.release(stubs, None, is_cancelled=True)
             raise
         pool.release(stubs, None)

@@ -101,6 +101,15 @@ def test_interceptors_of_tracing_libraries_are_bypassed(
     assert connect(member.address).get("k") is not None
 
 
+async def test_silent_endpoint_is_tried_last_after_the_callers_own_timeout(member: Member) -> None:
+    member.fault = "silence"
+    async with AsyncClient([member.address, "127.0.0.1:1"]) as etcd:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await etcd.get("k")
+        assert etcd.transport._in_order(())[0].port == 1
+
+
 def test_read_leaves_a_silent_connection_to_the_only_endpoint(
     member: Member, connect, monkeypatch
 ) -> None:
