@@ -2,7 +2,7 @@
 
 Every client that wants the lock `name` creates the key `name/<lease>`. The oldest key holds the
 lock; the others wait until all older keys are deleted (spec/concurrency.md). Each of these requests
-is safe to repeat.
+is safe to repeat. Only the first of a client's waiters has a key (`_Waiters`).
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from contextvars import ContextVar
-from functools import partial, wraps
+from functools import wraps
 from typing import Any, ParamSpec, Self, TypeVar
 
 from kvserver.client.errors import CallFailed, Compacted, LockLost, Unavailable
 from kvserver.client.key_calls import KeyCalls
 from kvserver.client.key_ranges import Text, prefix_end, to_bytes
-from kvserver.client.sessions import ATTEMPT_SECONDS, RETRY_SECONDS, Keeper, Session, repeat
+from kvserver.client.sessions import ATTEMPT_SECONDS, RETRY_SECONDS, Session, repeat
+from kvserver.client.transport import Transport
 from kvserver.client.txn import Compare, Get, Put, Txn, txn_request
 from kvserver.client.waiting import Inbox, deadline_in, is_blocking, monotonic, run, sleep
 from kvserver.client.watch import AsyncWatch, watch_request
@@ -39,9 +40,6 @@ BEGINNINGS_MAX = 32
 has a lease to renew while it waits for the others."""
 RECHECK_SECONDS = 30.0
 """How often a waiter reads the queue, because an old etcd can lose an event (spec/watch.md D5)."""
-WAITERS_MAX = 16
-"""How many tasks of a client are in one lock's queue in the cluster. Each has a lease to
-renew and makes every check of the queue slower, so further ones wait in the client."""
 
 _entered = ContextVar[tuple["_Use", ...]]("entered", default=())
 """The `with` blocks of the current context. A pool's thread can serve another request while a
@@ -55,7 +53,35 @@ class _Use:
         self.session: Session | None = None
         self.is_over = False
         self.turn = Inbox[bool]()
-        """Gets an item when this may have become the first of its object's uses."""
+        """Gets an item when this may have become the first of one of its queues."""
+        self.waiters: _Waiters | None = None
+
+    async def wait_in(self, queue: list[_Use], deadline: float) -> bool:
+        """Return whether this has become the first of the queue before the deadline."""
+        while queue[0] is not self:
+            if not await self.turn.take(deadline):
+                return False
+        return True
+
+    def leave(self, queue: list[_Use]) -> None:
+        with suppress(ValueError):
+            queue.remove(self)
+        for following in queue[:1]:
+            following.turn.put(True)
+
+
+class _Waiters:
+    """The threads and tasks of a client that wait for one lock. Only the first is in the cluster's
+    queue. If all were, each would have a lease to renew, and under overload the head of that queue
+    would always be a waiter that has just timed out."""
+
+    def __init__(self, _: Transport) -> None:
+        self.queue: list[_Use] = []
+        self.answered_at = -math.inf
+        """When the cluster last answered a check for one of them."""
+
+    def stop_if_idle(self) -> bool:
+        return True
 
 
 class _Holder:
@@ -135,7 +161,7 @@ class _Holder:
 
     async def _wait_for_turn(self, use: _Use, may_wait: bool, deadline: float) -> bool:
         self._uses.append(use)
-        while self._current is not use:
+        if self._current is not use:
             if not may_wait:
                 raise RuntimeError(
                     "this object is in use until its `release`, even if it is lost: threads and "
@@ -144,9 +170,11 @@ class _Holder:
             is_own = self._current in _entered.get() or asyncio._get_running_loop()
             if self._block is _caller() and is_own and deadline == math.inf:
                 raise RuntimeError("this is already held, and isn't reentrant")
-            if not await use.turn.take(deadline):
-                return False
-        return True
+            await self._check_cluster(deadline)
+        return await use.wait_in(self._uses, deadline)
+
+    async def _check_cluster(self, deadline: float) -> None:
+        """Raise `Unavailable` during an outage, which a wait in the client wouldn't show."""
 
     async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
@@ -218,10 +246,9 @@ class _Holder:
         finally:
             if self._current is use:
                 self._block = None
-            with suppress(ValueError):
-                self._uses.remove(use)
-            if following := self._current:
-                following.turn.put(True)
+            if use.waiters:
+                use.leave(use.waiters.queue)
+            use.leave(self._uses)
         use.is_over = True
         return was_held
 
@@ -364,15 +391,33 @@ class _Queued(_Holder):
         return self._session.guard
 
     async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
-        hold = partial(super()._hold, use, is_block, deadline)
-        if deadline - monotonic() < 1.25 * ATTEMPT_SECONDS:  # too early to notice an outage
-            return await hold()
-        transport = self._client.transport
-        keeper = transport.shared(Keeper)
-        is_held = await transport.limits.in_turn(self._prefix, WAITERS_MAX, hold, deadline)
-        if is_held is None and keeper.grant_failure:
-            raise transport.unavailable(keeper.grant_failure)
-        return bool(is_held)
+        use.waiters = self._waiters()
+        (queue := use.waiters.queue).append(use)
+        if queue[0] is not use:
+            await self._check_cluster(deadline)
+        is_held = await use.wait_in(queue, deadline) and await super()._hold(
+            use, is_block, deadline
+        )
+        use.leave(queue)
+        return is_held
+
+    def _waiters(self) -> _Waiters:
+        return self._client.transport.shared(_Waiters, (self._prefix, self._client._endpoint))
+
+    async def _check_cluster(self, deadline: float) -> None:
+        if deadline == math.inf:
+            return
+        transport, waiters, began_at = self._client.transport, self._waiters(), monotonic()
+        answer_by = max(deadline, began_at + ATTEMPT_SECONDS)
+
+        async def check() -> None:
+            if waiters.answered_at <= began_at:  # one response serves all tasks that wait for it
+                await repeat(self._client, lambda c: c.revision(self._prefix), answer_by)
+                waiters.answered_at = monotonic()
+
+        await transport.limits.in_turn(waiters, 1, check, answer_by)
+        if waiters.answered_at < began_at:
+            raise transport.unavailable()
 
     async def _begin(self, session: Session, answer_by: float) -> Any:
         await session.grant(answer_by)

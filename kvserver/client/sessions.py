@@ -129,18 +129,17 @@ class Session:
                 ttl = (await client.grant_lease(self.ttl_seconds, self.id)).TTL
             except CallFailed as failure:
                 if not failure.message.endswith("lease already exists"):
-                    self._keeper.grant_failure = failure.message if is_temporary(failure) else ""
                     raise
                 ttl = 0
-            self._keeper.grant_failure = ""
             if monotonic() - sent_at > ttl / 3:  # it was granted at an unknown time
                 sent_at, ttl = monotonic(), (await client.renew_lease(self.id)).TTL
             self.ttl_seconds, self.expires_at = ttl or self.ttl_seconds, sent_at + ttl
 
-        if self._keeper.is_closing:
+        if not self._keeper.is_closing:
+            await repeat(self._client, request, deadline)
+            self._keeper.start(self._keep_alive)
+        if self._keeper.is_closing:  # `close` may have missed this lease, so it must get no key
             raise CallFailed(Code.CANCELLED, "the client is closed", "", was_sent=False)
-        await repeat(self._client, request, deadline)
-        self._keeper.start(self._keep_alive)
 
     def watch_key(self, revision: int) -> None:
         """End the session if its key is deleted after `revision`."""
@@ -243,8 +242,6 @@ class Keeper(Background):
     def __init__(self, _: Transport) -> None:
         super().__init__()
         self.is_closing = False
-        self.grant_failure = ""
-        """Why the last grant went unanswered; empty if it didn't."""
 
     async def finish_revocations(self, seconds: float) -> None:
         """Release the leases of waiters, and wait for each released lease until `seconds` after its

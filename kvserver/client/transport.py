@@ -19,7 +19,16 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -43,7 +52,7 @@ from kvserver.client.errors import (
     is_member_at_fault,
     is_token_expired,
 )
-from kvserver.client.hedged_read import RETRY_SECONDS, HedgedRead, failure_of, probe_succeeded
+from kvserver.client.hedged_read import RETRY_SECONDS, HedgedRead, failure_of
 from kvserver.client.stubs import (
     WELL_SECONDS,
     Loop,
@@ -87,6 +96,8 @@ don't notice it."""
 SLOW_SECONDS = 60.0
 """For how long after a slow read all reads are hedged from their start."""
 CALL_SECONDS_MIN = 0.05
+CANCELLED_SECONDS_MIN = 0.01
+"""A call that is cancelled earlier says nothing about its member."""
 COPY_SECONDS_MIN = 0.2
 CALLS_MAX = 100
 """How many calls of one method an event loop, or the thread of the leases, has in progress."""
@@ -127,13 +138,14 @@ class Transport:
         self._pools: dict[tuple[Endpoint, Loop, bool], Pool] = {}
         self.limits = CallLimits()
         self._sign_in: Future[str | None] | None = None
-        self._shared = weakref.WeakValueDictionary[Callable[[Transport], Any], Any]()
+        self._shared = weakref.WeakValueDictionary[Hashable, Any]()
 
-    def shared(self, kind: Callable[[Transport], T]) -> T:
-        """Return this transport's only object of a kind, which exists while it is in use. The kind
-        has a method `stop_if_idle`, which is called before a fork."""
+    def shared(self, kind: Callable[[Transport], T], name: Hashable = None) -> T:
+        """Return this transport's only object of a kind and name, which exists while it is in use.
+        The kind has a method `stop_if_idle`, which is called before a fork."""
         with self._lock:
-            found: T = self._shared.get(kind) or self._shared.setdefault(kind, kind(self))
+            key = kind, name
+            found: T = self._shared.get(key) or self._shared.setdefault(key, kind(self))
             return found
 
     async def close(self) -> None:
@@ -331,7 +343,7 @@ class Transport:
                 raise _closed(endpoint, is_sent_write=is_write) from None
             if monotonic() >= stubs.well_until:  # the caller's timeouts may be shorter than ours
                 stubs.fail()
-                self._mark_failed(endpoint)
+            self._pass_over(endpoint, began_at=deadline - seconds)
             pool.release(stubs, None, is_cancelled=True)
             raise
         pool.release(stubs, None)
@@ -381,7 +393,7 @@ class Transport:
         endpoints: list[Endpoint],
         failures: dict[Endpoint, CallFailed],
     ) -> tuple[Endpoint, Any]:
-        loop, is_patient = grpc_loop(), self._is_patient(deadline)
+        loop, is_patient, began_at = grpc_loop(), self._is_patient(deadline), monotonic()
         latest: dict[Endpoint, tuple[Any, Stubs]] = {}
 
         def give_up(endpoint: Endpoint) -> None:
@@ -430,6 +442,10 @@ class Transport:
                     self._mark_failed(endpoint)
                     if is_patient:
                         read.retry(endpoint, HEDGE_SECONDS, is_optional=True)
+        except asyncio.CancelledError:
+            for endpoint in latest:
+                self._pass_over(endpoint, began_at)
+            raise
         finally:
             read.close()
             for endpoint in [*latest]:
@@ -543,18 +559,19 @@ class Transport:
                 yield found[-1]
                 found.append(run(self.reachable(found)))
 
-    def has_better_than(self, endpoint: Endpoint) -> bool:
-        """Whether the endpoint fails a probe and another one doesn't. If all fail, the link may be
-        busy; gRPC's keepalive, which sees each byte that arrives, then decides."""
+    def has_better_than(self, endpoint: Endpoint, key: bytes) -> bool:
+        """Whether a linearizable read of `key` fails at the endpoint and not at another one. An
+        etcd whose disk hangs still answers all requests that need no quorum. If all fail, the link
+        may be busy; gRPC's keepalive, which sees each byte that arrives, then decides."""
+        request = rpc_pb2.RangeRequest(key=key, count_only=True)
+        seconds = self.config.connect_seconds
         if {*self.config.endpoints} <= {endpoint}:
             return False
-        try:
-            if probe_succeeded(self._probe(endpoint)):
-                return False
-            run(self.reachable([endpoint]))
-        except CallFailed:
+        if _is_answered(self.send_to(endpoint, _urgent_range, request, seconds)):
             return False
-        return True
+        deadline = monotonic() + seconds
+        send = partial(self._first_response, _urgent_range, request, deadline, skipped=[endpoint])
+        return _is_answered(self.with_token(send, deadline))
 
     def unavailable(self, text: str = "no endpoint answers") -> CallFailed:
         """The error for a request that wasn't sent to any endpoint."""
@@ -572,6 +589,13 @@ class Transport:
         self._mark_failed(endpoint)
         if pool := self._pools.get((endpoint, None, False)):
             pool.current.fail()
+
+    def _pass_over(self, endpoint: Endpoint, began_at: float) -> None:
+        """Prefer the next endpoint after a caller has cancelled a call, because its own timeout may
+        end each call before this client would fail over."""
+        first, *others = self._in_order(())
+        if first == endpoint and others and monotonic() - began_at >= CANCELLED_SECONDS_MIN:
+            self._preferred = others[0]
 
     def _mark_failed(self, endpoint: Endpoint) -> None:
         self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
@@ -698,8 +722,20 @@ def _urgent_status(stubs: Stubs) -> Any:
     return stubs.maintenance.Status
 
 
-URGENT = frozenset({renewal, renewal_at_proxy, _authenticate, _urgent_status})
-CHEAP = frozenset({renewal, renewal_at_proxy, _status})
+def _urgent_range(stubs: Stubs) -> Any:
+    return stubs.kv.Range
+
+
+URGENT = frozenset({renewal, renewal_at_proxy, _authenticate, _urgent_status, _urgent_range})
+CHEAP = frozenset({renewal, renewal_at_proxy, _status, _urgent_range})
+
+
+def _is_answered(call: Coroutine[Any, Any, object]) -> bool:
+    try:
+        run(call)
+    except CallFailed as failure:
+        return not is_member_at_fault(failure)
+    return True
 
 
 def _left(deadline: float) -> float:

@@ -24,8 +24,8 @@ PROGRESS_SECONDS = 0.1
 sending past events (spec/watch.md W11)."""
 
 IDLE_SECONDS = 3.0
-"""How long a stream may be idle before its member is probed. A stopped process or a network that
-drops packets doesn't close the connection."""
+"""How long a stream may go without an event or a new revision before its member is probed. A
+stopped process, a hanging disk or a network that drops packets doesn't close the connection."""
 
 _NAMES = {code.name.title().replace("_", ""): code for code in Code}
 """The status codes by the names that Go prints, such as PermissionDenied."""
@@ -70,7 +70,10 @@ class WatchStream:
         self._transport = transport
         self._probes_idle = probes_idle
         self._is_lost = False
-        self._last_response_at = monotonic()
+        self._advanced_at = monotonic()
+        self._revision = 0
+        self._probed_key = b"\0"
+        """The key of the last watch, which the user may read."""
         self.polls_progress = False
         self._progress_requests = self.progress_requests_before_create = 0
         """How many progress requests were sent before the last create request."""
@@ -82,7 +85,7 @@ class WatchStream:
         )
 
     def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
-        request.fragment = bool(self._fragments)
+        request.fragment, self._probed_key = bool(self._fragments), request.key or b"\0"
         self._chooses_ids |= request.watch_id >= FIRST_CHOSEN_ID
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
 
@@ -109,7 +112,8 @@ class WatchStream:
     def __iter__(self) -> Iterator[rpc_pb2.WatchResponse]:
         try:
             for response in self._call:
-                self._last_response_at = monotonic()
+                if response.events or response.header.revision > self._revision:
+                    self._advanced_at, self._revision = monotonic(), response.header.revision
                 if response.created and self._chooses_ids:
                     self._check_id(response)
                 yield response
@@ -128,14 +132,12 @@ class WatchStream:
 
     def _outgoing(self) -> Iterator[rpc_pb2.WatchRequest]:
         """Yield the requests to send. Runs in a gRPC thread, which ends with the call."""
-        while True:
+        while not self._probes_idle or self._check_member():
             self._on_tick()
             try:
                 request = self._requests.get(timeout=PROGRESS_SECONDS)
             except queue.Empty:
                 if self.is_closed or not self._call_is_active():
-                    return
-                if self._probes_idle and not self._check_member():
                     return
                 if self.polls_progress:
                     self.request_progress()
@@ -148,12 +150,12 @@ class WatchStream:
             yield request
 
     def _check_member(self) -> bool:
-        if monotonic() - self._last_response_at < IDLE_SECONDS:
+        if monotonic() - self._advanced_at < IDLE_SECONDS:
             return True
-        checked_at = self._last_response_at = monotonic()
-        if not self._transport.has_better_than(self.endpoint):
-            return True
-        if self._last_response_at != checked_at:  # the probe was only late
+        checked_at = self._advanced_at
+        is_worse = self._transport.has_better_than(self.endpoint, self._probed_key)
+        if not is_worse or self._advanced_at != checked_at:
+            self._advanced_at = monotonic()
             return True
         self._is_lost = True
         self._call.cancel()

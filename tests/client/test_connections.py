@@ -101,12 +101,17 @@ def test_interceptors_of_tracing_libraries_are_bypassed(
     assert connect(member.address).get("k") is not None
 
 
-async def test_silent_endpoint_is_tried_last_after_the_callers_own_timeout(member: Member) -> None:
-    member.fault = "silence"
+@pytest.mark.parametrize(("method", "argument"), [("get", "k"), ("renew_lease", 7)])
+async def test_silent_endpoint_is_tried_last_after_the_callers_own_timeout(
+    member: Member, method: str, argument: object, monkeypatch
+) -> None:
+    monkeypatch.setattr("kvserver.client.transport.HEDGE_SECONDS", 3600)
+    monkeypatch.setattr("kvserver.client.transport.CANCELLED_SECONDS_MIN", 0)
     async with AsyncClient([member.address, "127.0.0.1:1"]) as etcd:
+        await getattr(etcd, method)(argument)
+        member.fault = "silence"
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0):
-                await etcd.get("k")
+            await asyncio.wait_for(getattr(etcd, method)(argument), 0.05)
         assert etcd.transport._in_order(())[0].port == 1
 
 

@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
+from contextlib import closing
 
 import grpc
 import pytest
@@ -15,6 +16,7 @@ from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES
 from kvserver.client.hedged_read import HedgedRead
 from kvserver.client.resumable_watch import Events, Progress, ResumableWatch, Resuming
+from kvserver.client.watch_stream import WatchStream
 from kvserver.proto import rpc_pb2
 from tests.support.clusters import running_cluster
 from tests.support.servers import ServerProcess, kinds
@@ -138,7 +140,7 @@ def test_patient_read_outlasts_a_failed_probe_and_retries_other_members() -> Non
 def test_watch_stays_if_no_other_member_answers_either() -> None:
     """Its probes may only be queued behind its events."""
     with Client([f"127.0.0.1:{port}" for port in (1, 2)]) as client:
-        assert not client.transport.has_better_than(client.config.endpoints[0])
+        assert not client.transport.has_better_than(client.config.endpoints[0], b"k")
 
 
 def with_timeout(call) -> object:  # type: ignore[no-untyped-def]
@@ -227,3 +229,23 @@ def test_watch_moves_away_from_a_stopped_member(three: list[ServerProcess], monk
     assert seen[-1].events[0].kv.mod_revision > revision
     watch.close()
     client.close()
+
+
+def test_busy_stream_leaves_a_member_that_answers_everything_but_reads(
+    three: list[ServerProcess], monkeypatch
+) -> None:
+    """That is how etcd behaves while its disk hangs."""
+
+    async def fail(*_: object) -> None:
+        raise client.transport.unavailable()
+
+    monkeypatch.setattr("kvserver.client.watch_stream.IDLE_SECONDS", 0.2)
+    with Client(ClientConfig(tuple(server.client_endpoint for server in three))) as client:
+        monkeypatch.setattr(client.transport, "send_to", fail)
+        stream = WatchStream(
+            client.transport, three[0].client_endpoint, seconds=20, probes_idle=True
+        )
+        with closing(stream), pytest.raises(CallFailed, match="does not answer any more"):
+            stream.create(rpc_pb2.WatchCreateRequest(key=b"k"))
+            for _ in stream:
+                stream.create(rpc_pb2.WatchCreateRequest(key=b"k"))

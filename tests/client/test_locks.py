@@ -21,6 +21,7 @@ import pytest
 
 from kvserver.client import (
     AsyncClient,
+    AsyncLock,
     CallFailed,
     Client,
     Code,
@@ -28,7 +29,7 @@ from kvserver.client import (
     Unavailable,
     call_limits,
 )
-from kvserver.client.concurrency import BEGINNINGS_MAX, WAITERS_MAX
+from kvserver.client.concurrency import BEGINNINGS_MAX
 from kvserver.client.sessions import Keeper, Session
 from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Background, Inbox, in_thread, monotonic
@@ -298,7 +299,7 @@ async def test_many_waiters_and_watches_share_a_few_threads(member: Member, name
         watches = [await etcd.watch(f"{name}/", prefix=True).__aenter__() for _ in range(30)]
         async with etcd.lock(name, ttl_seconds=600):
             tasks = [asyncio.create_task(hold()) for _ in range(30)]
-            for _ in range(WAITERS_MAX + 1):
+            for _ in range(2):
                 await anext(watches[-1])
             assert len(set(threading.enumerate()) - before) <= 10
         await asyncio.gather(*tasks)
@@ -394,42 +395,46 @@ async def test_lock_that_is_tried_once_waits_for_its_turn(
         assert await lock.release()
 
 
-async def test_many_tasks_that_wait_for_one_lock_have_few_leases(
-    member: Member, other: Client, name: str, monkeypatch
+async def test_only_the_first_waiter_of_a_client_has_a_lease(
+    member: Member, other: Client, name: str, calls: list[str]
 ) -> None:
-    async def hold() -> int:
+    async def hold(number: int) -> None:
         async with etcd.lock(name, ttl_seconds=600):
-            return queue_length(other, name)
+            order.append(number)
+            assert queue_length(other, name) <= 2
 
+    order: list[int] = []
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         with other.lock(name, ttl_seconds=600):
-            lengths = asyncio.gather(*(hold() for _ in range(3 * WAITERS_MAX)))
+            first, *tasks = [asyncio.create_task(hold(number)) for number in range(10)]
             await asyncio.to_thread(
-                wait_until,
-                lambda: queue_length(other, name) > WAITERS_MAX,
-                SECONDS_MAX,
-                "they wait",
+                wait_until, lambda: queue_length(other, name) > 1, SECONDS_MAX, "one waits"
             )
-            assert not await etcd.lock(name).acquire(0)
-            with monkeypatch.context() as patch:
-                patch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", -SECONDS_MAX)
-                patch.delattr(Session, "grant")
-                assert not await etcd.lock(name).acquire(0.01)
-        assert max(await lengths) <= WAITERS_MAX + 1
+            calls.clear()
+            assert not any(await asyncio.gather(*(etcd.lock(name).acquire(0) for _ in range(50))))
+            assert "LeaseGrantRequest" not in calls and calls.count("RangeRequest") <= 1
+            first.cancel()
+        await asyncio.gather(*tasks)
+    assert order == [*range(1, 10)]
 
 
+@pytest.mark.parametrize("is_shared", [False, True])
 @pytest.mark.parametrize("seconds", [0, 0.2])
-async def test_task_behind_many_others_reports_an_outage(seconds: float, monkeypatch) -> None:
-    for module in ("concurrency", "sessions"):
-        monkeypatch.setattr(f"kvserver.client.{module}.ATTEMPT_SECONDS", 0.1)
+async def test_task_behind_another_reports_an_outage(
+    seconds: float, is_shared: bool, monkeypatch
+) -> None:
+    async def hold(lock: AsyncLock) -> None:
+        async with lock:
+            pass
+
     async with AsyncClient("127.0.0.1:1") as etcd, asyncio.TaskGroup() as tasks:
-        keeper = etcd.transport.shared(Keeper)
-        earlier = [tasks.create_task(etcd.lock("k").acquire()) for _ in range(WAITERS_MAX)]
-        await asyncio.to_thread(wait_until, lambda: keeper.grant_failure, SECONDS_MAX, "one fails")
+        lock = etcd.lock("k", timeout_seconds=seconds)
+        earlier = tasks.create_task(hold(lock if is_shared else etcd.lock("k")))
+        await asyncio.sleep(0)
+        monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", 0.1)
         with pytest.raises(Unavailable):
-            await etcd.lock("k").acquire(seconds)
-        for task in earlier:
-            task.cancel()
+            await hold(lock)
+        earlier.cancel()
 
 
 def test_waiter_gets_the_lock_although_its_watch_misses_the_deletion(
