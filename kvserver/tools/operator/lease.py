@@ -36,7 +36,7 @@ class LeaderLease:
         self._namespace = namespace
         self._identity = identity
         self._lease_seconds = lease_seconds
-        self._renew_seconds = lease_seconds / 3
+        self._renew_seconds = lease_seconds / 5
         self._clock = clock
         self._log = log
         self._is_held = False
@@ -57,7 +57,7 @@ class LeaderLease:
         while not stopped.wait(self._renew_seconds):
             if self._try_acquire():
                 renewed = self._clock.monotonic()
-            elif self._clock.monotonic() - renewed > self._renew_seconds:
+            elif self._clock.monotonic() - renewed > self._lease_seconds / 2:
                 lost()
                 return
 
