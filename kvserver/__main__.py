@@ -1,6 +1,8 @@
 """The entry point of `kvserver`."""
 
 import gc
+import os
+import signal
 import sys
 
 from kvserver.platform.compiled import use_compiled_modules
@@ -13,6 +15,8 @@ def main() -> None:
     (`platform/compiled.py`)."""
     if sys.argv[1:2] and (name := sys.argv[1]) in ETCD_PROXIES:
         sys.exit(f"kvserver has no {name}; etcd's own `etcd {name}` works in front of Keydeck.")
+    if os.getpid() == 1:  # in a container, a signal that has no handler yet would be discarded
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     use_compiled_modules()
     gc.disable()  # collections would take a tenth of the time and find nothing
     from kvserver.app.command import main  # imports the modules that may be compiled

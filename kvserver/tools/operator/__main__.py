@@ -8,15 +8,9 @@ import socket
 import threading
 
 import click
-from lightkube import Client, KubeConfig
-from prometheus_client import start_http_server
 
 from kvserver.observability.logs import LEVELS, Logger, StreamSink
 from kvserver.platform.clock import SystemClock
-from kvserver.tools.operator.controller import Controller
-from kvserver.tools.operator.lease import LeaderLease
-from kvserver.tools.operator.objects import FIELD_MANAGER
-from kvserver.tools.operator.reconciler import Settings
 
 STANDARD_ERROR = 2
 SECONDS_PER_DAY = 24 * 3600.0
@@ -55,6 +49,18 @@ def main(
     certificate_days: float,
     log_level: str,
 ) -> None:
+    stopped = threading.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: stopped.set())
+    # These imports take seconds, and PID 1 discards signals until it has handlers.
+    from lightkube import Client, KubeConfig
+    from prometheus_client import start_http_server
+
+    from kvserver.tools.operator.controller import Controller
+    from kvserver.tools.operator.lease import LeaderLease
+    from kvserver.tools.operator.objects import FIELD_MANAGER
+    from kvserver.tools.operator.reconciler import Settings
+
     clock = SystemClock()
     log = Logger((StreamSink(STANDARD_ERROR),), LEVELS[log_level])
     config = KubeConfig.from_file(kubeconfig) if kubeconfig else None
@@ -63,9 +69,6 @@ def main(
     identity = f"{socket.gethostname()}-{os.getpid()}"
     lease = LeaderLease(client, lease_namespace, identity, lease_seconds, clock, log)
     start_http_server(metrics_port, listen)
-    stopped = threading.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: stopped.set())
 
     def lost() -> None:
         log.error("the lease is lost; another operator may be active")
