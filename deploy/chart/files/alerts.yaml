@@ -9,7 +9,7 @@ groups:
           summary: "{{ $labels.pod }} has no leader"
           description: Writes fail. `kubectl describe ec` or the console's overview names the members that have to return.
       - alert: EtcdMemberDown
-        expr: up{keydeck_dev_cluster!=""} == 0 or keydeck_repairing == 1
+        expr: up{keydeck_dev_cluster!=""} == 0 or up{job="keydeck"} == 0 or keydeck_repairing == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -92,6 +92,13 @@ groups:
         annotations:
           summary: "The members of {{ $labels.cluster }} disagree about the cluster"
           description: The operator waits for your decision. `kubectl describe ec` has the evidence.
+      - alert: KeydeckQuorumLost
+        expr: keydeck_operator_condition{condition="QuorumLost"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cluster }} has no quorum"
+          description: Writes fail. The condition QuorumLost in `kubectl describe ec` says what to do.
       - alert: KeydeckClusterDegraded
         expr: keydeck_operator_condition{condition="Degraded"} == 1
         for: 10m
