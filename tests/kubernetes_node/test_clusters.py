@@ -110,6 +110,7 @@ def test_member_that_restarts_with_other_data_splits_the_cluster(kubernetes: Kub
     kubernetes.node.kubectl("scale", "ec/forked", "--replicas=3")
     kubernetes.wait("Split", lambda: "hashes" in kubernetes.condition("forked", "Split")["message"])
     kubernetes.wait("the majority serves", lambda: kubernetes.serving("forked") == set(others))
+    kubernetes.wait("the status follows", lambda: kubernetes.status("forked")["ready"] == "2/3")
     assert len({member["hash"] for member in kubernetes.status("forked")["members"]}) == 2
     kubernetes.node.kubectl("label", "pvc", name, f"{RETIRED}=true")
     kubernetes.wait("no Split", lambda: not kubernetes.condition("forked", "Split")["message"])

@@ -101,6 +101,10 @@ class Run:
         )
 
     def shrink(self) -> None:
+        self._kubernetes.wait(
+            "the members' data is compared",
+            lambda: self._kubernetes.condition(NAME, "Split")["status"] == "False",
+        )
         self._edit(replicas=3)
         self._settle()
         self._kubernetes.wait(

@@ -302,7 +302,7 @@ spec:
                 version: {description: The lowest etcd version that the members report., type: string}
                 leader: {description: The name of the leader. Empty if none is known., type: string}
                 replicas: {description: "The number of members, including learners.", type: integer}
-                readyReplicas: {description: The number of healthy voting members., type: integer}
+                readyReplicas: {description: The number of healthy voting members in the client Service., type: integer}
                 ready: {description: "The numbers of healthy and requested members, such as 2/3.", type: string}
                 selector: {description: The label selector of the members' pods., type: string}
                 endpoints: {description: The URLs for clients., type: array, items: {type: string}}
@@ -323,7 +323,7 @@ spec:
                       name: {description: "The name of the member, its pod and its volume.", type: string}
                       id: {description: The member's ID in hexadecimal., type: string}
                       node: {description: The node of the member's pod., type: string}
-                      hash: {description: The hash of its data while the members' hashes differ., type: integer, format: int64}
+                      hash: {description: A hash or revision of its data while the members' data differs., type: integer, format: int64}
                       learner: {description: Whether the member is still joining and doesn't vote., type: boolean}
                       healthy:
                         description: Whether the pod is ready and, if the operator can ask the cluster, the member responds and has a leader.
@@ -335,7 +335,7 @@ spec:
                       dbSizeInUse: {description: The size that the database would have after a defragmentation., type: integer}
                 conditions:
                   description: >-
-                    Available: the cluster has a quorum. Progressing: it doesn't match the spec yet. Degraded: a member is unhealthy, or
+                    Available: the client Service works. Progressing: it doesn't match the spec yet. Degraded: a member is unhealthy, or
                     something needs attention. QuorumLost: there has been no quorum for 30 seconds. Recovery: spec.recovery is Running,
                     Completed or Refused. Split: the members disagree about the cluster, and the operator only restarts pods.
                     BackupFresh: the scheduled backups are recent. EvenReplicas: the number of members is even.

@@ -15,7 +15,7 @@ from kvserver.client.errors import FAILOVER_CODES
 from kvserver.tools.operator.hashes import read_hashes
 from kvserver.tools.operator.spec import ClusterSpec
 
-CALL_SECONDS, HASH_SECONDS = 5.0, 30.0
+CALL_SECONDS = 5.0
 IS_LEADER = "etcd_server_is_leader"
 
 
@@ -88,11 +88,10 @@ class Members:
                     found.append(name)
         return tuple(found)
 
-    def hashes(self, names: Collection[str], revision: int) -> dict[str, int]:
-        """Return the members' hashes at a revision; none if they can't be compared."""
-        patient = self._client.with_options(timeout_seconds=HASH_SECONDS)
-        clients = {name: patient.with_options(endpoint=self._endpoints[name]) for name in names}
-        return read_hashes(clients, revision)
+    def hashes(self, names: Collection[str]) -> dict[str, int]:
+        """Return the members' hashes; none if they can't be compared."""
+        at = self._endpoints
+        return read_hashes({name: self._client.with_options(endpoint=at[name]) for name in names})
 
     def _locate(self, member: Member) -> list[Endpoint]:
         endpoint = self._endpoints.get(name_of(self._spec, member))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -20,6 +20,7 @@ from kvserver.tools.operator.images import ImageCheck
 from kvserver.tools.operator.members import Members, Report, diagnose_pods, is_rejected, name_of
 from kvserver.tools.operator.objects import Objects, address_of
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
+from kvserver.tools.operator.plan import lost_since
 from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Instance, Member
@@ -83,6 +84,7 @@ class ClusterObserver:
         self._outage = Outage()
         self._hash_check = HashCheck()
         self._image_check = ImageCheck(objects, clock)
+        self._lost_since: Mapping[str, float] = {}
         self._members_key: object = None
         self.members: Members | None = None
         self.password = ""
@@ -107,7 +109,8 @@ class ClusterObserver:
         foreign_url = _foreign_url(spec, found, volumes)
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
-        hashes = {m["name"]: m["hash"] for m in last.get("members", []) if "hash" in m}
+        stored = {m["name"]: m["hash"] for m in last.get("members", []) if "hash" in m}
+        hashes = self._hashes(pods, found, members, stored) if report else stored
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         is_unclear = len(ready) > 1 and not ready <= {
@@ -125,7 +128,9 @@ class ClusterObserver:
             known_voters=frozenset(member.name for member in members if not member.is_learner),
             leader=health.leader.id if report and health.leader else 0,
             leaders=self.members.leaders(ready) if self.members and is_unclear else (),
-            hashes=self._hashes(pods, found, members, report, hashes) if report else hashes,
+            hashes=hashes,
+            equal_members=self._hash_check.equal,
+            has_hash_failure=self._hash_check.has_failed and len(ready) > 1,
             problem="" if report else problem or problem_text(health),
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
             foreign_url=foreign_url,
@@ -139,6 +144,8 @@ class ClusterObserver:
             wants_auth=bool(spec.root_secret) and not has_auth,
             wants_new_password=has_auth and passwords.wanted not in ("", self.password),
         )
+        self._lost_since = lost_since(state, self._lost_since)
+        state = replace(state, lost_since=self._lost_since)
         return ObservedCluster(state, health, report, pods, volumes, passwords)
 
     def _passwords(self, spec: ClusterSpec) -> Passwords:
@@ -188,7 +195,6 @@ class ClusterObserver:
         pods: Mapping[str, Any],
         found: Sequence[Instance],
         members: Sequence[Member],
-        report: Report,
         last: Mapping[str, int],
     ) -> Mapping[str, int]:
         assert self.members is not None
@@ -199,8 +205,7 @@ class ClusterObserver:
             for member in voters
             if member.leader and (pod := pods.get(member.name)) and is_ready(pod)
         }
-        revision = min((s.revision for s in report.statuses if not s.is_learner), default=0)
-        read = partial(self.members.hashes, containers, revision)
+        read = partial(self.members.hashes, containers)
         known = {m.name: last[m.name] for m in voters if m.name in last}
         return self._hash_check.differences(known, containers, read, self._clock.monotonic())
 

@@ -14,9 +14,8 @@ GAP_SECONDS_MAX = 60.0
 
 def shows_no_quorum(health: Health, has_ready_pod: bool) -> bool:
     """Whether one observation is evidence of a lost quorum. A ready pod is evidence against it,
-    because its probe is a linearizable read. So is a member that reports a leader."""
-    has_leader = any(row.member.status and row.member.status.leader_id for row in health.rows)
-    return health.is_quorum_lost and not (has_ready_pod or has_leader)
+    because its probe is a linearizable read. A leader isn't: it may be unable to commit."""
+    return not (health.has_quorum or has_ready_pod)
 
 
 class Outage:

@@ -7,7 +7,7 @@ one change is in progress at a time, and each function can rely on those before 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from kvserver.admin.diagnosis import quorum
@@ -49,7 +49,7 @@ UNLISTED = -1
 def plan(state: ClusterState) -> Step:
     """Return the operator's next action for the cluster. A plain `Step` means no action."""
     if state.is_paused:
-        is_down = not all(map(_is_running, _expected(state)))
+        is_down = not all(_is_running(i) and i.name in serving(state) for i in _expected(state))
         return Wait("Paused: the operator changes nothing until spec.paused is false", is_down)
     if state.replicas == 0:
         return _stop(state, "spec.replicas is 0") or Step()
@@ -90,14 +90,16 @@ def disagreement(state: ClusterState) -> str:
         return f"The members report different leaders ({', '.join(pairs)})"
     if state.hashes:
         pairs = (f"{name}: {found}" for name, found in sorted(state.hashes.items()))
-        return f"The members' data has different hashes ({', '.join(pairs)})"
+        return f"The members' data has different hashes or revisions ({', '.join(pairs)})"
     return ""
 
 
 def serving(state: ClusterState) -> set[str]:
     """Return the members whose pods the client Service should select."""
     pods = {i.name: i.pod for i in state.instances if i.pod and i.has_joined and not i.is_retired}
-    if state.members is None:
+    if state.is_paused:
+        names = {name for name, pod in pods.items() if pod.has_clients}
+    elif state.members is None:
         # Clients may work although the operator's requests fail, so restarted voters are added.
         names = {name for name, pod in pods.items() if pod.has_clients}
         ready = {name for name, pod in pods.items() if pod.is_ready}
@@ -192,6 +194,8 @@ def _recover(state: ClusterState) -> Step | None:
             return CancelRecovery(name, "the cluster has a quorum again")
         if pod.is_overdue:
             return CancelRecovery(name, "its pod doesn't end")
+        if state.recovery is None or state.recovery.member != name:
+            return CancelRecovery(name, "the request was withdrawn")
     others = {found.name: found.pod for found in state.instances if found is not chosen}
     for other, other_pod in others.items():
         if other_pod is not None and not other_pod.is_terminating:
@@ -236,7 +240,8 @@ def _start_pods(state: ClusterState) -> Step | None:
             if pod.is_terminating:
                 return Wait(f"Waiting for the pod of {instance.name} to end")
             return StopPod(instance.name, "it starts again without --force-new-cluster")
-        elif pod.has_ended and not pod.is_terminating:
+        # Without a quorum, the pod may be all that keeps the last copy on a deleted volume.
+        elif pod.has_ended and not pod.is_terminating and (instance.has_volume or state.members):
             return _restart(state, instance)
     return None
 
@@ -359,17 +364,22 @@ def loss(state: ClusterState, member: Member) -> str:
     return "its pod doesn't end" if instance.pod and instance.pod.is_overdue else ""
 
 
+def lost_since(state: ClusterState, before: Mapping[str, float]) -> Mapping[str, float]:
+    """Return `ClusterState.lost_since`, given its value in the previous observation."""
+    lost = (m.name for m in state.voters if not m.is_healthy and loss(state, m))
+    return before if state.members is None else {name: before.get(name, state.now) for name in lost}
+
+
 def _replace_lost(state: ClusterState) -> Step | None:
     """Return a step that removes a lost member, after a delay. `_scale` then adds a new member
     (spec/operator.md R6)."""
     for member in state.voters:
-        if member.is_healthy or not (why := loss(state, member)):
-            continue
-        if _unhealthy_seconds(state, member) >= state.replace_after_seconds:
+        since = state.lost_since.get(member.name)
+        if since is not None and state.now - since >= state.replace_after_seconds:
             for learner in state.learners:
                 if not learner.is_healthy:  # it can only join with the list it was started with
                     return RemoveMember(learner.name, learner.id, "the member list changes")
-            return _remove(state, member, why)
+            return _remove(state, member, loss(state, member))
     return None
 
 

@@ -228,10 +228,8 @@ class Reconciler:
                 label(name, {LEAVING: "true"})
                 self._change_members(spec, observed, step)
                 if (instance := observed.state.instance(name)) and not instance.is_retired:
-                    # An unhealthy voter may have data that the others have lost.
-                    is_kept = any(
-                        m.name == name and not m.is_healthy for m in observed.state.voters
-                    )
+                    # A voter that wasn't compared may have data that the others have lost.
+                    is_kept = name in observed.state.known_voters - observed.state.equal_members
                     label(name, {RETIRED: "true" if is_kept else REMOVED, LEAVING: None})
             case _:
                 self._change_members(spec, observed, step)

@@ -141,6 +141,12 @@ class ClusterState:
     """The members that claim to lead. Only read if a ready pod doesn't report its status."""
     hashes: Mapping[str, int] = field(default_factory=dict)
     """The members' hashes at one revision; empty unless they differ."""
+    equal_members: frozenset[str] = frozenset()
+    """The members whose hashes were equal."""
+    has_hash_failure: bool = False
+    """Whether the last comparison of the hashes had no result."""
+    lost_since: Mapping[str, float] = field(default_factory=dict)
+    """When this operator first saw each unhealthy voter as lost, in Unix seconds."""
     problem: str = ""
     """Why the member list couldn't be read, and what the user can do about it."""
     outage: str = ""

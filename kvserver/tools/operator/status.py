@@ -28,6 +28,7 @@ SPLIT_ADVICE = (
     "The operator changes no member and deletes no volume. Find the members whose data is wrong, or"
     f" that you have removed, and give their PersistentVolumeClaims the label {RETIRED}=true"
 )
+NOT_COMPARED = "The members' data could not be compared: HashKV fails or takes too long"
 
 
 def timestamp(wall_seconds: float) -> str:
@@ -44,9 +45,9 @@ def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
 
 
 def condition_message(status: Mapping[str, Any], kind: str) -> str:
-    """Return the message of a condition in an EtcdCluster's `status`, or ""."""
+    """Return the message of a true condition in an EtcdCluster's `status`, or ""."""
     found = (each for each in status.get("conditions", []) if each["type"] == kind)
-    return next((each.get("message", "") for each in found), "")
+    return next((each.get("message", "") for each in found if each["status"] == "True"), "")
 
 
 def known_members(
@@ -103,18 +104,21 @@ def new_status(
     if isinstance(step, Promote):  # the list may not be readable again before an outage
         members = [{**m, "learner": m["learner"] and m["name"] != step.name} for m in members]
     split = disagreement(state)
+    ready = serving(state) & {i.name for i in state.instances if i.pod and i.pod.is_ready}
     if split:  # the list may be that of the wrong cluster, so the last one is kept
-        ready = {found.name for found in state.instances if found.pod and found.pod.is_ready}
-        ready &= serving(state)
         members = [{**m, "healthy": m["name"] in ready} for m in last.get("members", [])]
         for member in members:
             member.pop("hash", None)
             if member["name"] in state.hashes:
                 member["hash"] = state.hashes[member["name"]]
-    healthy = sum(member["healthy"] and not member["learner"] for member in members)
+    healthy = sum(m["healthy"] and not m["learner"] and m["name"] in ready for m in members)
     conditions = _Conditions(last, state.now)
-    conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
-    _set_availability(conditions, state, health)
+    doubt = NOT_COMPARED if state.has_hash_failure and not split else ""
+    if doubt:
+        conditions.set("Split", None, "NotCompared", doubt)
+    else:
+        conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
+    _set_availability(conditions, state, health, bool(ready))
     is_settled = type(step) is Step
     conditions.set("Progressing", not is_settled, type(step).__name__, str(step))
     problem = _sentences([split, split and SPLIT_ADVICE, *errors, *_problems(state, health, step)])
@@ -151,7 +155,7 @@ def new_status(
         "members": members,
         "outage": state.outage,
         "recoveredOutage": recovered,
-        "reason": _sentences([problem, refusal]),
+        "reason": _sentences([problem, refusal, doubt]),
         "conditions": conditions.all,
     }
 
@@ -164,11 +168,11 @@ def failure_status(last: Mapping[str, Any], error: str, now: float) -> Manifest:
     return {"reason": error, "conditions": [*others, *conditions.all]}
 
 
-def _set_availability(conditions: _Conditions, state: ClusterState, health: Health) -> None:
+def _set_availability(
+    conditions: _Conditions, state: ClusterState, health: Health, has_ready_pod: bool
+) -> None:
     quorum = health.quorum_finding
     reason = quorum.id.title().replace("-", "")
-    pods = (found.pod for found in state.instances if found.pod)
-    has_ready_pod = any(pod.is_ready and not pod.may_start_empty for pod in pods)
     if health.has_quorum and has_ready_pod:
         conditions.set("Available", True, reason, quorum.summary)
     elif state.replicas == 0 or not state.is_formed:
@@ -177,11 +181,11 @@ def _set_availability(conditions: _Conditions, state: ClusterState, health: Heal
     elif health.has_quorum:
         conditions.set("Available", False, "NoReadyPod", "The client Service has no ready pod")
     else:
-        is_down = health.is_quorum_lost and not has_ready_pod
-        conditions.set("Available", False if is_down else None, reason, quorum.summary)
+        conditions.set("Available", None if has_ready_pod else False, reason, quorum.summary)
     advice = (
-        f"{quorum.summary} {quorum.advice} To continue with a member's data, set "
-        f"spec.recovery.fromMember to its name and spec.recovery.outage to {state.outage}."
+        f"{quorum.summary} {quorum.advice} To continue with a member's data, which can lose "
+        "writes, set spec.recovery.fromMember to its name and "
+        f"spec.recovery.outage to {state.outage}."
     )
     conditions.set("QuorumLost", bool(state.outage), reason, advice if state.outage else "")
 
@@ -212,7 +216,7 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
             yield f"{instance.name} hasn't been ready since its settings changed"
     for member in state.voters:
         if why := loss(state, member):
-            due = (member.unhealthy_since or 0) + state.replace_after_seconds
+            due = state.lost_since.get(member.name, state.now) + state.replace_after_seconds
             when = "" if member.is_healthy else f" at {timestamp(due)}"
             yield f"{member.name} will be replaced{when}: {why}"
     if isinstance(step, Wait) and step.is_problem:

@@ -126,7 +126,7 @@ class NoteJoined(Step):
 @dataclass(frozen=True, slots=True)
 class BeginRecovery(Step):
     """An operator step that labels the chosen member's volume. From then on, the recovery continues
-    whatever happens to the request or the operator, unless `CancelRecovery` ends it."""
+    whatever happens to the operator, unless `CancelRecovery` ends it."""
 
     name: str
 
@@ -136,7 +136,7 @@ class BeginRecovery(Step):
 @dataclass(frozen=True, slots=True)
 class CancelRecovery(Step):
     """An operator step that ends a recovery while the chosen member still has its old pod, because
-    the quorum has returned or that pod's node has failed."""
+    the quorum has returned, that pod's node has failed, or the request was withdrawn."""
 
     name: str
     reason: str

@@ -140,7 +140,9 @@ def _may_lose(world: World, name: str) -> bool:
     """Whether a recovery would still be possible without this member's volume."""
     is_chosen = world.recovery is not None and world.recovery.member == name
     is_needed = is_chosen or world.volumes[name].is_recovering
-    return world.was_formed and not is_needed and bool(set(world.intact_voters()) - {name})
+    members, corrupt = world.cluster.members, world.cluster.corrupt
+    staying = {other for other in world.intact_voters() if members[other].id not in corrupt}
+    return world.was_formed and not is_needed and bool(staying - {name})
 
 
 def _disturb_all(world: World) -> None:

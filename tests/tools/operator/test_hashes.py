@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
+import pytest
+
 from kvserver.client import Client
-from kvserver.testing import running_member
-from kvserver.tools.operator.hashes import REPEAT_SECONDS, HashCheck, read_hashes
+from kvserver.testing import running_cluster, running_member
+from kvserver.tools.operator.hashes import REPEAT_SECONDS, RETRY_SECONDS, HashCheck, read_hashes
 from kvserver.tools.operator.plan import disagreement, plan, serving
 from kvserver.tools.operator.steps import Wait
+from tests.support.servers import wait_until
 from tests.tools.operator.histories import settle
 from tests.tools.operator.world import World
 
@@ -32,25 +37,68 @@ def test_difference_outlasts_a_restart_errors_and_a_stop_until_the_member_is_ret
     assert not check.differences({"a": 7, "b": 7}, others, dict, REPEAT_SECONDS)
 
 
-def test_compaction_is_a_difference_only_if_a_member_lacks_it() -> None:
+def test_failed_comparison_is_repeated_ever_more_rarely_and_finds_no_member_equal() -> None:
+    check = HashCheck()
+    for step, found in enumerate(({}, {}, SAME)):
+        check.differences({}, RUNNING, found.copy, step * RETRY_SECONDS)
+        assert check.has_failed and not check.equal
+    check.differences({}, RUNNING, SAME.copy, 3 * RETRY_SECONDS)
+    assert (check.has_failed, check.equal) == (False, {*RUNNING})
+
+
+@pytest.fixture
+def pair() -> Iterator[tuple[Client, Client]]:
+    """The clients of two separate members that have the same data, at revision 7."""
     with (
         running_member() as a,
         running_member() as b,
         Client(a.endpoint) as first,
         Client(b.endpoint) as second,
     ):
-        clients = {"a": first, "b": second}
         for client in [first, second] * 6:
             client.put("k", "v")
+        yield first, second
 
-        def distinct() -> list[int]:
-            return [len({*read_hashes(clients, revision).values()}) for revision in (4, 7)]
 
-        assert distinct() == [1, 1]
-        first.compact(5, physical=True)
-        assert distinct() == [2, 2]
-        second.compact(5, physical=True)
-        assert distinct() == [0, 1]
+def distinct(first: Client, second: Client) -> int:
+    return len({*read_hashes({"a": first, "b": second}).values()})
+
+
+def test_compaction_is_a_difference_only_if_a_member_lacks_it(pair: tuple[Client, Client]) -> None:
+    first, second = pair
+    assert distinct(*pair) == 1
+    first.compact(5, physical=True)
+    assert distinct(*pair) == 2
+    # Their stored hashes of revision 7 cover different ranges, as after the restart of one.
+    for client in (first, second):
+        client.compact(7, physical=True)
+    assert distinct(*pair) == 1
+
+
+def test_write_that_a_member_lacks_or_replaced_is_a_difference(pair: tuple[Client, Client]) -> None:
+    for client, value in zip(pair, "ab", strict=True):
+        client.put("k", value)
+        assert distinct(*pair) == 2
+
+
+def test_healthy_members_do_not_differ_during_writes_and_compactions_or_after_a_restart() -> None:
+    with running_cluster() as cluster, Client(cluster.endpoints) as client:
+        clients = {url: client.with_options(endpoint=url) for url in cluster.endpoints}
+
+        def write() -> None:
+            for number in range(50):
+                client.put(f"k{number % 3}", "v")
+                client.delete("k1")
+                client.compact(client.revision())
+
+        with ThreadPoolExecutor(1) as threads:
+            writing = threads.submit(write)
+            while not writing.done():
+                assert len({*read_hashes(clients).values()}) <= 1
+            writing.result()
+        cluster.members[0].stop()
+        cluster.members[0].start()
+        wait_until(lambda: len({*read_hashes(clients).values()}) == 1, 60, "the hashes are equal")
 
 
 def test_different_data_under_one_leader_is_a_split_and_only_the_majority_serves() -> None:

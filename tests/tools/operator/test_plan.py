@@ -67,7 +67,10 @@ def test_lost_member_is_replaced_after_a_waiting_period(
     fault: Callable[[World, str], None],
 ) -> None:
     world = settled()
-    lost, lost_at = list(world.cluster.members)[1], world.now
+    lost = list(world.cluster.members)[1]
+    world.kill_container(lost, inf)  # the time before the loss doesn't count
+    assert not actions(world)
+    lost_at = world.now
     fault(world, lost)
     while world.now < lost_at + REPLACE_AFTER_SECONDS:
         assert isinstance(world.tick(), Wait)
@@ -81,6 +84,14 @@ def test_member_that_keeps_crashing_is_reported_but_not_replaced() -> None:
     assert not actions(world, 200)
     step = world.tick()
     assert isinstance(step, Wait) and step.is_problem
+
+
+def test_ended_pod_that_holds_a_deleted_volume_stays_while_there_is_no_quorum() -> None:
+    world = settled(1)
+    (name,) = world.volumes
+    world.volumes[name].is_deleted = True
+    world.evict(name)
+    assert not actions(world)
 
 
 def test_only_member_gets_a_successor_before_its_deleted_volume_is_released() -> None:
@@ -306,6 +317,14 @@ def test_interrupted_recovery_is_canceled_if_the_quorum_has_returned() -> None:
     world.kill_container(chosen, 0)
     settle(world)
     assert world.cluster is cluster
+
+
+def test_recovery_can_be_withdrawn_while_the_chosen_member_has_its_old_pod() -> None:
+    world, kept = without_quorum()
+    world.request_recovery(kept)
+    assert world.tick() == steps.BeginRecovery(kept)
+    world.recovery = None
+    assert [type(step) for step in actions(world)] == [steps.CancelRecovery]
 
 
 def test_recovery_does_not_wait_for_pods_on_failed_nodes() -> None:

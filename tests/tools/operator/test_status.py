@@ -18,7 +18,13 @@ from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready, pod_state
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Member, Recovery
-from kvserver.tools.operator.status import known_members, new_status, problem_text, timestamp
+from kvserver.tools.operator.status import (
+    condition_message,
+    known_members,
+    new_status,
+    problem_text,
+    timestamp,
+)
 from kvserver.tools.operator.steps import StopPod
 
 SPEC = ClusterSpec.parse(
@@ -69,7 +75,7 @@ def status_of(observation: Observation, pods: list[Pod], **fields: Any) -> dict[
     """Return the status, with each condition under its type."""
     ready = [name for name, found in zip(NAMES, pods, strict=True) if is_ready(found)]
     health = diagnose_pods(SPEC, observation, ready)
-    state = observed(pods, problem=problem_text(health), **fields)
+    state = observed(pods, problem=problem_text(health), known_voters=frozenset(NAMES), **fields)
     status = new_status(SPEC, 1, LISTED, state, health, None, {}, plan(state), None)
     return status | {condition["type"]: condition for condition in status["conditions"]}
 
@@ -190,6 +196,12 @@ def test_split_cluster_keeps_its_last_member_list_and_says_what_to_do() -> None:
     assert "lacks c-b" in status["reason"] and "keydeck.dev/retired=true" in status["reason"]
 
 
+def test_split_is_unknown_but_stops_nothing_if_the_hashes_cannot_be_read() -> None:
+    status = status_with_third_pod(pod(READY), has_hash_failure=True)
+    assert status["Split"]["status"] == "Unknown" and "not be compared" in status["reason"]
+    assert status["ready"] == "3/3" and not condition_message(status, "Split")
+
+
 def test_paused_cluster_gives_the_pause_as_the_reason_for_a_missing_member() -> None:
     assert status_with_third_pod(pod(UNREADY), is_paused=True)["reason"].startswith("Paused")
 
@@ -204,12 +216,22 @@ def test_status_without_a_quorum_shows_no_healthy_member_and_how_to_recover() ->
     assert "spec.recovery.outage to outage-1" in status["QuorumLost"]["message"]
 
 
-def test_one_ready_pod_or_reported_leader_is_evidence_against_a_lost_quorum() -> None:
-    down = diagnose_pods(SPEC, SILENT, ())
-    assert shows_no_quorum(down, has_ready_pod=False)
-    assert not shows_no_quorum(down, has_ready_pod=True)
-    members = (replace(SILENT.members[0], status=LEADING), *SILENT.members[1:])
-    assert not shows_no_quorum(diagnose_pods(SPEC, Observation(members), ()), has_ready_pod=False)
+def test_only_a_ready_pod_or_a_confirmed_read_is_evidence_against_a_lost_quorum() -> None:
+    """After the rollback of its followers' volumes, a leader may be unable to commit."""
+    led = Observation(tuple(replace(member, status=LEADING) for member in SILENT.members))
+    for observation in (SILENT, led):
+        down = diagnose_pods(SPEC, observation, ())
+        assert shows_no_quorum(down, has_ready_pod=False)
+        assert not shows_no_quorum(down, has_ready_pod=True)
+        assert not shows_no_quorum(replace(down, has_quorum=True), has_ready_pod=False)
+
+
+@pytest.mark.parametrize(
+    "cause", [{"wants_auth": True}, {"is_paused": True}, {"leaders": NAMES}], ids=str
+)
+def test_cluster_whose_service_selects_no_pod_is_not_available(cause: dict[str, Any]) -> None:
+    status = status_with_third_pod(pod(READY), **cause)
+    assert (status["ready"], status["Available"]["status"]) == ("0/3", "False")
 
 
 def test_outage_gets_an_id_after_30_seconds_of_uninterrupted_evidence() -> None:

@@ -8,7 +8,8 @@ that outage or is on no volume, two clusters serve clients, or a step is unsafe.
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from functools import cache
 from math import inf
 
@@ -19,7 +20,7 @@ from kvserver.tools.operator import steps
 from kvserver.tools.operator.images import judge
 from kvserver.tools.operator.observer import Passwords
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
-from kvserver.tools.operator.plan import disagreement, plan, serving
+from kvserver.tools.operator.plan import disagreement, lost_since, plan, serving
 from kvserver.tools.operator.state import (
     SEVERAL_IMAGES,
     ClusterState,
@@ -143,6 +144,7 @@ class World:
 
     def restart_operator(self) -> None:
         self.outage = Outage()
+        self.lost_since: Mapping[str, float] = {}
         self.used_password = self.checked_image = ""
 
     # The members
@@ -289,7 +291,7 @@ class World:
         is_down = members is None and self.has_evidence(known, instances)
         is_outage = is_down and status.is_formed and self.replicas > 0
         status.outage = self.outage.observe(is_outage, self.now)
-        return ClusterState(
+        state = ClusterState(
             now=self.now,
             replicas=self.replicas,
             revision=f"{self.settings} {self.image}",
@@ -310,6 +312,8 @@ class World:
             wants_auth=not self.cluster.password,
             wants_new_password=self.used_password != self.password,
         )
+        self.lost_since = lost_since(state, self.lost_since)
+        return replace(state, lost_since=self.lost_since)
 
     def sign_in(self) -> bool:
         passwords = Passwords(self.password, self.recorded_passwords)
