@@ -2,7 +2,7 @@
 
 Every client that wants the lock `name` creates the key `name/<lease>`. The oldest key holds the
 lock; the others wait until all older keys are deleted (spec/concurrency.md). Each of these requests
-is safe to repeat. Only the first of a client's waiters has a key (`_Waiters`).
+is safe to repeat. The waiters of one client share their keys (`_Waiters`).
 """
 
 from __future__ import annotations
@@ -40,6 +40,9 @@ BEGINNINGS_MAX = 32
 has a lease to renew while it waits for the others."""
 RECHECK_SECONDS = 30.0
 """How often a waiter reads the queue, because an old etcd can lose an event (spec/watch.md D5)."""
+PLACES_MAX = 32
+"""How many keys a client has in one lock's queue. Each has a lease to renew, and makes every check
+of the queue slower."""
 
 _entered = ContextVar[tuple["_Use", ...]]("entered", default=())
 """The `with` blocks of the current context. A pool's thread can serve another request while a
@@ -51,7 +54,7 @@ class _Use:
 
     def __init__(self) -> None:
         self.session: Session | None = None
-        self.is_over = False
+        self.is_over = self.has_timed_out = False
         self.turn = Inbox[bool]()
         """Gets an item when this may have become the first of one of its queues."""
         self.waiters: _Waiters | None = None
@@ -71,14 +74,68 @@ class _Use:
 
 
 class _Waiters:
-    """The threads and tasks of a client that wait for one lock. Only the first is in the cluster's
-    queue. If all were, each would have a lease to renew, and under overload the head of that queue
-    would always be a waiter that has just timed out."""
+    """The threads and tasks of a client that wait for one lock, and their places in the cluster's
+    queue: sessions with a key. Thread-safe.
+
+    Each waiter adds a place, the first one waits at the oldest, and one that times out gives up the
+    newest. If it gave up its own, an overloaded lock would always pass to a waiter that has just
+    left."""
 
     def __init__(self, _: Transport) -> None:
         self.queue: list[_Use] = []
         self.answered_at = -math.inf
-        """When the cluster last answered a check for one of them."""
+        """When the cluster last answered a check for a waiter without a place."""
+        self._places: list[Session] = []
+        self._adding: set[_Use] = set()
+        self._lock = threading.RLock()  # a finalizer may run while it is held
+
+    @property
+    def places(self) -> list[Session]:
+        """The places that haven't ended, oldest first."""
+        return sorted((p for p in self._places if not p.is_lost), key=lambda p: p.revision)
+
+    def reserve(self, use: _Use) -> bool:
+        """Return whether the use may add a place."""
+        with self._lock:
+            if has_room := len(self.places) + len(self._adding) < PLACES_MAX:
+                self._adding.add(use)
+            return has_room
+
+    def add(self, use: _Use, place: Session) -> None:
+        with self._lock:
+            for later in self.places[:1]:
+                if later.revision > place.revision:  # the first waiter must change places
+                    later.wakeups.put(True)
+            self._places, use.session = [*self._places, place], None
+            self._adding.discard(use)
+            self._give_up(self.places[len(self.queue) :])
+
+    def take(self, use: _Use, place: Session) -> bool:
+        """End the wait with a place that holds the lock. Return False if that has ended."""
+        with self._lock:
+            if place.is_lost:
+                return False
+            self._places, use.session = [p for p in self._places if p is not place], place
+            self.leave(use, has_checked=True)
+            return True
+
+    def leave(self, use: _Use, *, has_checked: bool) -> list[Session]:
+        """End the wait, and return the places that are given up. A first waiter that hasn't checked
+        the oldest place gives that up, or cancelled waiters could pass on the lock for ever."""
+        with self._lock:
+            is_unchecked = not has_checked and self.queue[:1] == [use]
+            ended = self._give_up(self.places[:1] if is_unchecked else [])
+            self._adding.discard(use)
+            use.leave(self.queue)
+            ended += self._give_up(self.places[len(self.queue) :])
+            use.waiters = None
+            return ended
+
+    def _give_up(self, places: list[Session]) -> list[Session]:
+        for place in places:
+            place.abandon()
+        self._places = self.places
+        return places
 
     def stop_if_idle(self) -> bool:
         return True
@@ -177,54 +234,56 @@ class _Holder:
         """Raise `Unavailable` during an outage, which a wait in the client wouldn't show."""
 
     async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
+        seconds, session = GIVE_UP_SECONDS, None
+        try:
+            if session := await self._obtain(use, deadline):
+                session.is_held = True
+            return session is not None
+        except (Unavailable, GeneratorExit):
+            seconds = 0.0
+            raise
+        finally:
+            if session and is_block:
+                self._last, self._block = session, _caller()
+            elif session:
+                self._last = session
+                self._acquired.append(use)
+            else:
+                await self._end(use, seconds)
+
+    async def _obtain(self, use: _Use, deadline: float) -> Session | None:
+        """Return the session that the use holds, or None at the deadline."""
+        return (await self._new_session(use, deadline))[0]
+
+    async def _new_session(self, use: _Use, deadline: float) -> tuple[Session, Any]:
+        """Give the use a session, and return it with the result of `_begin`."""
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
         # A single try has no deadline, so the client's timeout bounds its wait for a turn.
         queued_until = deadline_in(self._client._seconds if monotonic() >= deadline else 0.0)
-        limits, seconds, is_held = self._client.transport.limits, GIVE_UP_SECONDS, False
+        limits, kind = self._client.transport.limits, (Session, self._client._endpoint)
 
         async def begin() -> Any:
             nonlocal answer_by
             answer_by = max(answer_by, min(monotonic() + ATTEMPT_SECONDS, queued_until))
             return await self._begin(session, answer_by)
 
-        try:
-            while True:
-                session = use.session = Session(self._client, self._ttl_seconds)
-                found = await limits.request(
-                    (Session, self._client._endpoint),
-                    BEGINNINGS_MAX,
-                    begin,
-                    max(answer_by, queued_until),
-                )
-                is_held = session.is_held = await self._obtain(session, found, deadline, answer_by)
-                if is_held or not session.is_lost:
-                    return is_held
-                await session.release(0.0)
-                if monotonic() + RETRY_SECONDS >= answer_by:
-                    raise self._client.transport.unavailable("the lease has ended too early")
-                await sleep(RETRY_SECONDS)
-        except (Unavailable, GeneratorExit):
-            seconds = 0.0
-            raise
-        finally:
-            if is_held and is_block:
-                self._last, self._block = session, _caller()
-            elif is_held:
-                self._last = session
-                self._acquired.append(use)
-            else:
-                await self._end(use, seconds)
+        while True:
+            session = use.session = Session(self._client, self._ttl_seconds)
+            found = await limits.request(kind, BEGINNINGS_MAX, begin, max(answer_by, queued_until))
+            if not session.is_lost:
+                return session, found
+            await self._pause_after_loss(session, answer_by)
+
+    async def _pause_after_loss(self, session: Session, answer_by: float) -> None:
+        session.abandon()
+        if monotonic() + RETRY_SECONDS >= answer_by:
+            raise self._client.transport.unavailable("the lease has ended too early")
+        await sleep(RETRY_SECONDS)
 
     async def _begin(self, session: Session, answer_by: float) -> Any:
-        """Make the requests that don't wait for other holders. `_obtain` gets the result."""
+        """Make the requests that don't wait for other holders. Raises `Unavailable` if one has no
+        response at `answer_by`."""
         await session.grant(answer_by)
-
-    async def _obtain(
-        self, session: Session, found: Any, deadline: float, answer_by: float
-    ) -> bool:
-        """Wait for whatever is held with the lease. Return False at the `deadline` or if the lease
-        ends. Raises `Unavailable` if a request has no response at `answer_by`."""
-        return not session.is_lost
 
     async def _release(self) -> bool:
         try:
@@ -241,13 +300,15 @@ class _Holder:
         with suppress(ValueError):
             self._acquired.remove(use)
         try:
+            until = deadline_in(seconds)
+            places = use.waiters.leave(use, has_checked=use.has_timed_out) if use.waiters else []
             if use.session:
                 await use.session.release(seconds)
+            for place in places:
+                await place.revoked.wait(until)
         finally:
             if self._current is use:
                 self._block = None
-            if use.waiters:
-                use.leave(use.waiters.queue)
             use.leave(self._uses)
         use.is_over = True
         return was_held
@@ -390,19 +451,44 @@ class _Queued(_Holder):
         """A comparison for `txn`, so that a write happens only while the lock is held."""
         return self._session.guard
 
-    async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
-        use.waiters = self._waiters()
-        (queue := use.waiters.queue).append(use)
-        if queue[0] is not use:
-            await self._check_cluster(deadline)
-        is_held = await use.wait_in(queue, deadline) and await super()._hold(
-            use, is_block, deadline
-        )
-        use.leave(queue)
-        return is_held
+    async def _obtain(self, use: _Use, deadline: float) -> Session | None:
+        answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
+        waiters = use.waiters = self._waiters()
+        waiters.queue.append(use)
+        may_add = monotonic() < deadline and waiters.reserve(use)
+        if waiters.queue[0] is not use:
+            if may_add:
+                waiters.add(use, (await self._new_session(use, deadline))[0])
+            else:
+                await self._check_cluster(deadline)
+        while await use.wait_in(waiters.queue, deadline):
+            if places := waiters.places:
+                place, found = places[0], None
+            else:
+                place, found = await self._new_session(use, deadline)
+                waiters.add(use, place)
+                if waiters.places[:1] != [place]:
+                    continue
+            if not (found and found.succeeded):
+                found = await self._read_queue(place, max(answer_by, deadline_in(GIVE_UP_SECONDS)))
+            keys = found.responses[-1].response_range.kvs if found.succeeded else ()
+            if len(keys) == 1 and waiters.take(use, place):
+                place.watch_key(found.header.revision)
+                return place
+            if len(keys) > 1 and not await self._wait_for(
+                place, keys[1].key, found.header, deadline
+            ):
+                break
+            if not keys or place.is_lost:
+                place.abandon()
+                if not waiters.places:
+                    await self._pause_after_loss(place, answer_by)
+        use.has_timed_out = True
+        return None
 
     def _waiters(self) -> _Waiters:
-        return self._client.transport.shared(_Waiters, (self._prefix, self._client._endpoint))
+        name = self._prefix, self._value, self._ttl_seconds, self._client._endpoint
+        return self._client.transport.shared(_Waiters, name)
 
     async def _check_cluster(self, deadline: float) -> None:
         if deadline == math.inf:
@@ -426,34 +512,20 @@ class _Queued(_Holder):
         join = txn_request(Txn((Compare(key, "create", "=", 0),), (put, Get(key)), (Get(key),)))
         join.success.add(request_range=self._newest())
         try:
-            return await repeat(self._client, lambda c: c.write(_txn, join), answer_by)
+            found = await repeat(self._client, lambda c: c.write(_txn, join), answer_by)
         except CallFailed as failure:
             if failure.code is not Code.NOT_FOUND:
                 raise
             session.end()
             return None
-
-    async def _obtain(
-        self, session: Session, found: Any, deadline: float, answer_by: float
-    ) -> bool:
-        if found is None:
-            return False
         own = found.responses[1 if found.succeeded else 0].response_range.kvs[0]
         session.revision = own.create_revision
-        check = txn_request(Txn((session.guard,)))
-        check.success.add(request_range=self._newest(session.revision))
-        while not session.is_lost:
-            queue = found.responses[-1].response_range.kvs if found.succeeded else None
-            if queue is not None and len(queue) == 1:
-                session.watch_key(found.header.revision)
-                return True
-            if queue and not await self._wait_for(session, queue[1].key, found.header, deadline):
-                return False
-            answer_by = max(answer_by, monotonic() + GIVE_UP_SECONDS)
-            found = await repeat(self._client, lambda c: c.read(_txn, check), answer_by)
-            if not found.succeeded:
-                session.end()
-        return False
+        return found
+
+    async def _read_queue(self, place: Session, answer_by: float) -> Any:
+        check = txn_request(Txn((place.guard,)))
+        check.success.add(request_range=self._newest(place.revision))
+        return await repeat(self._client, lambda c: c.read(_txn, check), answer_by)
 
     def _newest(self, revision_max: int = 0) -> rpc.RangeRequest:
         """The request for the newest two keys of the queue: a waiter and its predecessor."""
@@ -469,14 +541,14 @@ class _Queued(_Holder):
     async def _wait_for(
         self, session: Session, key: bytes, header: rpc.ResponseHeader, deadline: float
     ) -> bool:
-        """Wait until `key` may have been deleted. Return False if the lease or the time ends."""
+        """Wait until `key` or the lease may have ended. Return False at the deadline."""
         if monotonic() >= deadline:
             return False
         with closing(session.watch_deletion(key, header.revision, session.wakeups.put)):
             is_certain = await session.wakeups.take(min(deadline, deadline_in(RECHECK_SECONDS)))
         if is_certain is False:  # the watch has failed
             await sleep(RETRY_SECONDS)
-        return not session.is_lost and (is_certain is not None or monotonic() < deadline)
+        return is_certain is not None or monotonic() < deadline
 
     async def _proclaim(self, value: Text) -> None:
         put = Put(self.key, value, self.id)

@@ -169,21 +169,32 @@ class Session:
 
     async def release(self, seconds: float) -> None:
         """Revoke the lease, and wait for that for up to `seconds`. It continues afterwards."""
-        # A child process leaves its parent's lease alone. While the interpreter exits, the other
-        # threads are frozen.
-        if self._process != os.getpid() or sys.is_finalizing():
-            return
-        self.end()
-        is_granted = self.expires_at < math.inf
-        if is_granted and not self.revoked.items and not self._client.transport.is_closed:
-            self.released_at = monotonic()
-            self._keeper.start(self._keep_revoking)
+        deadline = monotonic() + seconds
+        if self._begin_release():
             try:
                 if seconds:
                     await self._revoke(min(seconds, ATTEMPT_SECONDS))
             finally:
                 self._caller_gave_up.put(None)
-            await self.revoked.wait(self.released_at + seconds)
+            await self.revoked.wait(deadline)
+
+    def abandon(self) -> None:
+        """Revoke the lease in the background."""
+        self._caller_gave_up.put(None)
+        self._begin_release()
+
+    def _begin_release(self) -> bool:
+        """End the session, and return whether its lease needs a revocation."""
+        # A child process leaves its parent's lease alone. While the interpreter exits, the other
+        # threads are frozen.
+        if self._process != os.getpid() or sys.is_finalizing():
+            return False
+        self.end()
+        if self.expires_at == math.inf or self.revoked.items or self._client.transport.is_closed:
+            return False
+        self.released_at = monotonic()
+        self._keeper.start(self._keep_revoking)
+        return True
 
     async def _keep_alive(self) -> None:
         failures, due_at = 0, self.expires_at - self.ttl_seconds * 2 / 3
@@ -195,6 +206,8 @@ class Session:
                 failures, due_at = failures + 1, self._retry_at()
                 if failures == 1 and not self._client.transport.is_closed:
                     log.warning("The lease %x can't be renewed yet: %s", self.id, failure)
+        if not self.is_held and self.released_at is None:  # its key could delay other waiters
+            self.abandon()
 
     async def _renew(self) -> float:
         """Renew the lease once, and return when to do so again."""
@@ -253,7 +266,7 @@ class Keeper(Background):
             if session.is_held:
                 log.warning("The lease %x wasn't released, and stays until it expires", session.id)
             else:
-                await session.release(0.0)
+                session.abandon()
         for session in self._sessions():
             if session.released_at is not None:
                 await session.revoked.wait(session.released_at + seconds)

@@ -395,27 +395,60 @@ async def test_lock_that_is_tried_once_waits_for_its_turn(
         assert await lock.release()
 
 
-async def test_only_the_first_waiter_of_a_client_has_a_lease(
-    member: Member, other: Client, name: str, calls: list[str]
+async def has_queue(client: Client, name: str, length: int) -> None:
+    await asyncio.to_thread(
+        wait_until, lambda: queue_length(client, name) == length, SECONDS_MAX, f"{length} keys"
+    )
+
+
+async def test_many_waiters_of_a_client_keep_their_order_with_few_leases(
+    member: Member, other: Client, name: str, calls: list[str], monkeypatch
 ) -> None:
     async def hold(number: int) -> None:
         async with etcd.lock(name, ttl_seconds=600):
             order.append(number)
-            assert queue_length(other, name) <= 2
 
+    monkeypatch.setattr("kvserver.client.concurrency.PLACES_MAX", 3)
     order: list[int] = []
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         with other.lock(name, ttl_seconds=600):
             first, *tasks = [asyncio.create_task(hold(number)) for number in range(10)]
-            await asyncio.to_thread(
-                wait_until, lambda: queue_length(other, name) > 1, SECONDS_MAX, "one waits"
-            )
+            await has_queue(other, name, 4)
             calls.clear()
-            assert not any(await asyncio.gather(*(etcd.lock(name).acquire(0) for _ in range(50))))
+            tries = (etcd.lock(name, ttl_seconds=600).acquire(n % 2 / 100) for n in range(50))
+            assert not any(await asyncio.gather(*tries))
             assert "LeaseGrantRequest" not in calls and calls.count("RangeRequest") <= 1
             first.cancel()
         await asyncio.gather(*tasks)
-    assert order == [*range(1, 10)]
+    assert order == [*range(1, 10)] and queue_length(other, name) == 0
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_waiter_that_times_out_leaves_its_place_to_the_next(
+    member: Member, other: Client, name: str, is_cancelled: bool, monkeypatch
+) -> None:
+    """Neither way of leaving costs the second waiter its turn before a later client."""
+
+    async def time_out(*_: object) -> bool:
+        return not await is_late.wait()
+
+    is_late = asyncio.Event()
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        first, second = (etcd.lock(name, ttl_seconds=600) for _ in range(2))
+        with other.lock(name, ttl_seconds=600):
+            monkeypatch.setattr(first, "_wait_for", time_out)
+            tasks = [asyncio.create_task(lock.acquire()) for lock in (first, second)]
+            await has_queue(other, name, 3)
+            await asyncio.to_thread(
+                wait_until, lambda: len(first._waiters().places) == 2, SECONDS_MAX, "both wait"
+            )
+            places = first._waiters().places
+            other.put(f"{name}/later", "")
+            (tasks[0].cancel if is_cancelled else is_late.set)()
+            await asyncio.wait(tasks[:1])
+        assert await tasks[1] and second.key == places[is_cancelled].key
+        await second.release()
+    assert queue_length(other, name) == 1
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
