@@ -471,7 +471,7 @@ class _Queued(_Holder):
                     continue
             if not (found and found.succeeded):
                 found = await self._read_queue(place, max(answer_by, deadline_in(GIVE_UP_SECONDS)))
-            keys = found.responses[-1].response_range.kvs if found.succeeded else ()
+            keys = found.responses[-1].response_range.kvs if found.succeeded else []
             if len(keys) == 1 and waiters.take(use, place):
                 place.watch_key(found.header.revision)
                 return place
