@@ -93,7 +93,6 @@ class ProtocolDetector(asyncio.Protocol):
         self._host = host_of(transport)
         context = self._context
         limits = context.limits
-        context.connections_accepted += 1
         context.pending.add(self)
         context.memory.grew(CONNECTION_BYTES)
         if self._acceptor.accept_plain:

@@ -65,7 +65,6 @@ class ServerContext:
     unused: Evictable = field(default_factory=Evictable)
     """The connections that have sent no request yet."""
     connection_closed: asyncio.Event = field(default_factory=asyncio.Event)
-    connections_accepted: int = 0
     is_draining: bool = False
     has_websocket_module: bool = False
 

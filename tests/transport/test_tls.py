@@ -342,7 +342,7 @@ async def test_event_loop_runs_between_the_handshakes_of_a_burst(
         clients = [socket.create_connection(("127.0.0.1", run.port)) for _ in range(30)]
         for client in clients:
             client.send(hello[:sent_before])
-        await run.until(lambda: run.server.context.connections_accepted == len(clients))
+        await run.until(lambda: len(run.server.context.pending) == len(clients))
         for _ in range(10 * len(clients)):
             await asyncio.sleep(0)
         for client in clients:

@@ -32,7 +32,7 @@ PARSED_BYTES = 128
 """How many bytes of WebSocket input are parsed in one step."""
 CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND = 20, 1.0
 """Rate limit for WebSocket frames without content, such as pings."""
-NORMAL, GOING_AWAY, POLICY_VIOLATION, TOO_BIG, INTERNAL = 1000, 1001, 1008, 1009, 1011
+NORMAL, GOING_AWAY, POLICY_VIOLATION, INTERNAL = 1000, 1001, 1008, 1011
 BEARER = "Bearer"
 TOKEN_COOKIE = re.compile(r";[ \t]*token=([^;]*)")
 HANDSHAKE_FIELDS = ("host", "connection", "upgrade", "sec-websocket-key", "sec-websocket-version")
