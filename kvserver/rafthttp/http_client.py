@@ -220,7 +220,9 @@ class HttpClient:
             raise PeerUnreachable(f"dial {url}: {error}") from None
         if is_secure and not self._is_allowed(transport):
             transport.abort()
-            raise PeerUnreachable(f"dial {url}: its certificate is not one of those allowed")
+            raise PeerUnreachable(
+                f"dial {url}: its certificate is revoked or not one of those allowed"
+            )
         return connection
 
     def _context(self) -> ssl.SSLContext:

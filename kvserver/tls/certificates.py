@@ -17,7 +17,7 @@ from kvserver.transport.remote import common_name_of
 from kvserver.transport.tls import TlsRefused
 
 Leaf = Mapping[str, Any]
-_PEM = b"-----BEGIN"
+_PEM_CRL = b"-----BEGIN X509 CRL"
 
 
 def common_name(leaf: Leaf) -> str:
@@ -101,19 +101,25 @@ def serial_text(serial: int) -> str:
 
 
 def revoked_serials(path: str) -> frozenset[int]:
-    """The serial numbers in a revocation list in PEM or DER. Raises `TlsError`."""
+    """The serial numbers in a file of revocation lists: several in PEM, or one in DER.
+    Raises `TlsError`."""
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
 
     data = read_file(path)
     try:
-        if _PEM in data:
-            crl = x509.load_pem_x509_crl(data)
-        else:
-            crl = x509.load_der_x509_crl(data)
-        return frozenset(revoked.serial_number for revoked in crl)
+        lists = [x509.load_pem_x509_crl(_PEM_CRL + rest) for rest in data.split(_PEM_CRL)[1:]]
+        lists = lists or [x509.load_der_x509_crl(data)]
+        return frozenset(revoked.serial_number for crl in lists for revoked in crl)
     except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise TlsError(f"cannot use the CRL file {path!r}: {error}") from None
+
+
+def refuse_revoked(tls: ssl.SSLObject, revoked: frozenset[int]) -> None:
+    """Raise `TlsRefused` if a certificate in the peer's chain has a `revoked` serial number."""
+    for serial in presented_serials(tls):
+        if serial in revoked:
+            raise TlsRefused(f"transport: certificate serial {serial_text(serial)} revoked")
 
 
 def name_is_allowed(leaf: Leaf, names: Iterable[str], hosts: Iterable[str]) -> bool:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import ssl
 
-from kvserver.tls.certificates import name_is_allowed
+from kvserver.tls.certificates import name_is_allowed, refuse_revoked, revoked_serials
 from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsSettings, Warn
+from kvserver.transport.tls import TlsRefused
 
 
 class ClientTls:
@@ -21,6 +22,8 @@ class ClientTls:
         self._settings = settings
         self._warn = warn
         self._context: Reloading[ssl.SSLContext] | None = None
+        crl = "" if settings.is_empty else settings.crl_file
+        self._revoked = Reloading((crl,), lambda: revoked_serials(crl), warn) if crl else None
         # Default settings can't be invalid and are seldom used, and reading the machine's CAs
         # takes a tenth of a member's start.
         if settings != TlsSettings():
@@ -32,8 +35,14 @@ class ClientTls:
             self._context = Reloading(files, self._settings.client_context, self._warn)
         return self._context.value()
 
-    def is_allowed(self, tls: ssl.SSLObject | ssl.SSLSocket) -> bool:
-        """Whether the server's certificate has a common name or host that the TLS flags allow."""
+    def is_allowed(self, tls: ssl.SSLObject) -> bool:
+        """Whether the server's certificate has a common name or host that the TLS flags allow,
+        and isn't revoked."""
+        if self._revoked is not None:
+            try:
+                refuse_revoked(tls, self._revoked.value())
+            except TlsRefused:
+                return False
         settings = self._settings
         names, hosts = settings.allowed_cns, settings.allowed_hostnames
         if not names and not hosts:

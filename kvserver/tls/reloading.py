@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
-from kvserver.tls.settings import TlsError, Warn
+from kvserver.tls.settings import Warn
 
 T = TypeVar("T")
 Signature = tuple[tuple[int, int, int, int] | None, ...]
@@ -30,7 +30,7 @@ class Reloading(Generic[T]):
             self._last_signature = seen
             try:
                 self._value = self._load()
-            except TlsError as error:
+            except Exception as error:  # no content of a file may stop a running member
                 self._warn(
                     "cannot use changed TLS files; going on with the former ones",
                     files=list(self._paths),

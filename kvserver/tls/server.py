@@ -7,9 +7,8 @@ from collections.abc import Sequence
 
 from kvserver.tls.certificates import (
     name_is_allowed,
-    presented_serials,
+    refuse_revoked,
     revoked_serials,
-    serial_text,
 )
 from kvserver.tls.origin import Resolver, SystemResolver, check_origin
 from kvserver.tls.reloading import Reloading
@@ -85,11 +84,7 @@ class ServerTls:
         if not name_is_allowed(leaf, settings.allowed_cns, settings.allowed_hostnames):
             raise TlsRefused(NOT_ALLOWED)
         if self._revoked is not None:
-            revoked = self._revoked.value()
-            for serial in presented_serials(tls):
-                if serial in revoked:
-                    text = serial_text(serial)
-                    raise TlsRefused(f"transport: certificate serial {text} revoked")
+            refuse_revoked(tls, self._revoked.value())
         if self._checks_origin:
             await check_origin(leaf, remote, self._resolver)
 

@@ -128,7 +128,7 @@ class TlsSettings(NamedTuple):
             return
         data = read_file(path)
         try:
-            context.load_verify_locations(cadata=data.decode("ascii", "replace"))
+            context.load_verify_locations(cadata=data.decode("ascii", "ignore"))
         except (ssl.SSLError, ValueError) as error:
             raise TlsError(f"cannot use the CA file {path!r}: {error}") from None
 

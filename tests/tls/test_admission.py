@@ -119,6 +119,27 @@ def test_hostname_check_does_not_raise_on_invalid_names_in_a_certificate(
 # -- revocation (rule 7)
 
 
+def test_crl_file_with_several_lists_is_read_completely_or_rejected(tmp_path: Path) -> None:
+    revoked = [(ca, ca.issue("alice")) for ca in (Authority(), Authority())]
+    crl = tmp_path / "crl"
+    crl.write_bytes(b"".join(ca.revoke(user).public_bytes(Encoding.PEM) for ca, user in revoked))
+    assert revoked_serials(str(crl)) == {user.serial for _, user in revoked}
+    crl.write_bytes(crl.read_bytes()[:-50])
+    with pytest.raises(TlsError):
+        revoked_serials(str(crl))
+
+
+def test_revoked_certificate_is_refused_on_outgoing_connections(files: Files) -> None:
+    peer, crl = files.authority.issue("server", "127.0.0.1"), files.directory / "crl"
+    peer.write(files.directory, "server")
+    _, client_side = handshake(ServerTls(files.settings(), Warnings([])).context(), files.client())
+    crl.write_bytes(files.authority.revoke(SAMPLE).public_bytes(Encoding.DER))
+    tls = ClientTls(files.settings(trusted_ca_file=str(files.ca), crl_file=str(crl)), Warnings([]))
+    assert tls.is_allowed(client_side)
+    crl.write_bytes(files.authority.revoke(peer).public_bytes(Encoding.PEM))
+    assert not tls.is_allowed(client_side)
+
+
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
 async def test_revoked_certificates_are_refused_and_the_revocation_list_is_reloaded(
     files: Files, encoding: Encoding

@@ -9,6 +9,7 @@ import pytest
 from cryptography import x509
 
 from kvserver.tls import ClientTls, ServerTls, TlsSettings
+from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsError
 from tests.tls.handshakes import Files, Warnings, admitted, handshake
 
@@ -127,3 +128,17 @@ def test_system_cas_are_loaded_at_the_first_connection(
     client_tls = ClientTls(TlsSettings(), print)
     assert not loaded
     assert [client_tls.context()] == loaded
+
+
+async def test_ca_file_with_a_non_ascii_comment_is_used(files: Files) -> None:
+    files.ca.write_bytes("# München\n".encode() + files.authority.certificate)
+    tls = ServerTls(files.settings(trusted_ca_file=str(files.ca)), Warnings([]))
+    await admitted(tls, files.client(files.authority.issue("alice")))
+
+
+def test_previous_value_stays_in_use_after_an_unexpected_error(tmp_path: Path) -> None:
+    path, warnings = tmp_path / "number", Warnings([])
+    path.write_text("1")
+    number = Reloading([str(path)], lambda: int(path.read_text()), warnings)
+    path.write_text("one")
+    assert (number.value(), len(warnings.lines)) == (1, 1)
