@@ -87,7 +87,9 @@ class EndpointGuard:
         """Return the ID of the endpoint's cluster; 0 if it is unknown."""
 
         def ask(select_method: MethodSelector, request: object) -> int:
-            call = self._transport.start_call(endpoint, select_method, request, seconds)
+            call = self._transport.start_call(
+                endpoint, select_method, request, seconds, is_probe=True
+            )
             return int(call.result().header.cluster_id)
 
         with suppress(grpc.RpcError, grpc.FutureCancelledError, CallFailed):

@@ -201,7 +201,9 @@ class Observer:
         def start_read(endpoint: Endpoint) -> Any:
             request = rpc_pb2.RangeRequest(key=b"health", count_only=True)
             start = self._transport.start_call
-            return start(endpoint, lambda s: s.kv.Range, request, seconds, REQUIRE_LEADER)
+            return start(
+                endpoint, lambda s: s.kv.Range, request, seconds, REQUIRE_LEADER, is_probe=True
+            )
 
         leaderless: set[Endpoint] = set()
         reads = HedgedRead(endpoints, start_read, hedge_seconds=HEDGE_SECONDS)
@@ -228,7 +230,7 @@ class Observer:
                 return self._request_statuses([result.endpoint for result in results], seconds)
             except CallFailed as error:
                 failure = error
-        # Status also accepts a client certificate, but with a wrong password nothing else works.
+        # Status may need no token, but with a wrong password nothing else works.
         is_affected = _is_from_server if cause_of(failure) is Cause.CREDENTIALS else _needs_token
         failed = partial(replace, response=None, failure=failure)
         return [failed(result) if is_affected(result) else result for result in results]

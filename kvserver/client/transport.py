@@ -257,8 +257,13 @@ class Transport:
         seconds: float,
         metadata: Metadata = (),
         loop: Loop = None,
+        *,
+        is_probe: bool = False,
     ) -> Any:
-        """Start a call to one endpoint and return gRPC's future, or a task of `loop`."""
+        """Start a call to one endpoint and return gRPC's future, or a task of `loop`. A probe only
+        checks the member and gives the user no data, so it may run as the certificate's user."""
+        if not is_probe:
+            metadata = self._as_user(metadata)
         pool, stubs = self._take(endpoint, select_method, loop)
         return self._start(endpoint, pool, stubs, select_method, request, seconds, metadata)
 
@@ -300,7 +305,7 @@ class Transport:
     ) -> Any:
         """Start a streaming call to `endpoint` and return gRPC's response iterator. `requests` is
         one request or an iterator of requests. The iterator raises gRPC's errors."""
-        metadata = (*self.metadata(), *metadata)
+        metadata = self._as_user((*self.metadata(), *metadata))
         pool, stubs = self._take(endpoint, select_method, None)
         with self._calling(endpoint):
             call = select_method(stubs)(requests, timeout=seconds, metadata=metadata)
@@ -617,7 +622,9 @@ class Transport:
         """Start a Status call to check whether `endpoint` is reachable, and return its future."""
         request, seconds = rpc_pb2.StatusRequest(), self._probe_seconds(endpoint)
         metadata = self._token_metadata()
-        return self.start_call(endpoint, _urgent_status, request, seconds, metadata, loop)
+        return self.start_call(
+            endpoint, _urgent_status, request, seconds, metadata, loop, is_probe=True
+        )
 
     def _probe_seconds(self, endpoint: Endpoint) -> float:
         if len(self.config.endpoints) > 1 and self._has_failed(endpoint):
@@ -653,7 +660,7 @@ class Transport:
             if not metadata and monotonic() >= self._auth_is_off_until:
                 metadata = await self._signed_in(deadline)
             try:
-                return await send(metadata)
+                return await send(self._as_user(metadata))
             except CallFailed as error:
                 if not is_token_expired(error):
                     raise
@@ -667,6 +674,14 @@ class Transport:
                     ) from None
             await sleep(pause)
         raise AssertionError
+
+    def _as_user(self, metadata: Metadata) -> Metadata:
+        """Keep a user's call that has no token from running as the client certificate's user.
+        Members ignore the certificate of a call with the gateway's header. An invalid token would
+        do the same, but older etcd releases reject it even while authentication is off."""
+        if self.config.user and self.config.tls_certificate and "token" not in dict(metadata):
+            return (*metadata, ("grpcgateway-accept", "*/*"))
+        return metadata
 
     def _token_metadata(self) -> Metadata:
         token = self.config.token or self._token

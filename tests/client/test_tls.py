@@ -13,8 +13,10 @@ from typing import Any
 import click
 import pytest
 
-from kvserver.client import Client, ClientConfig, TlsFailed
+from kvserver.admin.fan_out import fan_out
+from kvserver.client import Client, ClientConfig, Denied, TlsFailed
 from kvserver.client.tls import tls_problem
+from kvserver.proto import rpc_pb2
 from kvserver.tools.kvctl.connection import OPTIONS, CtlSettings, client_config
 from tests.support.certificates import Authority
 from tests.support.clusters import running_cluster
@@ -158,3 +160,38 @@ def test_unusable_files_are_rejected_before_connecting(tmp_path) -> None:
         Client(ca_file=tmp_path / "missing")
     with pytest.raises(TypeError, match="'cacert'"):
         Client(cacert=certificate)
+
+
+@pytest.mark.parametrize("sign_in", ["skipped", "failed"])
+def test_user_without_a_token_does_not_act_as_the_certificate(
+    tls_server: TlsServer, request, monkeypatch, sign_in: str
+) -> None:
+    monkeypatch.setattr("kvserver.client.transport.WELL_SECONDS", 3600)
+    admin = Client(tls_server.address, **tls_server.options)
+    client = Client(tls_server.address, user="eve", password="wrong", **tls_server.options)
+    request.addfinalizer(admin.close)
+    request.addfinalizer(client.close)
+    client.put("secret", "value")  # the client notes that authentication is off
+    endpoints = admin.config.endpoints
+    auth = admin.transport.stubs(endpoints[0]).auth
+    for name in ("root", "ada"):
+        auth.UserAdd(rpc_pb2.AuthUserAddRequest(name=name, options={"no_password": True}))
+        auth.UserGrantRole(rpc_pb2.AuthUserGrantRoleRequest(user=name, role="root"))
+    auth.AuthEnable(rpc_pb2.AuthEnableRequest())
+
+    def without_quorum(_deadline: float) -> None:
+        raise client.transport.unavailable()
+
+    try:
+        if sign_in == "skipped":
+            with pytest.raises(Denied):
+                client.get("secret")
+        else:
+            monkeypatch.setattr(client.transport, "_authenticate", without_quorum)
+            read = rpc_pb2.RangeRequest(key=b"secret", serializable=True)
+            [result] = fan_out(client, endpoints, lambda s: s.kv.Range, read, 60)
+            assert "user name is empty" in str(result.failure)
+    finally:
+        auth.AuthDisable(rpc_pb2.AuthDisableRequest())
+        for name in ("root", "ada"):
+            auth.UserDelete(rpc_pb2.AuthUserDeleteRequest(name=name))
