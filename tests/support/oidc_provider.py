@@ -22,7 +22,8 @@ CLIENT, PASSWORD = "keydeck", "secret"
 
 
 class Provider(ThreadingHTTPServer):
-    """The provider's HTTP server. `people` maps each subject to its claims."""
+    """The provider's HTTP server. `people` maps each subject to its ID token's claims, of which
+    `user_info` is the response of the UserInfo endpoint."""
 
     def __init__(self, people: Mapping[str, Mapping[str, Any]]) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -52,6 +53,9 @@ class _Handler(BaseHTTPRequestHandler):
             answer = urlencode({"code": code, "state": query["state"]})
             self.send_header("Location", f"{query['redirect_uri']}?{answer}")
             self.end_headers()
+        elif path == "/userinfo":
+            subject = self.headers["Authorization"].removeprefix("Bearer ")
+            self._answer({"sub": subject, **self.server.people[subject].get("user_info", {})})
         elif path == "/keys":
             self._answer({"keys": [self.server.key.as_dict(private=False)]})
         else:
@@ -60,6 +64,7 @@ class _Handler(BaseHTTPRequestHandler):
                     "issuer": issuer,
                     "authorization_endpoint": f"{issuer}/authorize",
                     "token_endpoint": f"{issuer}/token",
+                    "userinfo_endpoint": f"{issuer}/userinfo",
                     "jwks_uri": f"{issuer}/keys",
                     "response_types_supported": ["code"],
                     "subject_types_supported": ["public"],
@@ -92,7 +97,7 @@ class _Handler(BaseHTTPRequestHandler):
             **self.server.people[authorization["sub"]],
         }
         token = jwt.encode({"alg": "RS256", "kid": "one"}, claims, self.server.key)
-        self._answer({"access_token": "x", "token_type": "Bearer", "id_token": token})
+        self._answer({"access_token": claims["sub"], "token_type": "Bearer", "id_token": token})
 
     def _answer(self, content: Mapping[str, Any], status: int = 200) -> None:
         body = json.dumps(content).encode()

@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from django import forms
+from django.contrib.auth import SESSION_KEY
 from django.contrib.auth.password_validation import validate_password
+from django.contrib.sessions.models import Session
 from django.db import transaction
+from django.utils import timezone
 
 from console.domain.roles import Role
 from console.models import Account, Cluster, ClusterGrant
@@ -94,6 +97,8 @@ class AccountForm(Form):
         account, data = self.account, self.cleaned_data
         account.is_admin, account.is_active = data["is_admin"], data.get("is_active", True)
         account.save()
+        if "is_active" in self.changed_data:
+            _end_sessions(account)
         for cluster, field in self.grants:
             if role := data[field.name]:
                 ClusterGrant.objects.update_or_create(
@@ -101,3 +106,9 @@ class AccountForm(Form):
                 )
             else:
                 account.grants.filter(cluster=cluster).delete()
+
+
+def _end_sessions(account: Account) -> None:
+    for session in Session.objects.filter(expire_date__gt=timezone.now()):
+        if session.get_decoded().get(SESSION_KEY) == str(account.pk):
+            session.delete()

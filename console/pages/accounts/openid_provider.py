@@ -17,6 +17,10 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 from joserfc.errors import JoseError
 
+from console.domain.accounts.group_roles import EVERYBODY
+
+USER_INFO_SECONDS = 30
+
 
 class ProviderError(Exception):
     """The provider is unreachable or has rejected the request."""
@@ -32,7 +36,22 @@ def redirect_to_provider(request: HttpRequest, callback_url: str) -> HttpRespons
 def claims_of(request: HttpRequest) -> dict[str, Any]:
     """Return the user's claims for the provider's callback request. Raises `ProviderError`."""
     with _as_provider_error():
-        claims: dict[str, Any] = _client().authorize_access_token(request)["userinfo"]
+        client = _client()
+        # authlib reports the URL's error text before it checks the state.
+        if not client.framework.get_state_data(request.session, request.GET.get("state")):
+            raise ProviderError("it has expired or was started in another browser")
+        token = client.authorize_access_token(request)
+        claims: dict[str, Any] = token["userinfo"]  # only the ID token's claims
+        audience = claims["aud"]
+        if client.client_id not in (audience if isinstance(audience, list) else [audience]):
+            raise ProviderError("the ID token is for another application")
+        needs_groups = any(rule.group != EVERYBODY for rule in settings.OIDC_ROLES)
+        has_endpoint = "userinfo_endpoint" in client.load_server_metadata()
+        if needs_groups and has_endpoint and settings.OIDC_GROUPS_CLAIM not in claims:
+            user_info = client.userinfo(token=token, timeout=USER_INFO_SECONDS)
+            if user_info["sub"] != claims["sub"]:
+                raise ProviderError("the UserInfo response is for another user")
+            return {**user_info, **claims}
         return claims
 
 

@@ -90,7 +90,8 @@ def name_of(claims: Mapping[str, Any]) -> str:
 def account_of(claims: Mapping[str, Any]) -> Account:
     """Return the account for these claims, creating it if needed, and update its roles."""
     groups = claims.get(settings.OIDC_GROUPS_CLAIM) or []
-    access = access_of(settings.OIDC_ROLES, [groups] if isinstance(groups, str) else groups)
+    groups = groups if isinstance(groups, list | dict) else [groups]
+    access = access_of(settings.OIDC_ROLES, [name for name in groups if isinstance(name, str)])
     identity = f"{claims.get('iss', settings.OIDC_ISSUER)}|{claims['sub']}"
     if not access.is_any:
         for former in Account.objects.filter(identity=identity):

@@ -18,6 +18,12 @@ from tests.support.oidc_provider import CLIENT, PASSWORD, running_provider
 
 pytestmark = pytest.mark.django_db
 PEOPLE = {"ada": ["platform"], "bob": ["shop", "other"], "eve": [], "bob ": ["shop"]}
+UNUSUAL_CLAIMS: dict[str, Any] = {
+    "groups-in-user-info": {"user_info": {"groups": ["platform"]}},
+    "other-user-info": {"user_info": {"sub": "ada", "groups": ["platform"]}},
+    "other-audience": {"aud": f"{CLIENT}-2", "azp": CLIENT, "groups": ["platform"]},
+    "group-objects": {"groups": [{"name": "platform"}]},
+}
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +31,7 @@ def provider() -> Iterator[str]:
     people = {
         name: {"preferred_username": name, "groups": groups} for name, groups in PEOPLE.items()
     }
-    with running_provider(people) as server:
+    with running_provider(people | UNUSUAL_CLAIMS) as server:
         yield server.issuer
 
 
@@ -116,6 +122,33 @@ def test_id_token_with_another_nonce_is_rejected() -> None:
 def test_sso_callback_without_a_started_sign_in_is_rejected() -> None:
     response = Browser().get(reverse("sso_end"), {"code": "x", "state": "y"})
     assert response.status_code == 401
+
+
+@pytest.mark.parametrize(
+    ("name", "status"),
+    [
+        ("groups-in-user-info", 302),
+        ("other-user-info", 401),
+        ("other-audience", 401),
+        ("group-objects", 403),
+    ],
+)
+def test_sso_with_unusual_claims_admits_only_verified_groups(name: str, status: int) -> None:
+    assert sign_in(name).status_code == status
+
+
+def test_sso_error_text_without_a_started_sign_in_is_not_shown() -> None:
+    response = Browser().get(reverse("sso_end"), {"error": "x", "error_description": "Call 555"})
+    assert response.status_code == 401 and "Call 555" not in response.text
+
+
+def test_account_that_is_enabled_again_has_no_sessions() -> None:
+    admin, browser = sign_in("ada").client, sign_in("bob").client
+    url = reverse("account", args=[Account.objects.get(username="bob").pk])
+    for form, status in (({"is_active": "on"}, 200), ({}, 302), ({"is_active": "on"}, 302)):
+        admin.post(url, form)
+        assert browser.get(reverse("password")).status_code == status
+    assert sign_in("bob").status_code == 302
 
 
 def test_unreachable_sso_provider_is_reported(settings: Any) -> None:
