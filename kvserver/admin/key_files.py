@@ -7,7 +7,6 @@ batches.py."""
 from __future__ import annotations
 
 import base64
-import binascii
 import json
 import re
 from collections.abc import Iterator
@@ -29,6 +28,10 @@ INFORMATIONAL_FIELDS = {"create_revision", "mod_revision", "version"}
 
 class KeyFileError(ValueError):
     """The file is not a valid export; the message says where and why."""
+
+    def __init__(self, message: str) -> None:
+        # Text that is quoted from the file may contain surrogates, which can't be printed.
+        super().__init__(message.encode(errors="backslashreplace").decode())
 
 
 class KeyValue(Protocol):
@@ -139,6 +142,10 @@ def _yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
         raise KeyFileError(f"{where}no YAML: {problem}") from None
     except UnicodeDecodeError:
         raise KeyFileError("the file is not UTF-8") from None
+    except KeyFileError:
+        raise
+    except (ValueError, OverflowError) as error:  # PyYAML doesn't check the range of escapes
+        raise KeyFileError(f"no YAML: {error}") from None
 
 
 def _mappings(events: Iterator[Any]) -> Iterator[tuple[int, Any]]:
@@ -195,7 +202,7 @@ def _bytes(fields: dict[str, Any], name: str, line: int) -> bytes:
         raise KeyFileError(f"line {line}: {given[0]} is text, in quotes")
     try:
         return text.encode() if given[0] == name else base64.b64decode(text, validate=True)
-    except (binascii.Error, UnicodeEncodeError):
+    except ValueError:
         raise KeyFileError(f"line {line}: {given[0]} is not what it says it is") from None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -31,12 +32,12 @@ def file_of(cluster: Cluster, name: str) -> Path:
     """Return the path of the cluster's snapshot file `name`. Raises ArchiveError if the file
     doesn't exist or `name` contains a directory."""
     snapshots: Archive = archive()
-    if not name or "/" in name or name.startswith("."):
+    if not name or "/" in name or "\0" in name or name.startswith("."):
         raise ArchiveError(f"{name[:80]!r} is not a snapshot of this cluster")
     rows = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
     saved = (row.file for row in rows if row.name == name)
     path = snapshots.path(next(saved, f"{cluster.snapshot_directory}/{name}"))
-    if not path.is_file():
+    if not os.path.isfile(path):  # `Path.is_file` raises if the name is too long
         raise ArchiveError(f"{name[:80]!r} was not found")
     return path
 

@@ -137,7 +137,9 @@ def test_interrupted_backup_indexing_leaves_no_index_file(tmp_path) -> None:
     assert list(index_path(snapshot).parent.iterdir()) == []
 
 
-@pytest.mark.parametrize("name", ["", "../x.db", "one/x.db", "/etc/passwd", ".index", "gone.db"])
+@pytest.mark.parametrize(
+    "name", ["", "../x.db", "one/x.db", "/etc/passwd", ".index", "gone.db", "a\0", "a" * 300]
+)
 def test_snapshot_file_name_cannot_escape_the_snapshot_directory(cluster, olga, name: str) -> None:
     with pytest.raises(ArchiveError):
         file_of(cluster, name)
