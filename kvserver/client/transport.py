@@ -96,8 +96,6 @@ don't notice it."""
 SLOW_SECONDS = 60.0
 """For how long after a slow read all reads are hedged from their start."""
 CALL_SECONDS_MIN = 0.05
-CANCELLED_SECONDS_MIN = 0.01
-"""A call that is cancelled earlier says nothing about its member."""
 COPY_SECONDS_MIN = 0.2
 CALLS_MAX = 100
 """How many calls of one method an event loop, or the thread of the leases, has in progress."""
@@ -129,7 +127,7 @@ class Transport:
         self._failed_until: dict[Endpoint, float] = {}
         self._token: str | None = None
         self._has_signed_in = False
-        self._auth_is_off_until = self._slow_until = 0.0
+        self._auth_is_off_until = self._slow_until = self._checked_until = 0.0
         self._begin_in_process()
         _transports.add(self)
 
@@ -348,7 +346,7 @@ class Transport:
                 raise _closed(endpoint, is_sent_write=is_write) from None
             if monotonic() >= stubs.well_until:  # the caller's timeouts may be shorter than ours
                 stubs.fail()
-            self._pass_over(endpoint, began_at=deadline - seconds)
+            self._suspect(endpoint, request)
             pool.release(stubs, None, is_cancelled=True)
             raise
         pool.release(stubs, None)
@@ -398,7 +396,7 @@ class Transport:
         endpoints: list[Endpoint],
         failures: dict[Endpoint, CallFailed],
     ) -> tuple[Endpoint, Any]:
-        loop, is_patient, began_at = grpc_loop(), self._is_patient(deadline), monotonic()
+        loop, is_patient = grpc_loop(), self._is_patient(deadline)
         latest: dict[Endpoint, tuple[Any, Stubs]] = {}
 
         def give_up(endpoint: Endpoint) -> None:
@@ -449,7 +447,7 @@ class Transport:
                         read.retry(endpoint, HEDGE_SECONDS, is_optional=True)
         except asyncio.CancelledError:
             for endpoint in latest:
-                self._pass_over(endpoint, began_at)
+                self._suspect(endpoint, request)
             raise
         finally:
             read.close()
@@ -595,12 +593,18 @@ class Transport:
         if pool := self._pools.get((endpoint, None, False)):
             pool.current.fail()
 
-    def _pass_over(self, endpoint: Endpoint, began_at: float) -> None:
-        """Prefer the next endpoint after a caller has cancelled a call, because its own timeout may
-        end each call before this client would fail over."""
-        first, *others = self._in_order(())
-        if first == endpoint and others and monotonic() - began_at >= CANCELLED_SECONDS_MIN:
-            self._preferred = others[0]
+    def _suspect(self, endpoint: Endpoint, request: Any) -> None:
+        """Check a member in the background after a caller has cancelled a call, because the
+        caller's own timeout may end each call before this client would fail over."""
+
+        def check() -> None:
+            if self.has_better_than(endpoint, getattr(request, "key", b"") or b"\0"):
+                self._mark_failed(endpoint)
+
+        if len(self.config.endpoints) > 1 and monotonic() >= self._checked_until:
+            self._checked_until = monotonic() + self.config.connect_seconds
+            with suppress(RuntimeError):  # the interpreter exits
+                in_thread(check)
 
     def _mark_failed(self, endpoint: Endpoint) -> None:
         self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS

@@ -17,6 +17,7 @@ from kvserver.client.errors import NO_CONNECTION
 from kvserver.client.stubs import Pool, Stubs
 from kvserver.errors import NoLeader
 from kvserver.proto import rpc_pb2
+from tests.support.servers import wait_until
 
 TIMEOUT = CallFailed(Code.DEADLINE_EXCEEDED, "", "", was_sent=True)
 REFUSED = CallFailed(Code.UNAVAILABLE, NO_CONNECTION, "", was_sent=True)
@@ -102,17 +103,20 @@ def test_interceptors_of_tracing_libraries_are_bypassed(
 
 
 @pytest.mark.parametrize(("method", "argument"), [("get", "k"), ("renew_lease", 7)])
-async def test_silent_endpoint_is_tried_last_after_the_callers_own_timeout(
+async def test_member_is_left_after_the_callers_own_timeout_only_for_a_better_one(
     member: Member, method: str, argument: object, monkeypatch
 ) -> None:
     monkeypatch.setattr("kvserver.client.transport.HEDGE_SECONDS", 3600)
-    monkeypatch.setattr("kvserver.client.transport.CANCELLED_SECONDS_MIN", 0)
+    is_checked = threading.Event()
     async with AsyncClient([member.address, "127.0.0.1:1"]) as etcd:
+        monkeypatch.setattr(etcd.transport, "has_better_than", lambda *_: is_checked.wait(60))
         await getattr(etcd, method)(argument)
         member.fault = "silence"
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(getattr(etcd, method)(argument), 0.05)
-        assert etcd.transport._in_order(())[0].port == 1
+        assert etcd.transport._in_order(())[0].port != 1
+        is_checked.set()
+        wait_until(lambda: etcd.transport._in_order(())[0].port == 1, 60, "the member is left")
 
 
 def test_read_leaves_a_silent_connection_to_the_only_endpoint(
