@@ -297,9 +297,10 @@ def _spread(spec: ClusterSpec) -> Manifest:
     }
 
 
-def shared_objects(spec: ClusterSpec, voters: int) -> list[Manifest]:
+def shared_objects(spec: ClusterSpec, voters: int, selected: Iterable[str]) -> list[Manifest]:
     """Return the manifests that all members share: the Services for pod names and for clients, and
-    a PodDisruptionBudget that protects a quorum of `voters` (spec/operator.md R1, R9)."""
+    a PodDisruptionBudget that protects a quorum of `voters` (spec/operator.md R1, R9). `selected`
+    names the pods that have the label `VOTER`."""
     peers = {
         "clusterIP": "None",
         "publishNotReadyAddresses": True,
@@ -317,10 +318,13 @@ def shared_objects(spec: ClusterSpec, voters: int) -> list[Manifest]:
         "minAvailable": voters if is_growing else max(voters - 1, 0),
         "selector": {"matchLabels": clients["selector"]},
     }
+    disruption = _object(spec, "policy/v1", "PodDisruptionBudget", spec.name, budget)
+    # Kubernetes counts the pods again when the budget changes, but not when one loses the label.
+    disruption["metadata"]["annotations"] = {"keydeck.dev/pods": ",".join(sorted(selected))}
     return [
         _object(spec, "v1", "Service", spec.name, peers),
         _object(spec, "v1", "Service", f"{spec.name}-client", clients),
-        _object(spec, "policy/v1", "PodDisruptionBudget", spec.name, budget),
+        disruption,
     ]
 
 

@@ -146,7 +146,8 @@ class Reconciler:
         """Apply the Services, the disruption budget and the certificates. The budget follows the
         previous status, so it rises before a pod is labeled as a voter, and falls afterwards."""
         voters = sum(not member.get("learner") for member in last.get("members", []))
-        shared = manifests.shared_objects(spec, voters or spec.replicas)
+        selected = (i.name for i in observed.state.instances if i.pod and i.pod.has_clients)
+        shared = manifests.shared_objects(spec, voters or spec.replicas, selected)
         names = [i.name for i in observed.state.instances if not i.is_retired or i.pod]
         needed = identities(spec, names) if spec.has_tls else {}
         now = self._clock.monotonic()

@@ -61,6 +61,18 @@ def test_disruption_budget_follows_the_actual_voters(
     assert budget["minAvailable"] == needed and VOTER in budget["selector"]["matchLabels"]
 
 
+def test_disruption_budget_changes_when_a_pod_leaves_it() -> None:
+    api, seen = FakeApi(), []
+    restarted(api)
+    for label in ({VOTER: "true"}, {}):
+        labels = api.stored["Pod", "c-a"]["metadata"]["labels"]
+        labels.pop(VOTER, None)
+        labels |= label
+        api.reconcile_cluster("c")
+        seen += api.stored["PodDisruptionBudget", "c"]["metadata"].get("annotations", {}).values()
+    assert seen == ["c-a", ""]
+
+
 def test_quota_above_the_volume_size_is_reported_in_the_status_and_the_metrics() -> None:
     api = FakeApi()
     restarted(api, options={"quota-backend-bytes": "9Gi"})
