@@ -111,9 +111,9 @@ def calls(monkeypatch) -> Iterator[list[str]]:
         record(pick, request)
         return real_call(self, endpoint, pick, request, *rest, **named)
 
-    def begin(self, endpoint, pick, request, *rest):
+    def begin(self, endpoint, pick, request, *rest, **named):
         record(pick, request)
-        return real_begin(self, endpoint, pick, request, *rest)
+        return real_begin(self, endpoint, pick, request, *rest, **named)
 
     def stream(self, *rest, **named):
         recorded.append("stream")

@@ -207,8 +207,8 @@ def test_stopped_member_does_not_delay_pages(
     ends: list[grpc.StatusCode] = []
     begin = Transport.start_call
 
-    def record(*args):
-        call = begin(*args)
+    def record(*args, **named):
+        call = begin(*args, **named)
         call.add_done_callback(lambda ended: ends.append(ended.code()))
         return call
 
