@@ -14,6 +14,7 @@ import pytest
 from kvserver.client import CallFailed
 from kvserver.errors import RequestTooLarge, ResponseTooLarge, TooManyOps
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.rpc.services.kv import KVService
 from kvserver.storage.mvcc import txn_cost
 from kvserver.storage.mvcc.range_cursor import Cursor
 from kvserver.storage.mvcc.txn import Choice, execute
@@ -117,6 +118,24 @@ async def test_watchers_get_a_long_deletion_with_the_other_changes_of_its_transa
     found = {r.watch_id: [event.kv.key for event in r.events] for r in await until(stream, b"z")}
     in_order = [b"b", *KEYS[2000:], b"a", KEYS[5], *KEYS[:5], *KEYS[6:2000]]
     assert found == {0: in_order, 1: [b"b", b"a"]}
+
+
+@pytest.mark.parametrize("target", ["KEY", "MOD"])
+async def test_range_stream_fails_when_a_snapshot_replaces_the_store(
+    member: Member, target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real = KVService._next_chunk
+
+    async def next_chunk(service: KVService, *arguments) -> bytes:
+        chunk = await real(service, *arguments)
+        service._sliced_reads.store_generation += 1
+        return chunk
+
+    await put(member, *KEYS[:50])
+    monkeypatch.setattr(KVService, "_next_chunk", next_chunk)
+    with pytest.raises(grpc.aio.AioRpcError, match="leader changed"):
+        async for _ in member.kv.RangeStream(Range(**ALL_KEYS, sort_target=target)):
+            pass
 
 
 async def test_unread_sorted_streams_block_no_others_and_the_oldest_makes_room(

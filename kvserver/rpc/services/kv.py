@@ -295,11 +295,11 @@ class KVService:
             auth_revision = self._auth.revision
             await self._member.scheduler.requests.next_turn()  # many streams may begin at once
             if request.sort_target == rpc_pb2.RangeRequest.KEY:
-                chunks = range_stream(self._store, request, self._member.header)
+                chunks = self._chunks(request)
                 chunk = await self._next_chunk(chunks, auth_revision)
             else:
                 async with self._sorting:  # never held while waiting for the client
-                    chunks = range_stream(self._store, request, self._member.header)
+                    chunks = self._chunks(request)
                     self._count_sorted_keys(request)
                     chunk = await self._next_chunk(chunks, auth_revision)
             while chunk:
@@ -309,6 +309,14 @@ class KVService:
                 await self._member.scheduler.requests.next_turn()
                 chunk = await self._next_chunk(chunks, auth_revision)
             return
+
+    def _chunks(self, request: rpc_pb2.RangeRequest) -> Iterator[bytes | list[bytes]]:
+        """Run a RangeStream. Like other long reads, it fails if a snapshot replaces the store."""
+        generation = self._sliced_reads.store_generation
+        for chunk in range_stream(self._store, request, self._member.header):
+            yield chunk
+            if self._sliced_reads.store_generation != generation:
+                raise errors.LeaderChanged
 
     def _count_sorted_keys(self, request: rpc_pb2.RangeRequest) -> None:
         """Count the keys of the current task's stream until it ends, and make room for them."""
