@@ -51,6 +51,8 @@ def save(url: str, directory: str, keep: int) -> None:
     target = open_target(url)
     if not keep and read_catalog(target).periods:
         raise BackupError(f"{target.url} already exists, and a backup is never overwritten")
+    if keep:
+        _make_room(target, keep)
     options: Any = {name: os.environ.get(variable) for name, variable in CLIENT_OPTIONS.items()}
     with Client(os.environ["ETCDCTL_ENDPOINTS"], **options) as client:
         name = save_snapshot(client, target).name
@@ -60,16 +62,33 @@ def save(url: str, directory: str, keep: int) -> None:
     print(json.dumps({**status, "file": f"{directory}/{name}"}))
 
 
+def _make_room(target: Target, keep: int) -> None:
+    """Apply the retention before a backup, which a full target would refuse. An interrupted backup
+    may have left a damaged snapshot, so the last one of each history is verified first."""
+    catalog = read_catalog(target)
+    last = {period.history: period.snapshots[-1] for period in catalog.periods}.values()
+    has_surplus = any(snapshot not in last for snapshot in catalog.snapshots[:-keep])
+    if not has_surplus or all(_status(target, snapshot.name) for snapshot in last):
+        apply_retention(target, Retention(snapshots=keep), SystemClock().wall())
+
+
 def verified_status(target: Target, name: str) -> Any:
-    """Read a stored snapshot back and return its status. A damaged one is deleted, so that it
-    doesn't displace a good one."""
+    """Return the status of a new snapshot. A damaged one is deleted, so that it doesn't displace a
+    good one."""
+    if (status := _status(target, name)) is None:
+        target.delete(name)
+        raise BackupError(f"the stored {name} is damaged")
+    return status
+
+
+def _status(target: Target, name: str) -> Any:
+    """Read a stored snapshot back and return its status; None if it is damaged."""
     kvutl = [sys.executable, "-P", "-m", "kvserver.tools.kvutl", "snapshot"]
     with tempfile.NamedTemporaryFile() as file:
         target.read(name, file.file)  # type: ignore[arg-type]
         file.flush()
         if subprocess.run([*kvutl, "verify", file.name], stdout=sys.__stderr__).returncode:
-            target.delete(name)
-            raise BackupError(f"the stored {name} is damaged")
+            return None
         return json.loads(subprocess.check_output([*kvutl, "status", file.name, "-w", "json"]))
 
 

@@ -11,12 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 from lightkube.codecs import from_dict
 from lightkube.resources.core_v1 import Pod
 from prometheus_client import REGISTRY
 
 from kvserver.backup import open_target, read_catalog, save_snapshot
+from kvserver.client import Client
 from kvserver.errors import BackupError
+from kvserver.testing import running_member
 from kvserver.tools.operator import backups, transfer
 from kvserver.tools.operator.continuous_backup import continuous_problem
 from kvserver.tools.operator.manifests import CLUSTER, VOTER
@@ -269,3 +272,18 @@ def test_backup_keeps_earlier_files_unless_a_verified_one_replaces_them(tmp_path
         assert run(keep=2) == (0, [2, 3])
     result = json.loads((tmp_path / "result").read_text())
     assert (result["totalKey"], (tmp_path / result["file"]).exists()) == (1, True)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_lower_keep_frees_space_before_the_next_backup_unless_the_newest_is_damaged(
+    tmp_path: Path, is_damaged: bool
+) -> None:
+    target = open_target(str(tmp_path))
+    with running_member() as member, Client(member.endpoint) as client:
+        names = [save_snapshot(client, target).name for _ in range(2)]
+    if is_damaged:
+        newest = tmp_path / names[1]
+        newest.write_bytes(bytes(newest.stat().st_size))
+    arguments, no_cluster = ["--keep=1", str(tmp_path), "d"], {"ETCDCTL_ENDPOINTS": None}
+    assert CliRunner().invoke(transfer.save, arguments, env=no_cluster).exit_code
+    assert [s.name for s in read_catalog(target).snapshots] == (names if is_damaged else names[1:])
