@@ -41,7 +41,8 @@ kvutl snapshot verify "$file"
 rm -rf "$DATA"
 kvutl snapshot restore "$file" --data-dir "$DATA" $FLAGS
 kvutl snapshot status "$file" -w json > "$RESULT"
-sed "1d; s/is now .*/the pod's log has a new one./" "$file.txt" | head -c 3000 >> "$RESULT"
+sed "1d; s/is now .*/the pod's log has a new one./; s/--history [0-9]*/spec.source.time/" \\
+  "$file.txt" | head -c 3000 >> "$RESULT"
 """
 
 
@@ -205,10 +206,15 @@ def _check(restore: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, A
         text = f"has the ID {found}, but the restored data has {expected}"
         raise Unfinished(FAILED, f"EtcdCluster {spec.name} {text}")
     if not (found and status.get("readyReplicas")):
-        text = f"Waiting for EtcdCluster {spec.name} to start. {status.get('reason', '')}"
-        raise Unfinished(RUNNING, text.strip())
+        text = f"Waiting for EtcdCluster {spec.name} to start"
+        raise Unfinished(RUNNING, _with_report(restore, text, status.get("reason", "")))
     text = f"EtcdCluster {spec.name} serves the data of the backup"
-    return {"message": ". ".join(filter(None, (text, restore["status"].get("report"))))}
+    return {"message": _with_report(restore, text)}
+
+
+def _with_report(restore: Mapping[str, Any], *texts: str) -> str:
+    report = (restore.get("status") or {}).get("report", "")
+    return ". ".join(text.removesuffix(".") for text in (*texts, report) if text)
 
 
 def restored_cluster_id(restore: Mapping[str, Any], spec: ClusterSpec) -> str:

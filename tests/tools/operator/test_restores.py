@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from kvserver.backup import adopt, open_target, save_snapshot
+from kvserver.client import Client
+from kvserver.testing import running_member
 from kvserver.tools.operator.manifests import CLUSTER, MANAGED
-from kvserver.tools.operator.restores import REPLACED_BY
+from kvserver.tools.operator.restores import REPLACED_BY, SCRIPT
 from kvserver.tools.operator.tasks import FOR_BACKUPS
 from tests.tools.operator.fake_api import TARGET, FakeApi
 
@@ -143,3 +150,24 @@ def test_restore_with_authentication_waits_for_the_password() -> None:
     assert "up to 72 bytes" in advance(api)["message"]
     api.stored["Secret", "root"]["data"] = {"password": "cA=="}
     assert advance(api)["phase"] == "Running"
+
+
+def test_restore_shows_its_report_while_it_waits_for_the_cluster() -> None:
+    api = deleted_cluster()
+    api.add("EtcdRestore", "r", spec=RESTORE)
+    advance(api)
+    api.stored["EtcdRestore", "r"]["status"]["report"] = "The pod's log has a new password."
+    assert "a new password" in advance(api)["message"]
+
+
+def test_report_names_the_field_that_restores_another_history(tmp_path: Path) -> None:
+    target = open_target(str(tmp_path / "backup"))
+    with running_member() as member, Client(member.endpoint) as client:
+        save_snapshot(client, target)
+        adopt(client, target)
+    variables = {"URL": target.url, "FILE": "", "TIME": "", "FLAGS": "", "TMPDIR": str(tmp_path)}
+    variables |= {"DATA": str(tmp_path / "data"), "RESULT": str(tmp_path / "result")}
+    variables["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    subprocess.run(["sh", "-euc", SCRIPT], env=os.environ | variables, check=True)
+    report = (tmp_path / "result").read_text()
+    assert "spec.source.time" in report and "--" not in report
