@@ -143,13 +143,13 @@ class Kubernetes:
         (pod,) = self.node.client.list(Pod, namespace=OPERATOR_NAMESPACE)
         self.kill_container(pod.to_dict()["metadata"]["name"], OPERATOR_NAMESPACE)
 
-    def kill_container(self, pod: str, namespace: str = "default") -> None:
-        """Send SIGKILL to a pod's only container as soon as it runs. kubelet restarts it."""
+    def kill_container(self, pod: str, namespace: str = "default", signal: str = "KILL") -> None:
+        """Send a signal to a pod's only container as soon as it runs. kubelet restarts it."""
 
         def is_killed() -> bool:
             status = self.node.client.get(Pod, pod, namespace=namespace).to_dict()["status"]
             identifier = status["containerStatuses"][0]["containerID"].removeprefix("containerd://")
-            kill = f"ctr --namespace=k8s.io tasks kill --signal=KILL {identifier}"
+            kill = f"ctr --namespace=k8s.io tasks kill --signal={signal} {identifier}"
             return self.node.run("sh", "-c", f"{kill} || echo failed") == ""
 
         self.wait(f"{pod} is killed", is_killed)

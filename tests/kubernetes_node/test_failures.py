@@ -98,6 +98,30 @@ def test_corrupt_member_is_replaced_its_alarms_disarmed_and_its_volume_kept(
     assert kubernetes.get("pvc", name)["metadata"]["labels"][RETIRED] == "true"
 
 
+def test_silent_member_whose_pod_stays_ready_uses_up_the_disruption_budget(
+    kubernetes: Kubernetes,
+) -> None:
+    """The kubelet is stopped too, because that of a failed node reports nothing."""
+
+    def counted() -> int:
+        query = "--output=jsonpath={.status.currentHealthy}"
+        return int(kubernetes.node.kubectl("get", "pdb", NAME, query))
+
+    name, other, _ = members(kubernetes)
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": other}}
+    evict = ("create", "--raw", f"/api/v1/namespaces/default/pods/{other}/eviction", "-f", "-")
+    kubernetes.wait("the budget counts three pods", lambda: counted() == 3)
+    kubernetes.node.kill("kubelet", "STOP")
+    try:
+        kubernetes.kill_container(name, signal="STOP")
+        kubernetes.wait("the budget counts two pods", lambda: counted() == 2)
+        assert "budget" in kubernetes.node.kubectl(*evict, text=json.dumps(eviction), fails=True)
+    finally:
+        kubernetes.kill_container(name, signal="CONT")
+        kubernetes.node.kill("kubelet", "CONT")
+    assert name in members(kubernetes)
+
+
 def test_member_whose_pod_stays_terminating_is_replaced(kubernetes: Kubernetes) -> None:
     name = members(kubernetes)[0]
     patch = ("patch", "pod", name, "--type=merge", "--patch")

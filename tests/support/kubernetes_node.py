@@ -107,9 +107,9 @@ class Node:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
 
-    def kill(self, daemon: str) -> None:
-        """Kill kubelet, containerd, kube-proxy or coredns. It is restarted after a second."""
-        self.run("sh", "-c", f"kill -KILL $(cat /run/{daemon}.pid)")
+    def kill(self, daemon: str, signal: str = "KILL") -> None:
+        """Signal kubelet, containerd, kube-proxy or coredns. It restarts a second after it ends."""
+        self.run("sh", "-c", f"kill -{signal} $(cat /run/{daemon}.pid)")
 
     # Images
 
