@@ -110,7 +110,7 @@ class ClusterObserver:
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
         stored = {m["name"]: m["hash"] for m in last.get("members", []) if "hash" in m}
-        hashes = self._hashes(pods, found, members, stored) if report else stored
+        hashes = self._hashes(pods, found, members, stored, report) if report else stored
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         is_unclear = len(ready) > 1 and not ready <= {
@@ -196,6 +196,7 @@ class ClusterObserver:
         found: Sequence[Instance],
         members: Sequence[Member],
         last: Mapping[str, int],
+        report: Report,
     ) -> Mapping[str, int]:
         assert self.members is not None
         used = {i.name for i in found if i.has_data and not i.is_retired}
@@ -207,7 +208,9 @@ class ClusterObserver:
         }
         read = partial(self.members.hashes, containers)
         known = {m.name: last[m.name] for m in voters if m.name in last}
-        return self._hash_check.differences(known, containers, read, self._clock.monotonic())
+        is_suspect = partial(self.members.lacks_write, containers, report)
+        now = self._clock.monotonic()
+        return self._hash_check.differences(known, containers, read, now, is_suspect)
 
     def _image(
         self,

@@ -90,7 +90,7 @@ def disagreement(state: ClusterState) -> str:
         return f"The members report different leaders ({', '.join(pairs)})"
     if state.hashes:
         pairs = (f"{name}: {found}" for name, found in sorted(state.hashes.items()))
-        return f"The members' data has different hashes or revisions ({', '.join(pairs)})"
+        return f"The hashes of the members' keys, leases or users differ ({', '.join(pairs)})"
     return ""
 
 

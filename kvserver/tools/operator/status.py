@@ -28,7 +28,7 @@ SPLIT_ADVICE = (
     "The operator changes no member and deletes no volume. Find the members whose data is wrong, or"
     f" that you have removed, and give their PersistentVolumeClaims the label {RETIRED}=true"
 )
-NOT_COMPARED = "The members' data could not be compared: HashKV fails or takes too long"
+NOT_COMPARED = "The members' data could not be compared: a read fails, or users are changing"
 
 
 def timestamp(wall_seconds: float) -> str:

@@ -5,12 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
+from itertools import product
+from typing import Any
 
 import pytest
 
 from kvserver.client import Client
 from kvserver.testing import running_cluster, running_member
-from kvserver.tools.operator.hashes import REPEAT_SECONDS, RETRY_SECONDS, HashCheck, read_hashes
+from kvserver.tools.operator.hashes import (
+    REPEAT_SECONDS,
+    RETRY_SECONDS,
+    HashCheck,
+    lacks_write,
+    read_hashes,
+)
 from kvserver.tools.operator.plan import disagreement, plan, serving
 from kvserver.tools.operator.steps import Wait
 from tests.support.servers import wait_until
@@ -81,6 +90,37 @@ def test_write_that_a_member_lacks_or_replaced_is_a_difference(pair: tuple[Clien
         assert distinct(*pair) == 2
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda client, name: client.delete_user(name),
+        lambda client, name: client.delete_role(name),
+        lambda client, name: client.grant_role("a", name),
+        lambda client, name: client.grant_permission("a", "read", name),
+        lambda client, name: name == "a" and client.change_password(name, "new"),
+        lambda client, name: client.grant_lease(600, lease=ord(name)),
+    ],
+    ids=["user", "role", "grant", "permission", "password", "lease"],
+)
+def test_other_users_or_leases_are_a_difference(pair: tuple[Client, Client], change: Any) -> None:
+    for client, name in product(pair, "ab"):
+        client.add_user(name, None)
+        client.add_role(name)
+    assert distinct(*pair) == 1
+    for client, name in zip(pair, "ab", strict=True):
+        change(client, name)
+    assert distinct(*pair) == 2
+
+
+def test_missing_write_starts_a_comparison_early(pair: tuple[Client, Client]) -> None:
+    check, clients = HashCheck(), dict(zip("ab", pair, strict=True))
+    is_suspect = partial(lacks_write, clients)
+    assert not check.differences({}, RUNNING, SAME.copy, 0, is_suspect)
+    assert not check.differences({}, RUNNING, FORKED.copy, 1, is_suspect)
+    clients["a"].put("k", "v")
+    assert check.differences({}, RUNNING, FORKED.copy, 2, is_suspect)
+
+
 def test_healthy_members_do_not_differ_during_writes_and_compactions_or_after_a_restart() -> None:
     with running_cluster() as cluster, Client(cluster.endpoints) as client:
         clients = {url: client.with_options(endpoint=url) for url in cluster.endpoints}
@@ -88,13 +128,18 @@ def test_healthy_members_do_not_differ_during_writes_and_compactions_or_after_a_
         def write() -> None:
             for number in range(50):
                 client.put(f"k{number % 3}", "v")
+                client.grant_lease(600)
+                client.grant_lease(600, lease=1)
                 client.delete("k1")
+                client.revoke_lease(1)
+                if number % 10 == 0:
+                    client.add_role(str(number))
                 client.compact(client.revision())
 
         with ThreadPoolExecutor(1) as threads:
             writing = threads.submit(write)
             while not writing.done():
-                assert len({*read_hashes(clients).values()}) <= 1
+                assert len({*read_hashes(clients).values()}) <= 1 and not lacks_write(clients)
             writing.result()
         cluster.members[0].stop()
         cluster.members[0].start()
