@@ -93,6 +93,8 @@ PATIENCE_SECONDS_MAX = 15.0
 HEDGE_SECONDS = 0.5
 """The delay before a read is sent to the next endpoint. Nearly all responses are faster, and users
 don't notice it."""
+FAST_SECONDS = 0.02
+"""A member that answers within this time isn't compared with others."""
 SLOW_SECONDS = 60.0
 """For how long after a slow read all reads are hedged from their start."""
 CALL_SECONDS_MIN = 0.05
@@ -341,12 +343,14 @@ class Transport:
             if self.is_closed:
                 raise _closed(endpoint) from None
             raise
-        except asyncio.CancelledError:  # `grpc.aio` ends the calls of a closed channel with it
-            if self.is_closed and (task := asyncio.current_task()) and not task.cancelling():
+        except BaseException as cause:
+            # `grpc.aio` cancels the calls of a closed channel.
+            task = isinstance(cause, asyncio.CancelledError) and asyncio.current_task()
+            if self.is_closed and task and not task.cancelling():
                 raise _closed(endpoint, is_sent_write=is_write) from None
             if monotonic() >= stubs.well_until:  # the caller's timeouts may be shorter than ours
                 stubs.fail()
-            self._suspect(endpoint, request)
+            self._suspect(endpoint, request, cause)
             pool.release(stubs, None, is_cancelled=True)
             raise
         pool.release(stubs, None)
@@ -445,9 +449,9 @@ class Transport:
                     self._mark_failed(endpoint)
                     if is_patient:
                         read.retry(endpoint, HEDGE_SECONDS, is_optional=True)
-        except asyncio.CancelledError:
+        except BaseException as cause:
             for endpoint in latest:
-                self._suspect(endpoint, request)
+                self._suspect(endpoint, request, cause)
             raise
         finally:
             read.close()
@@ -593,14 +597,32 @@ class Transport:
         if pool := self._pools.get((endpoint, None, False)):
             pool.current.fail()
 
-    def _suspect(self, endpoint: Endpoint, request: Any) -> None:
-        """Check a member in the background after a caller has cancelled a call, because the
+    def _read_seconds(self, endpoint: Endpoint, key: bytes) -> float:
+        """Time the faster of two linearizable reads, because the first may have to connect. Return
+        infinity if one fails."""
+        request, fastest = rpc_pb2.RangeRequest(key=key, count_only=True), math.inf
+        for _ in range(2):
+            began_at, limit = monotonic(), self.config.connect_seconds
+            if not _is_answered(self.send_to(endpoint, _urgent_range, request, limit)):
+                return math.inf
+            fastest = min(fastest, monotonic() - began_at)
+        return fastest
+
+    def _suspect(self, endpoint: Endpoint, request: Any, cause: BaseException) -> None:
+        """After an interrupted call, look in the background for a member that is twice as fast. The
         caller's own timeout may end each call before this client would fail over."""
 
         def check() -> None:
-            if self.has_better_than(endpoint, getattr(request, "key", b"") or b"\0"):
-                self._mark_failed(endpoint)
+            key = getattr(request, "key", b"") or b"\0"
+            seconds = self._read_seconds(endpoint, key)
+            for other in self._in_order([endpoint]) if seconds > FAST_SECONDS else ():
+                if self._read_seconds(other, key) < seconds / 2:
+                    self._mark_failed(endpoint)
+                    self._preferred = other
+                    return
 
+        if isinstance(cause, CallFailed | GeneratorExit | KeyboardInterrupt | SystemExit):
+            return
         if len(self.config.endpoints) > 1 and monotonic() >= self._checked_until:
             self._checked_until = monotonic() + self.config.connect_seconds
             with suppress(RuntimeError):  # the interpreter exits

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ from functools import partial, wraps
 import grpc
 import pytest
 
-from kvserver.client import AsyncClient, CallFailed, Code, Endpoint
+from kvserver.client import AsyncClient, CallFailed, Client, Code, Endpoint
 from kvserver.client.errors import NO_CONNECTION
 from kvserver.client.stubs import Pool, Stubs
 from kvserver.errors import NoLeader
@@ -103,20 +104,34 @@ def test_interceptors_of_tracing_libraries_are_bypassed(
 
 
 @pytest.mark.parametrize(("method", "argument"), [("get", "k"), ("renew_lease", 7)])
-async def test_member_is_left_after_the_callers_own_timeout_only_for_a_better_one(
-    member: Member, method: str, argument: object, monkeypatch
+@pytest.mark.parametrize(
+    ("seconds", "chosen"),
+    [([math.inf, math.inf, 1], 2), ([0.7, 0.01, 0.01], 1), ([0.3, 0.2, math.inf], 0)],
+)
+async def test_member_is_left_after_the_callers_own_timeout_only_for_a_faster_one(
+    member: Member, method: str, argument: object, seconds: list[float], chosen: int, monkeypatch
 ) -> None:
     monkeypatch.setattr("kvserver.client.transport.HEDGE_SECONDS", 3600)
-    is_checked = threading.Event()
-    async with AsyncClient([member.address, "127.0.0.1:1"]) as etcd:
-        monkeypatch.setattr(etcd.transport, "has_better_than", lambda *_: is_checked.wait(60))
+    monkeypatch.setattr("kvserver.client.transport.in_thread", lambda check: check())
+    async with AsyncClient([member.address, "127.0.0.1:1", "127.0.0.1:2"]) as etcd:
+        endpoints = etcd.transport.config.endpoints
+        etcd.transport._read_seconds = lambda endpoint, _: seconds[endpoints.index(endpoint)]
         await getattr(etcd, method)(argument)
         member.fault = "silence"
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(getattr(etcd, method)(argument), 0.05)
-        assert etcd.transport._in_order(())[0].port != 1
-        is_checked.set()
-        wait_until(lambda: etcd.transport._in_order(())[0].port == 1, 60, "the member is left")
+        assert etcd.transport._in_order(())[0] == endpoints[chosen]
+
+
+def test_member_is_left_after_an_interrupted_blocking_call(member: Member) -> None:
+    def interrupted(*_: object, **__: object) -> None:
+        raise TimeoutError  # as from a signal handler or gevent
+
+    with Client(["127.0.0.1:1", member.address]) as etcd:
+        etcd.transport.stubs(etcd.config.endpoints[0]).kv.Range = interrupted
+        with pytest.raises(TimeoutError):
+            etcd.get("k")
+        wait_until(lambda: etcd.transport._in_order(())[0].port != 1, 60, "the member is left")
 
 
 def test_read_leaves_a_silent_connection_to_the_only_endpoint(
