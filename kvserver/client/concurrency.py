@@ -54,9 +54,11 @@ class _Use:
 
     def __init__(self) -> None:
         self.session: Session | None = None
-        self.is_over = self.has_timed_out = False
+        self.is_over = False
+        self.is_blocked = False
+        """Whether this has found the lock held, and hasn't heard of a change since."""
         self.turn = Inbox[bool]()
-        """Gets an item when this may have become the first of one of its queues."""
+        """Gets an item when this may have become the first of a queue, or should add a place."""
         self.waiters: _Waiters | None = None
 
     async def wait_in(self, queue: list[_Use], deadline: float) -> bool:
@@ -77,9 +79,9 @@ class _Waiters:
     """The threads and tasks of a client that wait for one lock, and their places in the cluster's
     queue: sessions with a key. Thread-safe.
 
-    Each waiter adds a place, the first one waits at the oldest, and one that times out gives up the
-    newest. If it gave up its own, an overloaded lock would always pass to a waiter that has just
-    left."""
+    There is a place for each waiter, up to `PLACES_MAX`. The first waiter waits at the oldest, and
+    one that leaves gives up the newest. If it gave up its own, an overloaded lock would always pass
+    to a waiter that has just left."""
 
     def __init__(self, _: Transport) -> None:
         self.queue: list[_Use] = []
@@ -95,11 +97,22 @@ class _Waiters:
         return sorted((p for p in self._places if not p.is_lost), key=lambda p: p.revision)
 
     def reserve(self, use: _Use) -> bool:
-        """Return whether the use may add a place."""
+        """Return whether a place is missing, which the use must then add."""
         with self._lock:
-            if has_room := len(self.places) + len(self._adding) < PLACES_MAX:
+            if has_room := self._has_room():
                 self._adding.add(use)
+                self._ask_for_place()
             return has_room
+
+    def _has_room(self) -> bool:
+        return len(self.places) + len(self._adding) < min(len(self.queue), PLACES_MAX)
+
+    def _ask_for_place(self) -> None:
+        """If a place is missing, wake the newest idle waiter, which has the most time left."""
+        if self._has_room():
+            idle = [use for use in self.queue[-PLACES_MAX:] if use not in self._adding]
+            for use in idle[-1:]:
+                use.turn.put(True)
 
     def add(self, use: _Use, place: Session) -> None:
         with self._lock:
@@ -128,6 +141,7 @@ class _Waiters:
             self._adding.discard(use)
             use.leave(self.queue)
             ended += self._give_up(self.places[len(self.queue) :])
+            self._ask_for_place()
             use.waiters = None
             return ended
 
@@ -158,7 +172,7 @@ class _Holder:
         self._block: object = None
         """The thread or task whose `with` block holds this. It only serves to report a deadlock."""
         self._uses: list[_Use] = []
-        """The current use, and the blocks that wait for it in order. With two current ones, a
+        """The current use, and the blocks that wait for its end. With two current ones, a
         holder that has lost the lock would see the state of its successor."""
 
     @property
@@ -209,34 +223,11 @@ class _Holder:
         deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
         if self._process != os.getpid():
             self._reset()
-        try:
-            has_turn = await self._wait_for_turn(use, is_block and not self._acquired, deadline)
-            return has_turn and await self._hold(use, is_block, deadline)
-        finally:
-            if not use.session:  # from then on, `_hold` ends it
-                await self._end(use, 0.0)
-
-    async def _wait_for_turn(self, use: _Use, may_wait: bool, deadline: float) -> bool:
-        self._uses.append(use)
-        if self._current is not use:
-            if not may_wait:
-                raise RuntimeError(
-                    "this object is in use until its `release`, even if it is lost: threads and "
-                    "tasks can share it in `with` blocks, but each needs its own for `acquire`"
-                )
-            is_own = self._current in _entered.get() or asyncio._get_running_loop()
-            if self._block is _caller() and is_own and deadline == math.inf:
-                raise RuntimeError("this is already held, and isn't reentrant")
-            await self._check_cluster(deadline)
-        return await use.wait_in(self._uses, deadline)
-
-    async def _check_cluster(self, deadline: float) -> None:
-        """Raise `Unavailable` during an outage, which a wait in the client wouldn't show."""
-
-    async def _hold(self, use: _Use, is_block: bool, deadline: float) -> bool:
         seconds, session = GIVE_UP_SECONDS, None
         try:
-            if session := await self._obtain(use, deadline):
+            self._check_sharing(use, is_block, deadline)
+            obtain = self._obtain_shared if is_block else self._obtain
+            if session := await obtain(use, deadline):
                 session.is_held = True
             return session is not None
         except (Unavailable, GeneratorExit):
@@ -250,6 +241,25 @@ class _Holder:
                 self._acquired.append(use)
             else:
                 await self._end(use, seconds)
+
+    def _check_sharing(self, use: _Use, is_block: bool, deadline: float) -> None:
+        if not is_block:
+            self._uses.append(use)
+        if self._acquired if is_block else self._current is not use:
+            raise RuntimeError(
+                "this object is in use until its `release`, even if it is lost: threads and "
+                "tasks can share it in `with` blocks, but each needs its own for `acquire`"
+            )
+        is_own = self._current in _entered.get() or asyncio._get_running_loop()
+        if self._block is _caller() and is_own and deadline == math.inf:
+            raise RuntimeError("this is already held, and isn't reentrant")
+
+    async def _obtain_shared(self, use: _Use, deadline: float) -> Session | None:
+        """Like `_obtain`, for a block, which must also become the current use."""
+        self._uses.append(use)
+        if not await use.wait_in(self._uses, deadline):
+            return None
+        return await self._obtain(use, deadline)
 
     async def _obtain(self, use: _Use, deadline: float) -> Session | None:
         """Return the session that the use holds, or None at the deadline."""
@@ -301,7 +311,7 @@ class _Holder:
             self._acquired.remove(use)
         try:
             until = deadline_in(seconds)
-            places = use.waiters.leave(use, has_checked=use.has_timed_out) if use.waiters else []
+            places = use.waiters.leave(use, has_checked=use.is_blocked) if use.waiters else []
             if use.session:
                 await use.session.release(seconds)
             for place in places:
@@ -451,20 +461,33 @@ class _Queued(_Holder):
         """A comparison for `txn`, so that a write happens only while the lock is held."""
         return self._session.guard
 
+    async def _obtain_shared(self, use: _Use, deadline: float) -> Session | None:
+        """Blocks wait in the cluster's queue like separate objects. But while an earlier block runs
+        on after losing the lock, they leave the lock to others."""
+        while session := await self._obtain(use, deadline):
+            self._uses.append(use)
+            earlier = self._uses[0].session
+            is_ending = earlier and earlier.is_held and earlier.released_at is not None
+            if await use.wait_in(self._uses, deadline if is_ending else 0) and not session.is_lost:
+                return session
+            session.abandon()
+            if not await use.wait_in(self._uses, deadline):
+                break
+            use.leave(self._uses)
+        return None
+
     async def _obtain(self, use: _Use, deadline: float) -> Session | None:
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
         waiters = use.waiters = self._waiters()
         waiters.queue.append(use)
-        may_add = monotonic() < deadline and waiters.reserve(use)
-        if waiters.queue[0] is not use:
-            if may_add:
-                waiters.add(use, (await self._new_session(use, deadline))[0])
-            else:
-                await self._check_cluster(deadline)
-        while await use.wait_in(waiters.queue, deadline):
+        if not await self._become_first(use, waiters, deadline):
+            return None
+        while True:
+            use.is_blocked = False
             if places := waiters.places:
                 place, found = places[0], None
             else:
+                waiters.reserve(use)
                 place, found = await self._new_session(use, deadline)
                 waiters.add(use, place)
                 if waiters.places[:1] != [place]:
@@ -475,22 +498,36 @@ class _Queued(_Holder):
             if len(keys) == 1 and waiters.take(use, place):
                 place.watch_key(found.header.revision)
                 return place
-            if len(keys) > 1 and not await self._wait_for(
+            use.is_blocked = len(keys) > 1
+            if use.is_blocked and not await self._wait_for(
                 place, keys[1].key, found.header, deadline
             ):
-                break
+                return None
             if not keys or place.is_lost:
                 place.abandon()
                 if not waiters.places:
                     await self._pause_after_loss(place, answer_by)
-        use.has_timed_out = True
-        return None
+
+    async def _become_first(self, use: _Use, waiters: _Waiters, deadline: float) -> bool:
+        """Wait for the client's earlier waiters, and add missing places meanwhile."""
+        is_new = True
+        while waiters.queue[0] is not use:
+            if monotonic() < deadline and waiters.reserve(use):
+                waiters.add(use, (await self._new_session(use, deadline))[0])
+            elif is_new:
+                await self._check_cluster(deadline)
+            elif not await use.turn.take(deadline):
+                use.is_blocked = True
+                return False
+            is_new = False
+        return True
 
     def _waiters(self) -> _Waiters:
         name = self._prefix, self._value, self._ttl_seconds, self._client._endpoint
         return self._client.transport.shared(_Waiters, name)
 
     async def _check_cluster(self, deadline: float) -> None:
+        """Raise `Unavailable` during an outage, which a wait in the client wouldn't show."""
         if deadline == math.inf:
             return
         transport, waiters, began_at = self._client.transport, self._waiters(), monotonic()

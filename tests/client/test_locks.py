@@ -423,16 +423,54 @@ async def test_many_waiters_of_a_client_keep_their_order_with_few_leases(
     assert order == [*range(1, 10)] and queue_length(other, name) == 0
 
 
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_waiters_fill_the_places_of_their_client(
+    member: Member, other: Client, name: str, is_shared: bool, monkeypatch
+) -> None:
+    """With one place, they would get one turn for each round of the other clients."""
+
+    async def hold() -> None:
+        async with shared if is_shared else etcd.lock(name, ttl_seconds=600):
+            await may_end.wait()
+
+    monkeypatch.setattr("kvserver.client.concurrency.PLACES_MAX", 3)
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        shared, may_end = etcd.lock(name, ttl_seconds=600), asyncio.Event()
+        with other.lock(name, ttl_seconds=600):
+            tasks = asyncio.gather(*(hold() for _ in range(10)))
+            await has_queue(other, name, 4)
+        await has_queue(other, name, 4)  # the new holder's place is replaced
+        may_end.set()
+        await tasks
+    assert queue_length(other, name) == 0
+
+
+async def test_blocks_behind_one_that_has_lost_the_lock_leave_it_to_others(
+    member: Member, other: Client, name: str
+) -> None:
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        lock = etcd.lock(name, ttl_seconds=600)
+        with pytest.raises(LockLost):
+            async with lock:
+                tasks = asyncio.gather(*(lock(asyncio.sleep)(0) for _ in range(3)))
+                await has_queue(other, name, 4)
+                other.delete(lock.key)
+                await has_queue(other, name, 0)
+                assert await lock.wait_lost(SECONDS_MAX) and not tasks.done()
+        await tasks
+
+
 @pytest.mark.parametrize("is_cancelled", [False, True])
-async def test_waiter_that_times_out_leaves_its_place_to_the_next(
+async def test_waiter_that_gives_up_leaves_its_place_to_the_next(
     member: Member, other: Client, name: str, is_cancelled: bool, monkeypatch
 ) -> None:
     """Neither way of leaving costs the second waiter its turn before a later client."""
 
     async def time_out(*_: object) -> bool:
+        is_waiting.set()
         return not await is_late.wait()
 
-    is_late = asyncio.Event()
+    is_waiting, is_late = asyncio.Event(), asyncio.Event()
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         first, second = (etcd.lock(name, ttl_seconds=600) for _ in range(2))
         with other.lock(name, ttl_seconds=600):
@@ -442,11 +480,12 @@ async def test_waiter_that_times_out_leaves_its_place_to_the_next(
             await asyncio.to_thread(
                 wait_until, lambda: len(first._waiters().places) == 2, SECONDS_MAX, "both wait"
             )
+            await is_waiting.wait()
             places = first._waiters().places
             other.put(f"{name}/later", "")
             (tasks[0].cancel if is_cancelled else is_late.set)()
             await asyncio.wait(tasks[:1])
-        assert await tasks[1] and second.key == places[is_cancelled].key
+        assert await tasks[1] and second.key == places[0].key
         await second.release()
     assert queue_length(other, name) == 1
 
@@ -558,7 +597,7 @@ def test_thread_of_a_pool_waits_for_the_open_block_of_another_request(other: Cli
     with ThreadPoolExecutor(1) as pool:
         pool.submit(copy_context().run, lock.__enter__).result()
         second = pool.submit(copy_context().run, lock.__enter__)
-        wait_until(lambda: len(lock._uses) == 2 or second.done(), SECONDS_MAX, "the second waits")
+        wait_until(lambda: queue_length(other, name) == 2 or second.done(), SECONDS_MAX, "it waits")
         lock.__exit__(None, None, None)
         second.result()
     lock.__exit__(None, None, None)
