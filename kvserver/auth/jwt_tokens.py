@@ -98,7 +98,7 @@ class JwtTokens:
         return Identity(username, int(revision)), float(expires)
 
     def drop_user(self, username: str) -> None:
-        """Do nothing: the new auth revision already invalidates the user's tokens."""
+        """Do nothing: `AuthStore.predates_password` recognises the user's old tokens."""
 
     def clear(self) -> None: ...
 

@@ -70,6 +70,8 @@ class AuthStore:
         self._users: dict[str, auth_pb2.User] = {}
         self._roles: dict[str, auth_pb2.Role] = {}
         self._permissions: dict[str, UserPermissions] = {}
+        self._password_revisions: dict[str, int] = {}
+        """For each user, the revision since which the password is known to be unchanged."""
 
     def restore(self) -> None:
         """Reload users, roles and auth settings from the backend.
@@ -90,6 +92,7 @@ class AuthStore:
             self._set_revision(FIRST_REVISION)
         if self.revision != before:
             self.tokens.clear()
+            self._password_revisions = dict.fromkeys(self._users, self.revision)
 
     # -- queries
 
@@ -111,6 +114,11 @@ class AuthStore:
     def user(self, name: str) -> auth_pb2.User | None:
         """The stored user. Callers must not change it."""
         return self._users.get(name)
+
+    def predates_password(self, identity: Identity) -> bool:
+        """Whether a JWT may be from before its user's current password. Members can differ in this
+        after a restart, so it must not decide how an entry is applied."""
+        return identity.revision < self._password_revisions.get(identity.username, 0)
 
     def check_revision(self, identity: Identity) -> None:
         if not identity.revision or not identity.username:
@@ -182,12 +190,14 @@ class AuthStore:
         _set_password(user, password_hash)
         self._save_user(name, user)
         self._increment_revision()
+        self._password_revisions[name] = self.revision
 
     def delete_user(self, name: str) -> None:
         if self.is_enabled and name == ROOT:
             raise errors.InvalidAuthMgmt
         self._existing_user(name)
         del self._users[name]
+        self._password_revisions.pop(name, None)
         self._tables.delete(USERS, _bytes(name))
         self.tokens.drop_user(name)
         self._increment_revision()
@@ -198,6 +208,7 @@ class AuthStore:
         self._save_user(name, user)
         self.tokens.drop_user(name)
         self._increment_revision()
+        self._password_revisions[name] = self.revision
 
     def grant_role(self, name: str, role: str) -> None:
         user = self._existing_user(name)

@@ -100,7 +100,10 @@ class Access:
     def _resolve(self, token: str) -> Identity:
         store = self.store
         try:
-            return store.tokens.resolve(token, store.revision, self._member.applied_index)
+            identity = store.tokens.resolve(token, store.revision, self._member.applied_index)
+            if store.predates_password(identity):
+                raise errors.InvalidAuthToken
+            return identity
         except TokenAhead:
             raise
         except errors.InvalidAuthToken:

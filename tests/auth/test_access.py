@@ -12,7 +12,7 @@ from kvserver import errors
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.jwt_tokens import JwtTokens
 from kvserver.rpc.access import GATEWAY_REFUSAL, UNKNOWN_CALLER_BYTES_MAX
-from tests.auth.fakes import AuthSetup, FakeMember, call_of, make_access
+from tests.auth.fakes import AuthSetup, FakeMember, call_of, make_access, make_store
 
 SECRET = b"0123456789abcdef" * 4
 
@@ -202,6 +202,26 @@ async def test_call_with_a_jwt_of_a_future_auth_revision_waits_and_is_then_refus
         member.readable = readable  # type: ignore[method-assign]
         answers[ahead] = await answered(member, setup, call_of(None, token=token or ""))
     assert answers == {1: [b"u"], 2: ["etcdserver: revision of auth store is old"]}
+
+
+@pytest.mark.parametrize("change", ["password", "recreation", "restart"])
+def test_jwt_ends_with_the_password_for_which_it_was_issued(change: str) -> None:
+    setup = AuthSetup()
+    setup.store.tokens = tokens = JwtTokens("HS256", SECRET, SECRET, 60.0, lambda: 0.0)
+    old = call_of(None, token=tokens.sign("u", setup.store.revision) or "")
+    setup.store.change_password("root", b"new")
+    assert make_access(setup=setup).identity(old).username == "u"
+    if change == "recreation":
+        setup.store.delete_user("u")
+        setup.store.add_user("u", b"new", False)
+    else:
+        setup.store.change_password("u", b"new")
+    if change == "restart":
+        setup.store = setup.checker.store = make_store(setup.store._tables, tokens)
+    with pytest.raises(errors.InvalidAuthToken):
+        make_access(setup=setup).identity(old)
+    new = call_of(None, token=tokens.sign("u", setup.store.revision) or "")
+    assert make_access(setup=setup).identity(new) == setup.identity("u")
 
 
 def test_only_a_valid_token_or_certificate_marks_the_connection_as_a_users() -> None:
