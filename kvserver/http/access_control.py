@@ -56,8 +56,7 @@ class HttpAccessControl:
         origin = headers.get("origin")
         if origin is None and headers.get("sec-fetch-site", "none") == "none":
             return None  # not sent by a web page
-        is_same_origin = origin is not None and origin.partition("://")[2] == headers.get("host")
-        if not is_same_origin and self._origins is not None and origin not in self._origins:
+        if self._origins is not None and origin not in self._origins:
             text = f"origin {origin or 'unknown'} is not in --cors of this member"
             return responses.refusal(Code.PERMISSION_DENIED, text)
         content_type = headers.get("content-type", "").partition(";")[0].strip().lower()

@@ -86,9 +86,9 @@ async def test_only_configured_origins_are_allowed() -> None:
         assert "Access-Control-Allow-Origin" not in rejected.headers
 
 
-async def test_same_origin_request_is_allowed() -> None:
-    same_origin = {"origin": "http://127.0.0.1:2379", "host": "127.0.0.1:2379"}
-    assert (await ask(app(cors=("https://good.example",)), same_origin | JSON)).status == 200
+async def test_page_whose_host_name_points_at_the_member_is_rejected() -> None:
+    rebound = {"origin": "http://evil.example:2379", "host": "evil.example:2379"}
+    assert (await ask(app(cors=("https://good.example",)), rebound | JSON)).status == 403
 
 
 async def test_invalid_origin_header_is_treated_as_a_cross_origin_request() -> None:
