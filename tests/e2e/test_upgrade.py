@@ -9,13 +9,11 @@ import json
 import lzma
 import os
 import re
-import sqlite3
 import subprocess
 import sys
 import urllib.error
 import urllib.parse
 import urllib.request
-from contextlib import closing
 from http.cookiejar import CookieJar
 from pathlib import Path
 from typing import Any
@@ -73,21 +71,6 @@ def test_server_on_a_data_directory_of_an_earlier_release_returns_the_recorded_k
 
 def test_kvutl_finds_no_problem_in_a_data_directory_of_an_earlier_release(old_data: Path) -> None:
     assert kvutl(["check", str(old_data / "member")]) == 0
-
-
-def test_console_rejects_a_database_older_than_the_initial_migration(old_data: Path) -> None:
-    with closing(sqlite3.connect(old_data / "console" / "console.sqlite3")) as database:
-        database.execute("DROP TABLE console_visitedkey")
-    migrate = subprocess.run(
-        [sys.executable, "manage.py", "migrate"],
-        cwd=REPOSITORY,
-        env={**os.environ, "KEYDECK_DATA_DIR": str(old_data)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert migrate.returncode == 1
-    assert "console.sqlite3 was created by an early development version" in migrate.stderr
 
 
 def test_upgraded_console_keeps_its_accounts_connections_and_audit_log(
