@@ -24,7 +24,16 @@ from kvserver.client.key_ranges import Text, prefix_end, to_bytes
 from kvserver.client.sessions import ATTEMPT_SECONDS, RETRY_SECONDS, Session, repeat
 from kvserver.client.transport import Transport
 from kvserver.client.txn import Compare, Get, Put, Txn, txn_request
-from kvserver.client.waiting import Inbox, deadline_in, is_blocking, monotonic, run, sleep
+from kvserver.client.waiting import (
+    Inbox,
+    deadline_in,
+    has_ended,
+    in_thread,
+    is_blocking,
+    monotonic,
+    run,
+    sleep,
+)
 from kvserver.client.watch import AsyncWatch, watch_request
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2 as rpc
@@ -43,6 +52,9 @@ RECHECK_SECONDS = 30.0
 PLACES_MAX = 32
 """How many keys a client has in one lock's queue. Each has a lease to renew, and makes every check
 of the queue slower."""
+CLIENT_PLACES = 128
+"""The places that are divided among a client's locks with several waiters; each gets at least one.
+The renewals of thousands would delay those of held locks."""
 
 _entered = ContextVar[tuple["_Use", ...]]("entered", default=())
 """The `with` blocks of the current context. A pool's thread can serve another request while a
@@ -55,8 +67,6 @@ class _Use:
     def __init__(self) -> None:
         self.session: Session | None = None
         self.is_over = False
-        self.is_blocked = False
-        """Whether this has found the lock held, and hasn't heard of a change since."""
         self.turn = Inbox[bool]()
         """Gets an item when this may have become the first of a queue, or should add a place."""
         self.waiters: _Waiters | None = None
@@ -75,6 +85,16 @@ class _Use:
             following.turn.put(True)
 
 
+class _Crowded(set["_Waiters"]):
+    """The locks for which several threads or tasks of a client wait."""
+
+    def __init__(self, _: Transport) -> None:
+        super().__init__()
+
+    def stop_if_idle(self) -> bool:
+        return True
+
+
 class _Waiters:
     """The threads and tasks of a client that wait for one lock, and their places in the cluster's
     queue: sessions with a key. Thread-safe.
@@ -83,7 +103,8 @@ class _Waiters:
     one that leaves gives up the newest. If it gave up its own, an overloaded lock would always pass
     to a waiter that has just left."""
 
-    def __init__(self, _: Transport) -> None:
+    def __init__(self, transport: Transport) -> None:
+        self._crowded = transport.shared(_Crowded)
         self.queue: list[_Use] = []
         self.answered_at = -math.inf
         """When the cluster last answered a check for a waiter without a place."""
@@ -96,6 +117,13 @@ class _Waiters:
         """The places that haven't ended, oldest first."""
         return sorted((p for p in self._places if not p.is_lost), key=lambda p: p.revision)
 
+    def join(self, use: _Use) -> None:
+        with self._lock:
+            use.waiters = self
+            self.queue.append(use)
+            if len(self.queue) > 1:
+                self._crowded.add(self)
+
     def reserve(self, use: _Use) -> bool:
         """Return whether a place is missing, which the use must then add."""
         with self._lock:
@@ -105,7 +133,8 @@ class _Waiters:
             return has_room
 
     def _has_room(self) -> bool:
-        return len(self.places) + len(self._adding) < min(len(self.queue), PLACES_MAX)
+        share = max(CLIENT_PLACES // max(len(self._crowded), 1), 1)
+        return len(self.places) + len(self._adding) < min(len(self.queue), PLACES_MAX, share)
 
     def _ask_for_place(self) -> None:
         """If a place is missing, wake the newest idle waiter, which has the most time left."""
@@ -129,18 +158,17 @@ class _Waiters:
             if place.is_lost:
                 return False
             self._places, use.session = [p for p in self._places if p is not place], place
-            self.leave(use, has_checked=True)
+            self.leave(use)
             return True
 
-    def leave(self, use: _Use, *, has_checked: bool) -> list[Session]:
-        """End the wait, and return the places that are given up. A first waiter that hasn't checked
-        the oldest place gives that up, or cancelled waiters could pass on the lock for ever."""
+    def leave(self, use: _Use) -> list[Session]:
+        """End the wait, and return the places that are given up."""
         with self._lock:
-            is_unchecked = not has_checked and self.queue[:1] == [use]
-            ended = self._give_up(self.places[:1] if is_unchecked else [])
             self._adding.discard(use)
             use.leave(self.queue)
-            ended += self._give_up(self.places[len(self.queue) :])
+            if len(self.queue) <= 1:
+                self._crowded.discard(self)
+            ended = self._give_up(self.places[len(self.queue) :])
             self._ask_for_place()
             use.waiters = None
             return ended
@@ -311,7 +339,7 @@ class _Holder:
             self._acquired.remove(use)
         try:
             until = deadline_in(seconds)
-            places = use.waiters.leave(use, has_checked=use.is_blocked) if use.waiters else []
+            places = use.waiters.leave(use) if use.waiters else []
             if use.session:
                 await use.session.release(seconds)
             for place in places:
@@ -478,12 +506,11 @@ class _Queued(_Holder):
 
     async def _obtain(self, use: _Use, deadline: float) -> Session | None:
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
-        waiters = use.waiters = self._waiters()
-        waiters.queue.append(use)
+        waiters = self._waiters()
+        waiters.join(use)
         if not await self._become_first(use, waiters, deadline):
             return None
         while True:
-            use.is_blocked = False
             if places := waiters.places:
                 place, found = places[0], None
             else:
@@ -493,13 +520,12 @@ class _Queued(_Holder):
                 if waiters.places[:1] != [place]:
                     continue
             if not (found and found.succeeded):
-                found = await self._read_queue(place, max(answer_by, deadline_in(GIVE_UP_SECONDS)))
+                found = await self._check(place, max(answer_by, deadline_in(GIVE_UP_SECONDS)))
             keys = found.responses[-1].response_range.kvs if found.succeeded else []
             if len(keys) == 1 and waiters.take(use, place):
                 place.watch_key(found.header.revision)
                 return place
-            use.is_blocked = len(keys) > 1
-            if use.is_blocked and not await self._wait_for(
+            if len(keys) > 1 and not await self._wait_for(
                 place, keys[1].key, found.header, deadline
             ):
                 return None
@@ -517,7 +543,6 @@ class _Queued(_Holder):
             elif is_new:
                 await self._check_cluster(deadline)
             elif not await use.turn.take(deadline):
-                use.is_blocked = True
                 return False
             is_new = False
         return True
@@ -557,6 +582,19 @@ class _Queued(_Holder):
             return None
         own = found.responses[1 if found.succeeded else 0].response_range.kvs[0]
         session.revision = own.create_revision
+        return found
+
+    async def _check(self, place: Session, answer_by: float) -> Any:
+        """Read the queue. After an interrupted read, a thread does that for whoever is first when
+        the response arrives, because each waiter may be cancelled before then."""
+        if place.is_being_checked and not place.check:
+            until = deadline_in(ATTEMPT_SECONDS)
+            place.check = in_thread(lambda: run(self._read_queue(place, until)))
+        place.is_being_checked, check = True, place.check
+        has_result = check and await has_ended(check, answer_by) and not check.exception()
+        place.check = None
+        found = check.result() if check and has_result else await self._read_queue(place, answer_by)
+        place.is_being_checked = False
         return found
 
     async def _read_queue(self, place: Session, answer_by: float) -> Any:

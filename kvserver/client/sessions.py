@@ -9,6 +9,7 @@ import os
 import secrets
 import sys
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from itertools import count
 from typing import Any, TypeVar
 
@@ -96,7 +97,9 @@ class Session:
         self.revoked = Inbox[None]()
         self.wakeups = Inbox[bool]()
         """For a waiting lock: gets an item when its predecessor or this session may have ended."""
-        self.is_held = False
+        self.check: Future[Any] | None = None
+        """For a waiting lock: a read of its queue that no waiter has used yet."""
+        self.is_being_checked = self.is_held = False
         self.released_at: float | None = None
         self._client = client
         self._keeper = client.transport.shared(Keeper)

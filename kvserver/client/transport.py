@@ -145,7 +145,9 @@ class Transport:
         The kind has a method `stop_if_idle`, which is called before a fork."""
         with self._lock:
             key = kind, name
-            found: T = self._shared.get(key) or self._shared.setdefault(key, kind(self))
+            found: T | None = self._shared.get(key)
+            if found is None:
+                found = self._shared[key] = kind(self)
             return found
 
     async def close(self) -> None:
@@ -400,7 +402,7 @@ class Transport:
         endpoints: list[Endpoint],
         failures: dict[Endpoint, CallFailed],
     ) -> tuple[Endpoint, Any]:
-        loop, is_patient = grpc_loop(), self._is_patient(deadline)
+        loop, is_patient, preferred = grpc_loop(), self._is_patient(deadline), self._preferred
         latest: dict[Endpoint, tuple[Any, Stubs]] = {}
 
         def give_up(endpoint: Endpoint) -> None:
@@ -435,8 +437,9 @@ class Transport:
                     raise _closed(endpoint)
                 failed = failure_of(call, endpoint)
                 if not failed or not is_member_at_fault(failed):
-                    self._failed_until.pop(endpoint, None)
-                    self._preferred = endpoint
+                    if self._preferred in (preferred, endpoint):  # no newer choice is undone
+                        self._failed_until.pop(endpoint, None)
+                        self._preferred = endpoint
                     del latest[endpoint]
                     if failed:
                         raise failed

@@ -123,6 +123,18 @@ async def test_member_is_left_after_the_callers_own_timeout_only_for_a_faster_on
         assert etcd.transport._in_order(())[0] == endpoints[chosen]
 
 
+async def test_late_response_doesnt_undo_the_move_to_another_member(
+    member: Member, monkeypatch
+) -> None:
+    monkeypatch.setattr("kvserver.client.transport.HEDGE_SECONDS", 3600)
+    async with AsyncClient([member.address, "127.0.0.1:1"]) as etcd:
+        renewal = asyncio.create_task(etcd.renew_lease(7))
+        await asyncio.sleep(0)
+        faster = etcd.transport._preferred = etcd.transport.config.endpoints[1]
+        await renewal
+        assert etcd.transport._in_order(())[0] == faster
+
+
 def test_member_is_left_after_an_interrupted_blocking_call(member: Member) -> None:
     def interrupted(*_: object, **__: object) -> None:
         raise TimeoutError  # as from a signal handler or gevent

@@ -401,6 +401,13 @@ async def has_queue(client: Client, name: str, length: int) -> None:
     )
 
 
+async def has_places(lock: AsyncLock, count: int) -> list[Session]:
+    await asyncio.to_thread(
+        wait_until, lambda: len(lock._waiters().places) == count, SECONDS_MAX, f"{count} places"
+    )
+    return lock._waiters().places
+
+
 async def test_many_waiters_of_a_client_keep_their_order_with_few_leases(
     member: Member, other: Client, name: str, calls: list[str], monkeypatch
 ) -> None:
@@ -445,6 +452,48 @@ async def test_waiters_fill_the_places_of_their_client(
     assert queue_length(other, name) == 0
 
 
+async def test_locks_of_a_client_divide_its_places(
+    member: Member, other: Client, name: str, calls: list[str], monkeypatch
+) -> None:
+    monkeypatch.setattr("kvserver.client.concurrency.CLIENT_PLACES", 4)
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        with other.lock(f"{name}/a", ttl_seconds=600), other.lock(f"{name}/b", ttl_seconds=600):
+            calls.clear()
+            locks = [etcd.lock(f"{name}/{part}", ttl_seconds=600) for part in "ab" * 5]
+            tasks = asyncio.gather(*(lock(asyncio.sleep)(0) for lock in locks))
+            await has_queue(other, name, 6)
+            assert calls.count("LeaseGrantRequest") == 4
+        await tasks
+
+
+async def test_check_of_the_queue_outlasts_cancelled_waiters(
+    member: Member, other: Client, name: str, monkeypatch
+) -> None:
+    """On a slow link, every first waiter may be cancelled before its response arrives."""
+
+    async def slow(lock: AsyncLock, *arguments: object) -> object:
+        reads.put(True)
+        await may_answer.wait(monotonic() + SECONDS_MAX)
+        return await read_queue(lock, *arguments)
+
+    reads, may_answer, read_queue = Inbox[bool](), Inbox[None](), AsyncLock._read_queue
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        locks = [etcd.lock(name, ttl_seconds=600) for _ in range(3)]
+        with other.lock(name, ttl_seconds=600):
+            tasks = [asyncio.create_task(locks[0].acquire())]
+            await has_places(locks[0], 1)
+            tasks += [asyncio.create_task(lock.acquire()) for lock in locks[1:]]
+            oldest = (await has_places(locks[0], 3))[0]
+            monkeypatch.setattr(AsyncLock, "_read_queue", slow)
+        for task in tasks[:2]:
+            await reads.take()
+            task.cancel()
+            await asyncio.wait([task])
+        may_answer.put(None)
+        assert await tasks[2] and locks[2].key == oldest.key and not reads.items
+        await locks[2].release()
+
+
 async def test_blocks_behind_one_that_has_lost_the_lock_leave_it_to_others(
     member: Member, other: Client, name: str
 ) -> None:
@@ -467,21 +516,15 @@ async def test_waiter_that_gives_up_leaves_its_place_to_the_next(
     """Neither way of leaving costs the second waiter its turn before a later client."""
 
     async def time_out(*_: object) -> bool:
-        is_waiting.set()
         return not await is_late.wait()
 
-    is_waiting, is_late = asyncio.Event(), asyncio.Event()
+    is_late = asyncio.Event()
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         first, second = (etcd.lock(name, ttl_seconds=600) for _ in range(2))
         with other.lock(name, ttl_seconds=600):
             monkeypatch.setattr(first, "_wait_for", time_out)
             tasks = [asyncio.create_task(lock.acquire()) for lock in (first, second)]
-            await has_queue(other, name, 3)
-            await asyncio.to_thread(
-                wait_until, lambda: len(first._waiters().places) == 2, SECONDS_MAX, "both wait"
-            )
-            await is_waiting.wait()
-            places = first._waiters().places
+            places = await has_places(first, 2)
             other.put(f"{name}/later", "")
             (tasks[0].cancel if is_cancelled else is_late.set)()
             await asyncio.wait(tasks[:1])
