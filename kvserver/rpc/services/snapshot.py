@@ -26,6 +26,8 @@ from kvserver.storage.bbolt.spool import ClosableView, ImageBuilder, SpoolFile
 from kvserver.transport import Method
 
 PATH = "/etcdserverpb.Maintenance/Snapshot"
+STALL_SECONDS = 120.0
+"""How long a client may leave a backup unread. Its file takes the space for a defragmentation."""
 T = TypeVar("T")
 
 
@@ -73,6 +75,8 @@ class SnapshotService:
                 self._durations.observe(self._loop.time() - started)
         except OSError as error:
             reason = f"cannot build the snapshot: {error.strerror or error}"
+            if isinstance(error, TimeoutError) and not error.errno:
+                reason = "the client has stopped reading the snapshot"
             self._log.warn("failed to send a database snapshot to a client", error=reason)
             raise errors.RequestError(reason, errors.Code.UNAVAILABLE) from error
         finally:
@@ -120,7 +124,9 @@ class SnapshotService:
                 raise OSError("the temporary file is shorter than what was written to it")
             hashing = self._in_thread(checksum.update, data)
             for first in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
-                await stream.drain()
+                if not stream.writable:
+                    async with asyncio.timeout(STALL_SECONDS):
+                        await stream.drain()
                 stream.send(messages.chunk(data[first : first + SNAPSHOT_CHUNK_BYTES]))
             await hashing
         stream.send(messages.encode(checksum.digest()))

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import os
 import tempfile
+import threading
 from collections.abc import Iterator
 from typing import Protocol
 
+from kvserver.limits import WAL_SEGMENT_BYTES
 from kvserver.storage.bbolt.tables import View, bucket_slices, storage_version
 from kvserver.storage.bbolt.writer import ImageWriter
 from kvserver.storage.filesystem import RealFileSystem, require_space
@@ -26,6 +28,9 @@ Leftover files with this prefix are deleted at startup."""
 SYNC_BYTES = 8 * 1024 * 1024
 """The temporary file is synced in pieces of this size. Otherwise the kernel would flush hundreds of
 megabytes at once and delay the WAL's syncs."""
+BURST_BYTES = 2 * WAL_SEGMENT_BYTES
+"""The disk space that the member can take between two checks: a WAL segment and a flush."""
+CHECK_SECONDS = 0.02
 STEP_RECORDS = 250
 """The number of records that are copied into a backup before other requests can run. Copying them
 takes about 0.3 ms."""
@@ -87,27 +92,57 @@ class ImageBuilder:
 
 
 class SpoolFile:
-    """The temporary file from which a snapshot is streamed. Only one thread may use it."""
+    """The temporary file from which a snapshot is streamed. Only one thread may use it.
+
+    A full disk stops the member, however slowly this file is read. So a thread watches the free
+    space, and frees first the part that was read and then the whole file."""
 
     def __init__(self, directory: str, expected_bytes: int = 0) -> None:
         """Raises OSError, also if there is no room for `expected_bytes`."""
-        require_space(RealFileSystem(), directory, expected_bytes)
         self._directory = directory
+        self._require_space(expected_bytes, expected_bytes)
         self._file = tempfile.TemporaryFile(  # noqa: SIM115  # closed by `close`
             prefix=TEMPORARY_PREFIX, dir=directory, buffering=0
         )
         self._written_bytes = 0
         self._read_bytes = 0
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+        self._failure: tuple[object, ...] = ()
+
+    def _require_space(self, new_bytes: int, file_bytes: int) -> None:
+        """A small file needs a small margin, so that a nearly full member can still be saved."""
+        require_space(RealFileSystem(), self._directory, new_bytes + min(file_bytes, BURST_BYTES))
 
     def write(self, pages: bytes) -> None:
         """Append to the file. Raises OSError if the disk is nearly full."""
-        require_space(RealFileSystem(), self._directory, len(pages))
+        self._require_space(len(pages), self._written_bytes)
         self._write_at(pages, self._written_bytes)
         self._written_bytes += len(pages)
 
     def complete(self, metas: bytes) -> None:
         self._write_at(metas, 0)
         os.fdatasync(self._file.fileno())  # reports a failed write
+        threading.Thread(target=self._watch_space, name="snapshot-space", daemon=True).start()
+
+    def _watch_space(self) -> None:
+        while not self._closed.wait(CHECK_SECONDS):
+            with self._lock:
+                try:
+                    if not self._file.closed:
+                        self._make_room()
+                except OSError as error:
+                    self._failure = error.args
+                    self._file.close()
+
+    def _make_room(self) -> None:
+        try:
+            self._require_space(0, self._written_bytes)
+        except OSError:
+            read = self._read_bytes
+            if not (read and RealFileSystem().deallocate(self._file.fileno(), 0, read)):
+                raise
+            self._require_space(0, self._written_bytes - read)
 
     def _write_at(self, data: bytes, offset: int) -> None:
         descriptor = self._file.fileno()
@@ -118,10 +153,17 @@ class SpoolFile:
             os.fdatasync(descriptor)
 
     def read(self, size: int) -> bytes:
-        """Read the next `size` bytes."""
-        data = os.pread(self._file.fileno(), size, self._read_bytes)
-        self._read_bytes += len(data)
-        return data
+        """Read the next `size` bytes. Raises OSError if they had to make room."""
+        with self._lock:
+            if self._read_bytes == self._written_bytes:
+                return b""
+            if self._failure:
+                raise OSError(*self._failure)
+            data = os.pread(self._file.fileno(), size, self._read_bytes)
+            self._read_bytes += len(data)
+            return data
 
     def close(self) -> None:
-        self._file.close()
+        self._closed.set()
+        with self._lock:
+            self._file.close()

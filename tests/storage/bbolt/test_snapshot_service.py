@@ -18,6 +18,7 @@ from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.services.snapshot import SnapshotMessages, SnapshotService
 from kvserver.storage.bbolt.spool import ClosableView
+from kvserver.storage.filesystem import RealFileSystem
 from tests.storage.bbolt.images import contents, revision
 from tests.support.fake_member import FakeMember, serving, until
 from tests.support.memory_backend import MemoryBackend
@@ -178,6 +179,27 @@ async def test_full_disk_fails_the_snapshot_request_but_does_not_stop_the_member
     assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
     assert "cannot build the snapshot: No such file" in str(refused.value.details())
     assert served.open_views == 0
+
+
+@pytest.mark.parametrize("cause", ["too little space left", "has stopped reading"])
+async def test_backup_with_a_stalled_reader_gives_its_disk_space_back(
+    tmp_path: Path, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served = Served(tmp_path)
+    served.fill(6000, 4000)
+    if "reading" in cause:
+        monkeypatch.setattr("kvserver.rpc.services.snapshot.STALL_SECONDS", 0.2)
+    with (tmp_path / "file").open("w+b") as file:
+        monkeypatch.setattr("tempfile.TemporaryFile", lambda **_: file)
+        async with served.stub() as stub:
+            call = stub.Snapshot(rpc_pb2.SnapshotRequest())
+            with pytest.raises(grpc.aio.AioRpcError, match=cause):
+                await call.read()
+                if "space" in cause:
+                    monkeypatch.setattr(RealFileSystem, "free_bytes", lambda *_: 0)
+                await until(lambda: file.closed)
+                while await call.read():
+                    pass
 
 
 async def test_learner_serves_snapshots(tmp_path: Path) -> None:

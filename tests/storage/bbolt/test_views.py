@@ -23,6 +23,7 @@ from kvserver.storage.backend.write_buffer import (
 from kvserver.storage.bbolt.spool import STEP_RECORDS, ImageBuilder, SpoolFile
 from kvserver.storage.bbolt.tables import BUCKETS
 from tests.storage.bbolt.images import contents, revision
+from tests.support.servers import wait_until
 
 MAP_BYTES = 512 * 1024 * 1024
 
@@ -217,4 +218,18 @@ def test_temporary_snapshot_file_has_no_name_and_leaves_free_disk_space_for_the_
     monkeypatch.setattr(filesystem, "SNAPSHOT_DISK_RESERVE_BYTES", 1 << 62)
     with pytest.raises(OSError, match="too little space"):
         file.write(b"more")
+    file.close()
+
+
+def test_temporary_file_frees_what_was_read_before_it_gives_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file, size = SpoolFile(str(tmp_path)), 1 << 20
+    file.write(b"a" * size + b"b" * size)
+    file.read(size)
+    free = filesystem.SNAPSHOT_DISK_RESERVE_BYTES + size
+    monkeypatch.setattr(filesystem.RealFileSystem, "free_bytes", lambda *_: free)
+    file.complete(b"")
+    wait_until(lambda: os.fstat(file._file.fileno()).st_blocks * 512 < 2 * size, 60, "it shrinks")
+    assert file.read(size) == b"b" * size
     file.close()
