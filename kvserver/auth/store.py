@@ -66,6 +66,8 @@ class AuthStore:
         self.tokens = tokens
         self.hash_password = hash_password
         """Hashes a password. Only used for raft entries of etcd 3.4, which contain no hash."""
+        self.listeners: list[Callable[[], None]] = []
+        """Called whenever permissions may have changed, before the next entry is applied."""
         self._tables = tables
         self._users: dict[str, auth_pb2.User] = {}
         self._roles: dict[str, auth_pb2.Role] = {}
@@ -85,7 +87,6 @@ class AuthStore:
         self._users = {_text(user.name): user for user in users}
         roles = (auth_pb2.Role.FromString(value) for _, value in self._tables.items(ROLES))
         self._roles = {_text(role.name): role for role in roles}
-        self._permissions.clear()
         if REVISION in flags:
             self.revision = int.from_bytes(flags[REVISION], "big")
         else:
@@ -93,6 +94,7 @@ class AuthStore:
         if self.revision != before:
             self.tokens.clear()
             self._password_revisions = dict.fromkeys(self._users, self.revision)
+        self._permissions_changed()
 
     # -- queries
 
@@ -156,6 +158,7 @@ class AuthStore:
         self.is_enabled = True
         self.tokens.clear()
         self._tables.put(FLAGS, ENABLED, b"\x01")
+        self._permissions_changed()
 
     def disable(self) -> None:
         if not self.is_enabled:
@@ -317,8 +320,13 @@ class AuthStore:
         self._tables.put(ROLES, _bytes(name), role.SerializeToString(deterministic=True))
 
     def _increment_revision(self) -> None:
-        self._permissions.clear()
         self._set_revision(self.revision + 1)
+        self._permissions_changed()
+
+    def _permissions_changed(self) -> None:
+        self._permissions.clear()
+        for listener in self.listeners:
+            listener()
 
     def _set_revision(self, revision: int) -> None:
         self.revision = revision

@@ -40,6 +40,10 @@ GATEWAY_REFUSAL: Final = (
 )
 """The error message for a JSON gateway request whose client certificate contains a user name
 (spec/auth.md §6)."""
+WATCH_REVOKED: Final = "keydeck: permissions have changed; open the stream again"
+
+WatchedRanges = Callable[[], Iterable[tuple[bytes, bytes]]]
+"""Returns the key and range end of everything that a stream currently watches."""
 
 
 class AppliedState(Protocol):
@@ -62,6 +66,8 @@ class Access:
         self._client_cert_auth = client_cert_auth
         self._log = log
         self._tasks = CallTasks()
+        self._watching: dict[asyncio.Task[Any], tuple[AnyStream, str, WatchedRanges]] = {}
+        self.store.listeners.append(self._end_revoked_streams)
 
     # -- identity
 
@@ -187,6 +193,25 @@ class Access:
             await self.wait_for_token(call)
             if self.store.is_enabled and self.identity(call) is NOBODY:
                 raise errors.UserEmpty
+
+    # -- open watches (spec/watch.md A3)
+
+    def end_when_revoked(self, stream: AnyStream, ranges: WatchedRanges) -> None:
+        """Record the stream's user, and end the stream and the current task as soon as that user
+        may no longer read `ranges`. Raises `InvalidAuthToken`."""
+        username = self.identity(stream).username
+        task = asyncio.current_task()
+        assert task is not None
+        if task not in self._watching:
+            task.add_done_callback(self._watching.pop)
+        self._watching[task] = stream, username, ranges
+
+    def _end_revoked_streams(self) -> None:
+        """After UNAVAILABLE, clients create their watches again and keep the permitted ones."""
+        for task, (stream, username, ranges) in self._watching.items():
+            if not self.checker.may_read(username, ranges()):
+                stream.fail(errors.Code.UNAVAILABLE, WATCH_REVOKED)
+                task.cancel()
 
     # -- checks for handlers
 

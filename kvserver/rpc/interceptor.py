@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
 from kvserver.auth.identity import NOBODY, Identity
-from kvserver.rpc.access import Access
+from kvserver.rpc.access import Access, WatchedRanges
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.transport import Method, UnaryCall
 from kvserver.wire.decoding import decode_request
@@ -132,6 +132,11 @@ class Interceptor:
     def identity(self, call: AnyCall | AnyStream) -> Identity:
         """Return the user identity to put in the call's Raft entries. Raises `InvalidAuthToken`."""
         return NOBODY if self._access is None else self._access.identity(call)
+
+    def end_when_revoked(self, stream: AnyStream, ranges: WatchedRanges) -> None:
+        """End the stream when its user may no longer read `ranges`. Raises `InvalidAuthToken`."""
+        if self._access is not None:
+            self._access.end_when_revoked(stream, ranges)
 
     async def wait_for_token(self, stream: AnyStream) -> None:
         """Wait until this member has applied the Raft entry that created the auth token."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvserver.errors import Compacted
@@ -62,6 +62,10 @@ class WatchStream:
             self._hub.cancel(self.state, request.cancel_request.watch_id)
         elif kind == "progress_request":
             self._progress()
+
+    def ranges(self) -> Iterator[tuple[bytes, bytes]]:
+        for watcher in self.state.watchers.values():
+            yield watcher.key, watcher.end
 
     def resume(self) -> None:
         """Continue sending to this stream's watchers, because its output is no longer full."""

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
+from urllib.request import Request, urlopen
 
 import grpc
 import pytest
 
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.proto.election_pb2 import LeaderRequest
 from tests.support.auth_session import SHORT, AuthSession, Caller, Refusal
 from tests.support.servers import ServerProcess, wait_until
 
@@ -242,23 +244,59 @@ def test_case_12_watch_requires_read_permission(session: AuthSession) -> None:
     watch.close()
 
 
-def test_watches_continue_after_their_permission_is_revoked(session: AuthSession) -> None:
-    """Watches opened before AuthEnable, or by a user who was deleted later, keep running
-    (spec/watch.md A3, example 33)."""
-    early = WatchCall(session.anonymous)
-    events = early.ask(rpc.WatchCreateRequest(key=b"zz"))
-    assert next(events).created
+def assert_ended(responses: Any) -> None:
+    with pytest.raises(grpc.RpcError) as ended:
+        next(responses)
+    assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+def test_anonymous_watch_ends_when_auth_is_enabled(session: AuthSession) -> None:
+    # spec/watch.md A3, example 33
+    with closing(WatchCall(session.anonymous)) as watch:
+        assert next(watch.ask(rpc.WatchCreateRequest(key=b"zz"))).created
+        root, _u = session.enable()
+        root("KV/Put", key=b"zz")
+        assert_ended(watch.call)
+
+
+@pytest.mark.parametrize(
+    ("change", "fields"),
+    [
+        ("UserDelete", {"name": "u"}),
+        ("UserRevokeRole", {"name": "u", "role": "r"}),
+        ("RoleDelete", {"role": "r"}),
+        ("RoleRevokePermission", {"role": "r", "key": b"a", "range_end": b"b"}),
+        (
+            "RoleGrantPermission",
+            {"name": "r", "perm": {"permType": WRITE, "key": b"a", "range_end": b"b"}},
+        ),
+    ],
+)
+def test_watches_outlast_their_token_and_end_with_their_permission(
+    member: ServerProcess, session: AuthSession, change: str, fields: dict[str, Any]
+) -> None:
     root, u = session.enable()
-    user_watch = WatchCall(u)
-    user_events = user_watch.ask(rpc.WatchCreateRequest(key=b"a1"))
-    assert next(user_events).created
-    root("Auth/UserDelete", name="u")
-    for key in (b"zz", b"a1"):
-        root("KV/Put", key=key)
-    assert next(events).events[0].kv.key == b"zz"
-    assert next(user_events).events[0].kv.key == b"a1"
-    early.close()
-    user_watch.close()
+    root("KV/Put", key=b"a/1")
+    observer = u.channel.unary_stream("/v3electionpb.Election/Observe")(
+        LeaderRequest(name=b"a").SerializeToString(), metadata=list(u.metadata.items()), timeout=60
+    )
+    request = Request(
+        f"http://{member.endpoint}/v3/watch",
+        b'{"create_request": {"key": "YS8x"}}',
+        {"Authorization": u.metadata["token"]},
+    )
+    with closing(WatchCall(u)) as watch, urlopen(request, timeout=60) as gateway:
+        for key in (b"c1", b"a/1"):
+            assert not next(watch.ask(rpc.WatchCreateRequest(key=key))).canceled
+        assert next(observer) and b"created" in next(gateway)
+        root("Auth/UserChangePassword", name="u", password="new")
+        root("KV/Put", key=b"a/1")
+        assert next(watch.call).events and next(observer) and b"events" in next(gateway)
+        root(f"Auth/{change}", **fields)
+        root("KV/Put", key=b"a/1")
+        assert_ended(watch.call)
+        assert_ended(observer)
+        assert b"permissions have changed" in next(gateway)
 
 
 def test_case_13_non_root_user_can_read_only_its_own_user_record_and_roles(

@@ -161,6 +161,9 @@ class ElectionService:
     async def _observe(self, stream: AnyStream, prefix: bytes) -> None:
         """Stream the key and value of each successive election leader until the call ends. A
         short-lived leader may be skipped. Nothing is sent while there is no leader."""
+        await self._interceptor.wait_for_token(stream)
+        ranges = [(prefix, oldest_participant(prefix).range_end)]
+        self._interceptor.end_when_revoked(stream, ranges.copy)
         while True:
             key, revision = await self._send_first(stream, prefix)
             if key:

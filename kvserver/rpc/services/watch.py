@@ -1,17 +1,18 @@
 """The Watch service: connects each gRPC stream to the watch hub, which produces the events.
 
 While a client doesn't read its responses, its requests aren't read either, so no output piles up. A
-stream stays open after the client stops sending. It ends when it is cancelled, the server stops, or
-a required leader is lost (spec/watch.md W13, W14)."""
+stream stays open after the client stops sending. It ends when it is cancelled, the server stops, a
+required leader is lost, or its user loses a permission (spec/watch.md W13, W14, A3)."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
-from kvserver.errors import RequestError
+from kvserver.errors import InvalidAuthToken, RequestError
 from kvserver.limits import WATCH_PROGRESS_INTERVAL_SECONDS, WATCH_PROGRESS_INTERVAL_SECONDS_MIN
 from kvserver.observability.logs import Logger
 from kvserver.observability.watch_times import WatchTimes
@@ -83,7 +84,7 @@ class WatchService:
         ticker = ProgressTicker(loop, watches, interval, self._member.hub.timer)
         ended: asyncio.Future[None] = loop.create_future()
         if stream.metadata.get("hasleader") == "true":
-            self._guard.add(stream, partial(ended.set_result, None))
+            self._guard.add(stream, ended.cancel)
         try:
             await self._read(stream, watches)
             if not stream.done:  # half-closed (W13): now only the guard or a cancel ends it
@@ -103,6 +104,9 @@ class WatchService:
         """Handle one request. Its parsed form, which can be much larger, is freed on return."""
         await self._interceptor.wait_for_token(stream)
         request = await self._interceptor.parse_message(stream, rpc_pb2.WatchRequest, body)
+        if not watches.state.watchers:
+            with suppress(InvalidAuthToken):  # then no watch is created
+                self._interceptor.end_when_revoked(stream, watches.ranges)
         hub = self._member.hub
         began = hub.timer.now()
         watches.request(request)
