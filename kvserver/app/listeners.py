@@ -54,17 +54,19 @@ class Listeners:
     async def listen_to_peers(self, transport: Transport) -> None:
         await self._listen(transport, self._config.listen_peer_urls, self._peers, "peer")
 
-    async def listen_to_clients(self, transport: Transport, monitoring: Transport) -> None:
-        """Serve `transport` on the client URLs, and `monitoring` on the metrics URLs. Both use the
-        client TLS settings. The client URLs serve gRPC, and also HTTP unless
-        `--listen-client-http-urls` is set."""
+    async def listen_to_clients(self, transport: Transport) -> None:
+        """Serve gRPC on the client URLs, and also HTTP unless `--listen-client-http-urls` is
+        set."""
         config, tls = self._config, self._clients
         http_urls = config.listen_client_http_urls
         await self._listen(
             transport, config.listen_client_urls, tls, "client", serve_http=not http_urls
         )
         await self._listen(transport, http_urls, tls, "client", serve_grpc=False)
-        await self._listen(monitoring, config.listen_metrics_urls, tls, "metrics", serve_grpc=False)
+
+    async def listen_to_monitoring(self, transport: Transport) -> None:
+        urls = self._config.listen_metrics_urls
+        await self._listen(transport, urls, self._clients, "metrics", serve_grpc=False)
 
     @asynccontextmanager
     async def repairing(self, app: RepairApp) -> AsyncIterator[None]:

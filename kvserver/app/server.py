@@ -209,13 +209,16 @@ class MemberServer:
         self._log.info("configuring peer listeners", listen_peer_urls=self._config.listen_peer_urls)
         await self._listeners.listen_to_peers(services.peers)
         freeze_gc()
+        is_repairing = self._core.member.node.is_repairing
         async with AsyncExitStack() as repair:
-            if self._core.member.node.is_repairing:
+            if is_repairing:
                 app = RepairApp(self._recovered.member_id, self._repair_progress)
                 await repair.enter_async_context(self._listeners.repairing(app))
             self._core.start()
             services.start()
             self._start_maintenance()
+            if not is_repairing:  # /livez and /metrics don't wait for a quorum
+                await self._listeners.listen_to_monitoring(services.monitoring)
             await self.wait(self._core.cluster.published)
         if self._removed.done():
             return
@@ -227,7 +230,9 @@ class MemberServer:
                 "the client and peer ports trust the same CA, so any client can bypass "
                 "authentication on the peer port; use a separate CA or --peer-cert-allowed-cn"
             )
-        await self._listeners.listen_to_clients(services.clients, services.monitoring)
+        await self._listeners.listen_to_clients(services.clients)
+        if is_repairing:
+            await self._listeners.listen_to_monitoring(services.monitoring)
         self._log.info("ready to serve client requests")
         notify_ready(os.environ, self._log)
 

@@ -60,12 +60,19 @@ class ScrapeCounters:
 
 
 class MonitoringApp:
-    def __init__(self, member: MemberLoop, log: Logger, pprof: Pprof | None = None) -> None:
+    def __init__(
+        self,
+        member: MemberLoop,
+        log: Logger,
+        published: asyncio.Future[None],
+        pprof: Pprof | None = None,
+    ) -> None:
         self.registry = Registry()
         self.health = HealthCounters()
         self.scrapes = ScrapeCounters()
         self._member = member
         self._log = log
+        self._published = published
         self._routes = {
             "/version": self._version,
             "/health": self._health,
@@ -78,7 +85,7 @@ class MonitoringApp:
         self._checks: dict[str, Check] = {
             "data_corruption": self._check_corruption,
             "serializable_read": self._check_serializable,
-            "linearizable_read": self._member.responsive,
+            "linearizable_read": self._check_linearizable,
             "non_learner": self._check_learner,
         }
 
@@ -200,7 +207,7 @@ class MonitoringApp:
         try:
             if not is_serializable:
                 async with asyncio.timeout(self._member.request_timeout_seconds):
-                    await self._member.responsive()
+                    await self._check_linearizable()
             await self._check_serializable()
         except (errors.RequestError, TimeoutError) as error:
             text = str(error) or "context deadline exceeded"
@@ -244,6 +251,11 @@ class MonitoringApp:
 
     async def _check_serializable(self) -> None:
         read_range(self._member.store, rpc_pb2.RangeRequest(key=b"\0", limit=1, keys_only=True))
+
+    async def _check_linearizable(self) -> None:
+        if not self._published.done():  # the client port is still closed
+            raise errors.RequestError("the member is waiting for a quorum to start")
+        await self._member.responsive()
 
     async def _check_learner(self) -> None:
         if self._member.is_learner:

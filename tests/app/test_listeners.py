@@ -38,7 +38,9 @@ async def listening(found: Config, lines: Lines) -> AsyncIterator[None]:
 
     servers = Server((), answer), Server((), answer)
     try:
-        await listeners(found, lines).listen_to_clients(*servers)
+        opened = listeners(found, lines)
+        await opened.listen_to_clients(servers[0])
+        await opened.listen_to_monitoring(servers[1])
         yield
     finally:
         for server in servers:

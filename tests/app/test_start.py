@@ -9,11 +9,13 @@ from pathlib import Path
 import pytest
 
 from kvserver.app.new_cluster import refuse_contradictions
+from kvserver.app.server import MemberServer
 from kvserver.errors import DamagedLog, FatalError
+from kvserver.observability.logs import Level, Logger
 from kvserver.platform.url_resolution import local_host, resolved_url
 from kvserver.proto import health_pb2, health_pb2_grpc, rpc_pb2, rpc_pb2_grpc
 from tests.support.certificates import Authority
-from tests.support.in_process import config, running
+from tests.support.in_process import Lines, Member, config, running
 
 LIFECYCLE_MESSAGES = (
     "starting an etcd server",
@@ -39,6 +41,29 @@ async def test_start_and_stop_log_etcds_messages(tmp_path: Path) -> None:
         ]
         assert messages == list(expected)
         assert lines.find("pprof is enabled")
+
+
+async def test_member_that_starts_without_a_quorum_is_live_but_not_ready(tmp_path: Path) -> None:
+    settings = config(
+        tmp_path,
+        listen_metrics_urls=("http://127.0.0.1:0",),
+        initial_advertise_peer_urls=("http://127.0.0.1:1",),
+        initial_cluster="default=http://127.0.0.1:1,absent=http://127.0.0.1:2",
+    )
+    log = Lines()
+    server = MemberServer(settings, Logger((log,), Level.INFO), asyncio.get_running_loop())
+    starting = asyncio.create_task(server.start())
+    try:
+        async with asyncio.timeout(60):
+            while not log.find("serving metrics traffic"):
+                await asyncio.wait([starting], timeout=0.01)
+        member = Member(server, log)
+        await member.channel.close()
+        for path, status in {"/livez": 200, "/metrics": 200, "/readyz": 503}.items():
+            assert (await member.get(path))[0] == status
+    finally:
+        starting.cancel()
+        await server.stop()
 
 
 async def test_member_with_authentication_warns_if_both_ports_trust_one_authority(

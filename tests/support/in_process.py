@@ -56,8 +56,9 @@ class Member:
         self.log = log
         serving = [
             line["address"]
+            for kind in ("client", "metrics")
             for line in log.lines
-            if line["msg"].startswith(("serving client traffic", "serving metrics traffic"))
+            if line["msg"].startswith(f"serving {kind} traffic")
         ]
         self.address = serving[0]
         self.addresses = serving
