@@ -595,6 +595,9 @@ rules:
   - apiGroups: [""]
     resources: [pods, persistentvolumeclaims, configmaps, services, secrets]
     verbs: [get, list, watch, create, patch, delete]
+  - apiGroups: [""]
+    resources: [pods/eviction]
+    verbs: [create]
   # To read the output of `etcd --version` in a new image.
   - apiGroups: [""]
     resources: [pods/log]

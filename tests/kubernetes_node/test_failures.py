@@ -12,10 +12,12 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from lightkube.resources.core_v1 import Pod
 
 from kvserver.proto import rpc_pb2
 from kvserver.tools.operator.manifests import RETIRED
 from kvserver.tools.operator.observer import SELECTED_NODE
+from kvserver.tools.operator.pods import is_ready
 from tests.kubernetes_node.deployment import Kubernetes, cluster, object_of, secret
 from tests.kubernetes_node.guide import blocks
 
@@ -172,5 +174,27 @@ def test_pending_member_is_reported_and_the_others_restart_with_their_settings(
     working = kubernetes.serving(NAME)
     kubernetes.node.kubectl("delete", "pod", min(working))
     kubernetes.wait("both serve again", lambda: kubernetes.serving(NAME) == working)
+    edit(kubernetes)
+    assert set(members(kubernetes)) == before
+
+
+def test_rollout_obeys_the_budget_and_an_option_that_locks_clients_out_can_be_taken_back(
+    kubernetes: Kubernetes,
+) -> None:
+    before = set(members(kubernetes))
+    # Kubernetes records a granted eviction like this, until the pod is deleted.
+    granted = {"disruptedPods": {min(before): "2999-01-01T00:00:00Z"}, "disruptionsAllowed": 0}
+    patch = ("patch", "pdb", NAME, "--subresource=status", "--type=merge", "--patch")
+    kubernetes.node.kubectl(*patch, json.dumps({"status": granted}))
+    edit(kubernetes, options={"client-cert-allowed-hostname": "app.example"})
+    kubernetes.wait("it waits", lambda: "disruption budget" in json.dumps(kubernetes.status(NAME)))
+    kubernetes.node.kubectl(*patch, "status: {disruptedPods: null}")
+    kubernetes.wait(
+        "a pod is ready with the option",
+        lambda: any(
+            "app.example" in str(pod["spec"]) and is_ready(Pod.from_dict(pod))
+            for pod in kubernetes.all("pod", NAME)
+        ),
+    )
     edit(kubernetes)
     assert set(members(kubernetes)) == before

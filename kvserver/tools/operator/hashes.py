@@ -143,6 +143,7 @@ class HashCheck:
         self._due = 0.0
         self._retry_seconds = RETRY_SECONDS
         self._has_differed = False
+        self.comparisons = 0
         self.has_failed = False
         """Whether the last comparison had no result."""
         self.equal: frozenset[str] = frozenset()
@@ -168,6 +169,7 @@ class HashCheck:
         # A member that differs doesn't end the difference by stopping.
         if is_due and len(containers) > 1 and known.keys() <= containers.keys():
             hashes = read()
+            self.comparisons += 1
             self._compared, self._has_differed = containers, bool(_if_different(hashes))
             self.has_failed, known = not hashes, _if_different(hashes or known)
             is_settled = hashes and not known

@@ -150,6 +150,11 @@ class Objects:
             if error.status.code != NOT_FOUND:
                 raise
 
+    def evict(self, name: str) -> None:
+        """Delete a pod. Raises `ApiError` if its disruption budget doesn't allow that."""
+        eviction: Any = Pod.Eviction.from_dict({"metadata": {"name": name}})
+        self._client.create(eviction, name, namespace=self._namespace)
+
     def delete_certificates(self, spec: ClusterSpec, keep: Collection[str]) -> None:
         """Delete the cluster's certificates except those whose Secret is named in `keep`."""
         for found in self.list(Secret, {CLUSTER: spec.name, **MANAGED}):

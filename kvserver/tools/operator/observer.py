@@ -110,6 +110,7 @@ class ClusterObserver:
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
         stored = {m["name"]: m["hash"] for m in last.get("members", []) if "hash" in m}
+        comparisons = self._hash_check.comparisons
         hashes = self._hashes(pods, found, members, stored, report) if report else stored
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
@@ -130,6 +131,7 @@ class ClusterObserver:
             leaders=self.members.leaders(ready) if self.members and is_unclear else (),
             hashes=hashes,
             equal_members=self._hash_check.equal,
+            is_stale=self._hash_check.comparisons != comparisons,
             has_hash_failure=self._hash_check.has_failed and len(ready) > 1,
             problem="" if report else problem or problem_text(health),
             outage=self._outage.observe(is_outage, self._clock.monotonic()),

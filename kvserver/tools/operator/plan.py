@@ -63,6 +63,8 @@ def plan(state: ClusterState) -> Step:
         return _form(state)
     for rule in RULES:
         step = rule(state)
+        if state.is_stale and isinstance(step, RemoveMember | UpdatePod):
+            return Wait("Checking the members again")
         if step is not None:
             return step
     return Step()
@@ -135,7 +137,7 @@ def _form(state: ClusterState) -> Step:
     first = min(candidates, key=lambda instance: (instance.created, instance.name))
     if first.pod is None:
         return _start(state, first, founds_cluster=True) or _wait_for_image(state)
-    if any(member.name == first.name and member.is_healthy for member in state.members or ()):
+    if state.is_healthy(first.name):
         if state.wants_auth and state.missing:
             return Wait(state.missing, True)
         return _secure(state) or NoteFormed(first.name)
@@ -273,16 +275,18 @@ def _restart(state: ClusterState, instance: Instance | None) -> Step | None:
     if instance is None or instance.pod is None or instance.pod.is_terminating:
         return None
     pod = instance.pod
-    if not pod.is_ready and _may_update(state, pod):
+    if _may_update(state, pod):
         return UpdatePod(instance.name)
     return StopPod(instance.name, f"it has ended ({pod.problem})") if pod.has_ended else None
 
 
 def _may_update(state: ClusterState, pod: Pod) -> bool:
-    """Whether an unready pod gets the spec's settings. Settings that have worked are exchanged for
+    """Whether a failing pod gets the spec's settings. Settings that have worked are exchanged for
     untried ones only on pods that fail, and on no more than a trial needs (spec/operator.md R8)."""
     if pod.revision == state.revision or not state.image.is_usable:
         return False
+    if pod.is_ready:  # its settings may let the probe pass, but lock the operator out
+        return not state.has_worked(pod.revision) and all(map(_is_running, _expected(state)))
     if not state.has_worked(pod.revision) or state.has_worked(state.revision):
         return pod.is_stuck or bool(pod.problem)
     pods = [(found, found.pod) for found in _expected(state) if found.pod]

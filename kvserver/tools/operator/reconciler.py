@@ -48,8 +48,12 @@ from kvserver.tools.operator.status import new_status
 from kvserver.tools.operator.steps import Step, Wait
 
 BUSY_SECONDS, IDLE_SECONDS = 1.0, 15.0
-TOO_EARLY = ("unhealthy cluster", "in sync with leader")
-"""Parts of the errors with which a cluster postpones a membership change for a few seconds."""
+TOO_EARLY = {
+    "unhealthy cluster": "the cluster to accept the next membership change",
+    "in sync with leader": "the cluster to accept the next membership change",
+    "disruption budget": "the disruption budget to allow the next pod's replacement",
+}
+"""Parts of the errors that postpone a step for a few seconds, and what the step then waits for."""
 FAILURES = Counter(
     "keydeck_operator_reconcile_failures_total",
     "Reconciliations that failed and were tried again",
@@ -181,8 +185,9 @@ class Reconciler:
         try:
             self._execute(spec, observed, step)
         except (ApiError, CallFailed, Refused) as error:
-            if any(text in str(error) for text in TOO_EARLY):
-                return Wait("Waiting for the cluster to accept the next membership change")
+            for text, awaited in TOO_EARLY.items():
+                if text in str(error):
+                    return Wait(f"Waiting for {awaited}")
             FAILURES.labels(spec.namespace, spec.name).inc()
             text, state = f"{type(step).__name__} failed: {error}", observed.state
             if not (isinstance(step, steps.EnableAuth | steps.ChangePassword) and state.is_formed):
@@ -207,7 +212,7 @@ class Reconciler:
             case steps.StopPod(name):
                 objects.delete(Pod, name)
             case steps.UpdatePod(name):
-                self._update_pod(spec, name)
+                self._update_pod(spec, name, observed.state.is_healthy(name))
             case steps.RequireData(name):
                 objects.annotate(Pod, name, manifests.initial_annotations(spec, name, Start()))
             case steps.RetireVolume(name):
@@ -280,11 +285,14 @@ class Reconciler:
         self._objects.annotate(PersistentVolumeClaim, name, noted)
         self._objects.create(manifests.pod(spec, name, start, manifests.revision(spec)))
 
-    def _update_pod(self, spec: ClusterSpec, name: str) -> None:
+    def _update_pod(self, spec: ClusterSpec, name: str, is_healthy: bool) -> None:
         """Delete a pod, and the record of its settings. Raises `ApiError` instead if the new pod
         would be rejected, which the CRD can't rule out."""
         if error := self._rejection(spec, name):
             raise error
+        if is_healthy:  # only the budget knows whether a drain has just evicted another member
+            with _unless_gone():
+                self._objects.evict(name)
         with _unless_gone():
             self._objects.annotate(PersistentVolumeClaim, name, {LAST_SETTINGS: None})
         self._objects.delete(Pod, name)
@@ -311,7 +319,8 @@ class Reconciler:
             with self._isolated(spec), _unless_gone():
                 if pod and pod.has_clients != (name in voters):
                     objects.label(Pod, name, {VOTER: "true" if name in voters else None})
-                if pod and pod.is_ready and instance.ready_revision != pod.revision:
+                works = pod and pod.is_ready and observed.state.is_healthy(name)
+                if pod and works and instance.ready_revision != pod.revision:
                     objects.annotate(PersistentVolumeClaim, name, {READY_REVISION: pod.revision})
                 if pod and pod.is_ready and instance.image == SEVERAL_IMAGES:
                     image = observed.pods[name].spec.containers[0].image

@@ -82,7 +82,7 @@ class Instance:
     settings: str = ""
     """The options and pod template with which the member restarts; empty for those of the spec."""
     ready_revision: str = ""
-    """The `Pod.revision` with which the member was last ready."""
+    """The `Pod.revision` with which the member was last ready and healthy."""
     has_joined: bool = True
     """Whether the member has ever been in the member list."""
     is_leaving: bool = False
@@ -143,6 +143,8 @@ class ClusterState:
     """The members' hashes at one revision; empty unless they differ."""
     equal_members: frozenset[str] = frozenset()
     """The members whose hashes were equal."""
+    is_stale: bool = False
+    """Whether the data was compared after the pods and members were read, which can take long."""
     has_hash_failure: bool = False
     """Whether the last comparison of the hashes had no result."""
     lost_since: Mapping[str, float] = field(default_factory=dict)
@@ -178,8 +180,11 @@ class ClusterState:
     def instance(self, name: str) -> Instance | None:
         return self._by_name.get(name)
 
+    def is_healthy(self, name: str) -> bool:
+        return any(member.name == name and member.is_healthy for member in self.members or ())
+
     def has_worked(self, revision: str) -> bool:
-        """Whether a member had this pod template when it was last ready."""
+        """Whether a member had this pod template when it was last ready and healthy."""
         return any(i.ready_revision == revision and not i.is_retired for i in self.instances)
 
     @property

@@ -420,3 +420,20 @@ def test_restarted_pod_gets_no_clients_before_it_was_asked_whether_it_leads() ->
     world.kill_container(first, inf)
     actions(world, 2)
     assert serving(replace(world.observe(), members=None)) == set(others)
+
+
+def test_no_member_is_stopped_or_removed_on_an_observation_from_before_a_comparison() -> None:
+    state = settled().observe()
+    for changed in (replace(state, replicas=1), replace(state, revision="new")):
+        assert plan(changed).is_action and not plan(replace(changed, is_stale=True)).is_action
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_ready_pod_whose_settings_lock_the_operator_out_gets_corrected_ones(replicas: int) -> None:
+    state = settled(replicas).observe()
+    first, *others = state.instances
+    members = tuple(replace(m, is_healthy=m.name != first.name) for m in state.voters)
+    state = replace(state, members=members if others else None)
+    assert not plan(replace(state, revision="new")).is_action
+    state = replace(state, instances=(replace(first, pod=Pod("bad")), *others), _by_name={})
+    assert plan(state) == steps.UpdatePod(first.name)
