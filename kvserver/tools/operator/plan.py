@@ -210,6 +210,8 @@ def _recover(state: ClusterState) -> Step | None:
         return _start(state, chosen, forces_new_cluster=True) or _wait_for_image(state)
     if pod.forces_new_cluster and [member.name for member in state.members or ()] == [name]:
         return NoteRecovered(name)
+    if pod.is_ready and state.problem:
+        return _restart(state, chosen) or Wait(f"{name} has started. {state.problem}", True)
     # Its data may already be that of a separate cluster, so it can't return to the others.
     text = (
         f"Waiting for {name} to start as the only member. To continue without it, give its"

@@ -113,7 +113,8 @@ def new_status(
                 member["hash"] = state.hashes[member["name"]]
     healthy = sum(m["healthy"] and not m["learner"] and m["name"] in ready for m in members)
     conditions = _Conditions(last, state.now)
-    doubt = NOT_COMPARED if state.has_hash_failure and not split else ""
+    is_unknown = state.has_hash_failure or (state.members is None and len(ready) > 1)
+    doubt = NOT_COMPARED if is_unknown and not split else ""
     if doubt:
         conditions.set("Split", None, "NotCompared", doubt)
     else:

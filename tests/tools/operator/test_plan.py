@@ -437,3 +437,11 @@ def test_ready_pod_whose_settings_lock_the_operator_out_gets_corrected_ones(repl
     assert not plan(replace(state, revision="new")).is_action
     state = replace(state, instances=(replace(first, pod=Pod("bad")), *others), _by_name={})
     assert plan(state) == steps.UpdatePod(first.name)
+
+
+def test_recovery_names_the_error_of_a_ready_member_and_does_not_advise_retiring_it() -> None:
+    state = settled(1).observe()
+    pod = Pod(state.revision, forces_new_cluster=True)
+    chosen = replace(state.instances[0], is_recovering=True, pod=pod)
+    text = str(plan(replace(state, instances=(chosen,), members=None, problem="wrong password")))
+    assert "wrong password" in text and "retired" not in text

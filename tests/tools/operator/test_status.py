@@ -202,6 +202,11 @@ def test_split_is_unknown_but_stops_nothing_if_the_hashes_cannot_be_read() -> No
     assert status["ready"] == "3/3" and not condition_message(status, "Split")
 
 
+def test_split_is_unknown_while_ready_members_refuse_the_operator() -> None:
+    status = status_of(SILENT, [pod(READY)] * 3, members=None)
+    assert status["Split"]["status"] == "Unknown"
+
+
 def test_paused_cluster_gives_the_pause_as_the_reason_for_a_missing_member() -> None:
     assert status_with_third_pod(pod(UNREADY), is_paused=True)["reason"].startswith("Paused")
 
