@@ -99,6 +99,24 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has no quorum"
           description: Writes fail. The condition QuorumLost in `kubectl describe ec` says what to do.
+      - alert: KeydeckClusterUnavailable
+        # A cluster that is stopped or still starting isn't degraded.
+        expr: >-
+          keydeck_operator_condition{condition="Available"} != 1
+          and ignoring(condition) keydeck_operator_condition{condition="Degraded"} == 1
+          unless ignoring(condition) keydeck_operator_condition{condition="QuorumLost"} == 1
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cluster }} isn't known to serve clients"
+          description: "`kubectl describe ec` says why."
+      - alert: KeydeckClusterNotCompared
+        expr: keydeck_operator_condition{condition="Split"} == -1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The operator can't compare the members of {{ $labels.cluster }}"
+          description: Their data could differ without an alert. `kubectl describe ec` says why.
       - alert: KeydeckClusterDegraded
         expr: keydeck_operator_condition{condition="Degraded"} == 1
         for: 10m
@@ -107,7 +125,7 @@ groups:
           summary: "{{ $labels.cluster }} lacks a member, or needs attention"
           description: "`kubectl describe ec` says why."
       - alert: KeydeckBackupStale
-        expr: keydeck_operator_condition{condition="BackupFresh"} == 0
+        expr: keydeck_operator_condition{condition="BackupFresh"} != 1
         for: 15m
         labels: {severity: critical}
         annotations:

@@ -32,6 +32,7 @@ rules:
   - apiGroups: [""]
     resources: [pods, persistentvolumeclaims, configmaps, services, secrets]
     verbs: [get, list, watch, create, patch, delete]
+  # So that a rolling change and a drain share the disruption budget.
   - apiGroups: [""]
     resources: [pods/eviction]
     verbs: [create]

@@ -71,7 +71,7 @@ def certify(
     objects: Objects, spec: ClusterSpec, name: str, wanted: Identity, now: float, ttl: float
 ) -> None:
     """Make the Secret `name` hold a current certificate. Raises `Refused` if the cluster's CAs are
-    missing or damaged."""
+    missing or damaged, or were exchanged while members run."""
     if spec.issuer is not None and not wanted.is_peer:
         objects.apply(manifests.issued_certificate(spec, name, wanted.common_name, wanted.hosts))
         return
@@ -83,7 +83,13 @@ def certify(
             f"Secret {secret} is missing or damaged, so no certificate can be issued. Restore it"
             f" with the label {manifests.CLUSTER}={spec.name}, or see the guide to replace the CAs"
         )
-    if not _is_current(objects.secret(spec, name), authority, wanted.hosts, now):
+    present = objects.secret(spec, name)
+    if not _is_current(present, authority, wanted.hosts, now):
+        if _has_other_authority(present, authority) and objects.pods(spec):
+            raise Refused(
+                f"Secret {secret} has other CAs than the running members, so no certificate is"
+                " renewed. Put the previous ones back, or set spec.replicas to 0 to change to these"
+            )
         pair = issue(authority, wanted.common_name, wanted.hosts, now, ttl)
         content = {"tls.crt": pair.certificate, "tls.key": pair.key}
         content["ca.crt"] = authority.certificate
@@ -154,6 +160,16 @@ def _is_current(
     names = next((list(v) for v in values if isinstance(v, x509.SubjectAlternativeName)), [])
     since, until = found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp()
     return names == list(map(general_name, hosts)) and now < since + (until - since) * 2 / 3
+
+
+def _has_other_authority(secret: Mapping[str, bytes], authority: KeyPair) -> bool:
+    try:
+        trusted = x509.load_pem_x509_certificate(secret.get("ca.crt", b""))
+    except ValueError:
+        return False
+    return (
+        trusted.public_key() != x509.load_pem_x509_certificate(authority.certificate).public_key()
+    )
 
 
 def _load(pair: KeyPair) -> x509.Certificate | None:

@@ -11,7 +11,7 @@ from lightkube.resources.core_v1 import Pod, Secret
 
 from kvserver.tools.operator import tasks
 from kvserver.tools.operator.backups import client_task
-from kvserver.tools.operator.manifests import CLIENT_PORT, Manifest, passwords_name
+from kvserver.tools.operator.manifests import CLIENT_PORT, MANAGED, Manifest, passwords_name
 from kvserver.tools.operator.objects import Objects, Refused
 from kvserver.tools.operator.pods import is_ready, pod_problem
 from kvserver.tools.operator.spec import ClusterSpec, ContinuousBackup
@@ -47,11 +47,24 @@ def follow_continuous_backup(
     wanted = _pod(objects, cluster, spec, spec.continuous_backup)
     if found is None:
         if (cluster.get("status") or {}).get("readyReplicas"):
+            _delete_orphans(objects, spec)
             objects.create(wanted)
         return
     is_current = found.metadata.annotations[SETTINGS] == wanted["metadata"]["annotations"][SETTINGS]
     if not is_current or found.status.phase in ("Succeeded", "Failed"):
         objects.delete(Pod, name)
+
+
+def _delete_orphans(objects: Objects, spec: ClusterSpec) -> None:
+    """Delete the pod that an earlier EtcdCluster of this name has left. It holds the directory."""
+    for pod in objects.list(Pod, {**MANAGED, tasks.TASK: "continuous-backup"}):
+        values = [variable.value for variable in pod.spec.containers[0].env]
+        if not pod.metadata.ownerReferences and _endpoint(spec) in values:
+            objects.delete(Pod, pod.metadata.name)
+
+
+def _endpoint(spec: ClusterSpec) -> str:
+    return f"{spec.scheme}://{spec.client_host}:{CLIENT_PORT}"
 
 
 def continuous_problem(objects: Objects, cluster: Mapping[str, Any], now: float) -> str:
@@ -77,7 +90,7 @@ def _pod(
 ) -> Manifest:
     tasks.check_target(objects, backup.target)
     variables = {
-        "ETCDCTL_ENDPOINTS": f"{spec.scheme}://{spec.client_host}:{CLIENT_PORT}",
+        "ETCDCTL_ENDPOINTS": _endpoint(spec),
         "URL": tasks.url_of(backup.target, backup.directory),
         "KEEP": f"{backup.keep_hours}h",
     }

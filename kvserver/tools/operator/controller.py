@@ -236,12 +236,10 @@ class ClusterLoop(Loop):
         FAILURES.labels(self._namespace, self._name).inc()
         text = self.describe(error)
         with suppress(httpx2.HTTPError):
-            status: Manifest = {"reason": text}
-            cluster = self._objects.find(EtcdCluster, self._name)
-            if cluster is not None and not isinstance(error, CallFailed):  # usual in an election
+            if (cluster := self._objects.find(EtcdCluster, self._name)) is not None:
                 status = failure_status(cluster.status or {}, text, self._clock.wall())
                 export_conditions(self._namespace, self._name, status["conditions"])
-            self._objects.set_status(EtcdCluster, self._name, status)
+                self._objects.set_status(EtcdCluster, self._name, status)
 
     def close(self) -> None:
         self._reconciler.close()

@@ -38,7 +38,7 @@ LAST_SETTINGS = "keydeck.dev/last-settings"
 PEER_URL = "keydeck.dev/peer-url"
 """The volume annotation with the member's peer URL, which is also part of its data."""
 READY_REVISION = "keydeck.dev/ready-revision"
-"""The volume annotation with the `REVISION` of the member's last pod that was ready."""
+"""The volume annotation with the `REVISION` of the member's last pod that worked."""
 INITIAL_CLUSTER, INITIAL_STATE = "keydeck.dev/initial-cluster", "keydeck.dev/initial-cluster-state"
 """The pod annotations that hold these two flags. Unlike a pod's command, they can be changed, and
 the kubelet reads them at each start of the container."""

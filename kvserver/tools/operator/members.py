@@ -12,7 +12,7 @@ from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
 from kvserver.admin.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES
-from kvserver.tools.operator.hashes import lacks_write, read_hashes
+from kvserver.tools.operator.hashes import different_revisions, lacks_write, read_hashes
 from kvserver.tools.operator.spec import ClusterSpec
 
 CALL_SECONDS = 5.0
@@ -96,6 +96,10 @@ class Members:
         """Whether the members' revisions differ, and not only because one of them is behind."""
         revisions = {status.revision for status in report.statuses}
         return len(revisions) > 1 and lacks_write(self._clients(names))
+
+    def different_revisions(self, names: Collection[str]) -> Mapping[str, int]:
+        endpoints = {name: self._endpoints[name] for name in names}
+        return different_revisions(self._client, endpoints, CALL_SECONDS)
 
     def _clients(self, names: Collection[str]) -> dict[str, Client]:
         return {name: self._client.with_options(endpoint=self._endpoints[name]) for name in names}

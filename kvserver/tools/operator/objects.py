@@ -33,7 +33,7 @@ EtcdRestore = create_namespaced_resource(GROUP, VERSION, "EtcdRestore", "etcdres
 Certificate = create_namespaced_resource("cert-manager.io", "v1", "Certificate", "certificates")
 
 FIELD_MANAGER = "keydeck-operator"
-FORBIDDEN, NOT_FOUND, CONFLICT = 403, 404, 409
+FORBIDDEN, NOT_FOUND, CONFLICT, TOO_MANY_REQUESTS = 403, 404, 409, 429
 INVALID = (400, 422)
 
 
@@ -150,10 +150,10 @@ class Objects:
             if error.status.code != NOT_FOUND:
                 raise
 
-    def evict(self, name: str) -> None:
-        """Delete a pod. Raises `ApiError` if its disruption budget doesn't allow that."""
-        eviction: Any = Pod.Eviction.from_dict({"metadata": {"name": name}})
-        self._client.create(eviction, name, namespace=self._namespace)
+    def evict(self, pod: str) -> None:
+        """Delete a pod if its disruption budget allows that; otherwise the error's code is 429."""
+        eviction: Any = Pod.Eviction.from_dict({"metadata": {"name": pod}})
+        self._client.create(eviction, name=pod, namespace=self._namespace)
 
     def delete_certificates(self, spec: ClusterSpec, keep: Collection[str]) -> None:
         """Delete the cluster's certificates except those whose Secret is named in `keep`."""

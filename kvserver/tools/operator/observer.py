@@ -18,9 +18,9 @@ from kvserver.tools.operator import manifests
 from kvserver.tools.operator.hashes import HashCheck
 from kvserver.tools.operator.images import ImageCheck
 from kvserver.tools.operator.members import Members, Report, diagnose_pods, is_rejected, name_of
-from kvserver.tools.operator.objects import Objects, address_of
+from kvserver.tools.operator.objects import EtcdCluster, Objects, address_of
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
-from kvserver.tools.operator.plan import lost_since
+from kvserver.tools.operator.plan import lost_since, uncompared
 from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Instance, Member
@@ -73,6 +73,8 @@ class ObservedCluster:
     pods: Mapping[str, Any]
     volumes: Mapping[str, Any]
     passwords: Passwords
+    has_compared: bool
+    """Whether the members' data was compared after all else was read, which can take minutes."""
 
 
 class ClusterObserver:
@@ -110,7 +112,7 @@ class ClusterObserver:
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
         stored = {m["name"]: m["hash"] for m in last.get("members", []) if "hash" in m}
-        comparisons = self._hash_check.comparisons
+        attempts = self._hash_check.attempts
         hashes = self._hashes(pods, found, members, stored, report) if report else stored
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
@@ -130,9 +132,7 @@ class ClusterObserver:
             leader=health.leader.id if report and health.leader else 0,
             leaders=self.members.leaders(ready) if self.members and is_unclear else (),
             hashes=hashes,
-            equal_members=self._hash_check.equal,
-            is_stale=self._hash_check.comparisons != comparisons,
-            has_hash_failure=self._hash_check.has_failed and len(ready) > 1,
+            equal_members=self._hash_check.equal if report else frozenset(),
             problem="" if report else problem or problem_text(health),
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
             foreign_url=foreign_url,
@@ -148,7 +148,31 @@ class ClusterObserver:
         )
         self._lost_since = lost_since(state, self._lost_since)
         state = replace(state, lost_since=self._lost_since)
-        return ObservedCluster(state, health, report, pods, volumes, passwords)
+        if not (report or stored) and health.has_finding("credentials-rejected"):
+            state = replace(state, hashes=self._revisions(state))
+        has_compared = self._hash_check.attempts > attempts
+        return ObservedCluster(state, health, report, pods, volumes, passwords, has_compared)
+
+    def is_current(self, spec: ClusterSpec, observed: ObservedCluster) -> bool:
+        """Whether a step may still rely on an observation (spec/operator.md R2)."""
+        cluster = self._objects.find(EtcdCluster, spec.name)
+        if (
+            observed.has_compared
+            or not cluster
+            or ClusterSpec.parse(cluster, spec.tools_image) != spec
+        ):
+            return False
+        pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
+        return _essentials(pods, volumes) == _essentials(observed.pods, observed.volumes)
+
+    def _revisions(self, state: ClusterState) -> Mapping[str, int]:
+        """Compare as much as is possible without root's password, which a rollback can change."""
+        names = uncompared(state)
+        if not (self.members and names and len(state.leaders) == 1):
+            return {}
+        if found := self.members.different_revisions(names):
+            self._hash_check.forget()
+        return found
 
     def _passwords(self, spec: ClusterSpec) -> Passwords:
         recorded = self._objects.secret(spec, manifests.passwords_name(spec))
@@ -237,6 +261,13 @@ class ClusterObserver:
             return False
         node = (volume.metadata.annotations or {}).get(SELECTED_NODE, "")
         return bool(node) and self._objects.is_node_gone(node)
+
+
+def _essentials(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
+    return (
+        {name: (pod.metadata.uid, is_ready(pod)) for name, pod in pods.items()},
+        {name: (v.metadata.labels, v.metadata.deletionTimestamp) for name, v in volumes.items()},
+    )
 
 
 def _password(content: bytes) -> str:

@@ -49,7 +49,9 @@ UNLISTED = -1
 def plan(state: ClusterState) -> Step:
     """Return the operator's next action for the cluster. A plain `Step` means no action."""
     if state.is_paused:
-        is_down = not all(_is_running(i) and i.name in serving(state) for i in _expected(state))
+        is_down = not all(
+            state.is_ready(i.name) and i.name in serving(state) for i in _expected(state)
+        )
         return Wait("Paused: the operator changes nothing until spec.paused is false", is_down)
     if state.replicas == 0:
         return _stop(state, "spec.replicas is 0") or Step()
@@ -63,8 +65,6 @@ def plan(state: ClusterState) -> Step:
         return _form(state)
     for rule in RULES:
         step = rule(state)
-        if state.is_stale and isinstance(step, RemoveMember | UpdatePod):
-            return Wait("Checking the members again")
         if step is not None:
             return step
     return Step()
@@ -76,7 +76,9 @@ def disagreement(state: ClusterState) -> str:
     if len(state.leaders) > 1:
         return f"Several members claim to be the leader ({', '.join(state.leaders)})"
     if state.members is None:
-        return state.last_disagreement
+        pod = state.recovering.pod if state.recovering else None
+        is_resolved = pod is not None and pod.forces_new_cluster
+        return "" if is_resolved else _different_data(state) or state.last_disagreement
     if state.recovering:
         return ""
     listed = {member.name for member in state.members}
@@ -90,10 +92,25 @@ def disagreement(state: ClusterState) -> str:
         names = {member.id: member.name for member in state.members}
         pairs = (f"{m.name}: {names.get(m.leader, 'unknown')}" for m in state.members if m.leader)
         return f"The members report different leaders ({', '.join(pairs)})"
-    if state.hashes:
-        pairs = (f"{name}: {found}" for name, found in sorted(state.hashes.items()))
-        return f"The hashes of the members' keys, leases or users differ ({', '.join(pairs)})"
-    return ""
+    return _different_data(state)
+
+
+def _different_data(state: ClusterState) -> str:
+    pairs = ", ".join(f"{name}: {found}" for name, found in sorted(state.hashes.items()))
+    return pairs and f"The hashes of the members' keys, leases or users differ ({pairs})"
+
+
+def uncompared(state: ClusterState) -> list[str]:
+    """Return the ready voters whose data isn't known to equal that of the others."""
+    ready = {i.name for i in _expected(state) if state.is_ready(i.name)} & state.known_voters
+    return sorted(ready - state.equal_members) if len(ready) > 1 else []
+
+
+def is_failing(state: ClusterState, instance: Instance) -> bool:
+    """Whether a member doesn't work, although its pod has had the time to start."""
+    pod = instance.pod
+    is_late = pod is not None and (pod.is_stuck or pod.ready_seconds > RESTART_SECONDS_MAX)
+    return is_late and not state.works(instance.name)
 
 
 def serving(state: ClusterState) -> set[str]:
@@ -107,10 +124,12 @@ def serving(state: ClusterState) -> set[str]:
         ready = {name for name, pod in pods.items() if pod.is_ready}
         names |= set() if state.last_disagreement else state.known_voters & ready
         names -= set(state.leaders) if len(state.leaders) > 1 else set()
+        sizes, needed = Counter(state.hashes.values()), quorum(len(state.known_voters))
+        names -= {name for name, found in state.hashes.items() if sizes[found] < needed}
     elif disagreement(state):
         # Only a majority of all members serves: those with one leader or hash, or the unlisted.
         expected = _expected(state)
-        groups = {found.name: UNLISTED for found in expected if _is_running(found)}
+        groups = {found.name: UNLISTED for found in expected if state.is_ready(found.name)}
         groups |= {m.name: 0 if m.is_learner else m.leader for m in state.members}
         groups |= {name: found for name, found in state.hashes.items() if groups.get(name)}
         sizes = Counter(groups.values())
@@ -141,7 +160,8 @@ def _form(state: ClusterState) -> Step:
         if state.wants_auth and state.missing:
             return Wait(state.missing, True)
         return _secure(state) or NoteFormed(first.name)
-    return _restart(state, first) or Wait(f"Waiting for {first.name}, the first member")
+    text = f"Waiting for {first.name}, the first member"
+    return _restart(state, first) or Wait(text, is_failing(state, first))
 
 
 def _stop(state: ClusterState, reason: str) -> Step | None:
@@ -210,13 +230,13 @@ def _recover(state: ClusterState) -> Step | None:
         return _start(state, chosen, forces_new_cluster=True) or _wait_for_image(state)
     if pod.forces_new_cluster and [member.name for member in state.members or ()] == [name]:
         return NoteRecovered(name)
-    if pod.is_ready and state.problem:
-        return _restart(state, chosen) or Wait(f"{name} has started. {state.problem}", True)
     # Its data may already be that of a separate cluster, so it can't return to the others.
     text = (
         f"Waiting for {name} to start as the only member. To continue without it, give its"
         f" PersistentVolumeClaim the label {RETIRED}=true"
     )
+    if pod.is_ready:
+        text = f"{name} has started as the only member. {state.problem}"
     return _restart(state, chosen) or Wait(text, pod.is_stuck or bool(pod.problem))
 
 
@@ -277,18 +297,40 @@ def _restart(state: ClusterState, instance: Instance | None) -> Step | None:
     if instance is None or instance.pod is None or instance.pod.is_terminating:
         return None
     pod = instance.pod
-    if _may_update(state, pod):
-        return UpdatePod(instance.name)
+    if pod.revision != state.revision and state.image.is_usable:
+        is_live = _is_live(state, instance.name)
+        if _may_update_live(state, instance, pod) if is_live else _may_update(state, pod):
+            return UpdatePod(instance.name)
     return StopPod(instance.name, f"it has ended ({pod.problem})") if pod.has_ended else None
 
 
-def _may_update(state: ClusterState, pod: Pod) -> bool:
-    """Whether a failing pod gets the spec's settings. Settings that have worked are exchanged for
-    untried ones only on pods that fail, and on no more than a trial needs (spec/operator.md R8)."""
-    if pod.revision == state.revision or not state.image.is_usable:
+def _is_live(state: ClusterState, name: str) -> bool:
+    """Whether the quorum may depend on a member, even if it doesn't work."""
+    return state.is_ready(name) or state.is_healthy(name)
+
+
+def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
+    """Whether a member that fails only its probe, or only the operator's calls, gets the spec's
+    settings. If its own have worked, the fault may be the operator's, so all others must work."""
+    if not is_failing(state, instance):
         return False
-    if pod.is_ready:  # its settings may let the probe pass, but lock the operator out
-        return not state.has_worked(pod.revision) and all(map(_is_running, _expected(state)))
+    if instance.ready_revision == pod.revision:
+        return state.members is not None and all(
+            pod.is_stuck or _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
+            if member.name == instance.name
+            else state.works(member.name) and member.has_caught_up
+            for member in state.voters
+        )
+    # A lost member can't be replaced before this one works, so it isn't waited for.
+    staying = {i.name for i in _expected(state) if not (i.pod and i.pod.is_overdue)}
+    others = staying & (state.known_voters - {instance.name})
+    needed = 0 if state.recovering else min(len(others), quorum(len(state.known_voters)))
+    return sum(_is_live(state, name) for name in others) >= needed
+
+
+def _may_update(state: ClusterState, pod: Pod) -> bool:
+    """Whether an unready pod gets the spec's settings. Settings that have worked are exchanged for
+    untried ones only on pods that fail, and on no more than a trial needs (spec/operator.md R8)."""
     if not state.has_worked(pod.revision) or state.has_worked(state.revision):
         return pod.is_stuck or bool(pod.problem)
     pods = [(found, found.pod) for found in _expected(state) if found.pod]
@@ -410,9 +452,9 @@ def _join(state: ClusterState) -> Step | None:
 
 
 def _repair_pods(state: ClusterState) -> Step | None:
-    """Return a step that replaces the outdated pod of an unhealthy member."""
+    """Return a step that replaces the outdated pod of a member that doesn't work."""
     for member in state.voters:
-        may_restart = not (member.is_healthy or loss(state, member))
+        may_restart = not (state.works(member.name) or loss(state, member))
         if may_restart and (step := _restart(state, state.instance(member.name))):
             return step
     return None
@@ -437,10 +479,11 @@ def _scale(state: ClusterState) -> Step | None:
     if count == state.replicas:
         return None
 
-    def order(member: Member) -> tuple[bool, bool, bool, float]:
+    def order(member: Member) -> tuple[float, ...]:
         instance = state.instance(member.name)
         age = -(instance.created if instance else 0)
-        return member.is_healthy, not loss(state, member), member.id == state.leader, age
+        works = state.works(member.name)
+        return member.is_healthy, not loss(state, member), works, member.id == state.leader, age
 
     member = min(state.voters, key=order)
     return _remove(state, member, loss(state, member) or "the cluster was made smaller")
@@ -476,10 +519,11 @@ def _replace_pods(state: ClusterState) -> Step | None:
         return None
     if not state.image.is_usable:
         return _wait_for_image(state)
-    for member, voter_instance in voters:
-        if not (member.is_healthy and member.has_caught_up and _is_running(voter_instance)):
-            is_late = _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
-            return Wait(f"Waiting for {member.name} before the next pod is replaced", is_late)
+    if wait := _wait_for_voter(state, " before the next pod is replaced"):
+        return wait
+    for member in state.voters:
+        if not member.has_caught_up:
+            return Wait(f"Waiting for {member.name} to catch up")
     member, next_instance = min(
         outdated, key=lambda pair: (pair[0].id == state.leader, pair[0].name)
     )
@@ -489,12 +533,18 @@ def _replace_pods(state: ClusterState) -> Step | None:
     return UpdatePod(next_instance.name)
 
 
+def _wait_for_voter(state: ClusterState, purpose: str = "") -> Wait | None:
+    for member in sorted(state.voters, key=lambda member: member.is_healthy):
+        if not state.works(member.name):
+            instance = state.instance(member.name)
+            is_stuck = bool(instance and instance.pod and instance.pod.is_stuck)
+            is_late = is_stuck or _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
+            return Wait(f"Waiting for {member.name}{purpose}", is_late)
+    return None
+
+
 def _report_unhealthy(state: ClusterState) -> Step | None:
-    for member in state.voters:
-        if not (member.is_healthy and _is_running(state.instance(member.name))):
-            is_late = _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
-            return Wait(f"Waiting for {member.name}", is_late)
-    return Wait(state.missing, True) if state.missing else None
+    return _wait_for_voter(state) or (Wait(state.missing, True) if state.missing else None)
 
 
 def _cancel_removal(state: ClusterState) -> Step | None:
@@ -529,11 +579,6 @@ def _may_start(state: ClusterState, instance: Instance) -> bool:
         return _has_member_data(instance)
     is_listed = any(member.name == instance.name for member in state.members)
     return is_listed and instance.has_joined and instance.has_data and not instance.is_retired
-
-
-def _is_running(instance: Instance | None) -> bool:
-    pod = instance.pod if instance else None
-    return pod is not None and pod.is_ready
 
 
 def _unhealthy_seconds(state: ClusterState, member: Member) -> float:

@@ -88,6 +88,8 @@ def pod_state(pod: Any, now: float) -> Pod:
     unready = _condition(pod, "Ready", "False")
     since = (unready and unready.lastTransitionTime) or pod.metadata.creationTimestamp
     is_late = since is not None and now - since.timestamp() > RESTART_SECONDS_MAX
+    ready = _condition(pod, "Ready", "True") if is_ready(pod) else None
+    ready_since = ready and ready.lastTransitionTime
     return Pod(
         revision=annotations.get(REVISION, ""),
         is_ready=is_ready(pod),
@@ -98,6 +100,7 @@ def pod_state(pod: Any, now: float) -> Pod:
         may_start_empty=may_start_empty,
         has_clients=VOTER in (pod.metadata.labels or {}),
         is_stuck=is_late and not is_ready(pod),
+        ready_seconds=now - ready_since.timestamp() if ready_since else 0.0,
         problem=f"Terminating: node {pod.spec.nodeName} doesn't end it" if is_overdue else problem,
     )
 

@@ -36,6 +36,7 @@ from kvserver.tools.operator.objects import (
     FORBIDDEN,
     INVALID,
     NOT_FOUND,
+    TOO_MANY_REQUESTS,
     EtcdCluster,
     Objects,
     Refused,
@@ -43,17 +44,13 @@ from kvserver.tools.operator.objects import (
 from kvserver.tools.operator.observer import ClusterObserver, ObservedCluster
 from kvserver.tools.operator.plan import plan, serving
 from kvserver.tools.operator.spec import ClusterSpec
-from kvserver.tools.operator.state import SEVERAL_IMAGES
+from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState
 from kvserver.tools.operator.status import new_status
 from kvserver.tools.operator.steps import Step, Wait
 
 BUSY_SECONDS, IDLE_SECONDS = 1.0, 15.0
-TOO_EARLY = {
-    "unhealthy cluster": "the cluster to accept the next membership change",
-    "in sync with leader": "the cluster to accept the next membership change",
-    "disruption budget": "the disruption budget to allow the next pod's replacement",
-}
-"""Parts of the errors that postpone a step for a few seconds, and what the step then waits for."""
+TOO_EARLY = ("unhealthy cluster", "in sync with leader")
+"""Parts of the errors with which a cluster postpones a membership change for a few seconds."""
 FAILURES = Counter(
     "keydeck_operator_reconcile_failures_total",
     "Reconciliations that failed and were tried again",
@@ -61,15 +58,16 @@ FAILURES = Counter(
 )
 CONDITIONS = Gauge(
     "keydeck_operator_condition",
-    "1 if a condition of an EtcdCluster is true, otherwise 0",
+    "1 if a condition of an EtcdCluster is true, 0 if it is false, -1 if it is unknown",
     ["namespace", "cluster", "condition"],
 )
 EXPORTED = ("Available", "BackupFresh", "Degraded", "QuorumLost", "Split")
+VALUES = {"True": 1, "False": 0, "Unknown": -1}
 
 
 def export_conditions(namespace: str, cluster: str, conditions: Iterable[Any]) -> None:
     """Set a cluster's metrics to its conditions, and remove those of other conditions."""
-    values = {found["type"]: found["status"] == "True" for found in conditions}
+    values = {found["type"]: VALUES[found["status"]] for found in conditions}
     for kind in EXPORTED:
         if kind in values:
             CONDITIONS.labels(namespace, cluster, kind).set(values[kind])
@@ -183,11 +181,15 @@ class Reconciler:
         """Execute a step and return it. If it fails, return a `Wait` with the error, so that the
         status is still updated. A password that the members reject doesn't delay other steps."""
         try:
+            is_restart = isinstance(step, steps.StartPod) and not step.forces_new_cluster
+            if not (is_restart or self._observer.is_current(spec, observed)):
+                return Wait("Checking the cluster again before the next step")
             self._execute(spec, observed, step)
         except (ApiError, CallFailed, Refused) as error:
-            for text, awaited in TOO_EARLY.items():
-                if text in str(error):
-                    return Wait(f"Waiting for {awaited}")
+            if isinstance(error, ApiError) and error.status.code == TOO_MANY_REQUESTS:
+                return Wait(f"{type(step).__name__} has to wait: {error}")
+            if any(text in str(error) for text in TOO_EARLY):
+                return Wait("Waiting for the cluster to accept the next membership change")
             FAILURES.labels(spec.namespace, spec.name).inc()
             text, state = f"{type(step).__name__} failed: {error}", observed.state
             if not (isinstance(step, steps.EnableAuth | steps.ChangePassword) and state.is_formed):
@@ -212,7 +214,7 @@ class Reconciler:
             case steps.StopPod(name):
                 objects.delete(Pod, name)
             case steps.UpdatePod(name):
-                self._update_pod(spec, name, observed.state.is_healthy(name))
+                self._update_pod(spec, observed.state, name)
             case steps.RequireData(name):
                 objects.annotate(Pod, name, manifests.initial_annotations(spec, name, Start()))
             case steps.RetireVolume(name):
@@ -285,17 +287,19 @@ class Reconciler:
         self._objects.annotate(PersistentVolumeClaim, name, noted)
         self._objects.create(manifests.pod(spec, name, start, manifests.revision(spec)))
 
-    def _update_pod(self, spec: ClusterSpec, name: str, is_healthy: bool) -> None:
+    def _update_pod(self, spec: ClusterSpec, state: ClusterState, name: str) -> None:
         """Delete a pod, and the record of its settings. Raises `ApiError` instead if the new pod
         would be rejected, which the CRD can't rule out."""
         if error := self._rejection(spec, name):
             raise error
-        if is_healthy:  # only the budget knows whether a drain has just evicted another member
-            with _unless_gone():
-                self._objects.evict(name)
+        # Only the budget can decide between this step and a drain. A smaller cluster loses its
+        # quorum in any restart, and its budget may allow none.
+        if state.is_ready(name) and len(state.known_voters) >= manifests.FAULT_TOLERANT_MIN:
+            self._objects.evict(name)
+        else:
+            self._objects.delete(Pod, name)
         with _unless_gone():
             self._objects.annotate(PersistentVolumeClaim, name, {LAST_SETTINGS: None})
-        self._objects.delete(Pod, name)
 
     def _rejection(self, spec: ClusterSpec, name: str) -> ApiError | None:
         """Return the error with which the API server would reject a member's pod."""
@@ -319,8 +323,7 @@ class Reconciler:
             with self._isolated(spec), _unless_gone():
                 if pod and pod.has_clients != (name in voters):
                     objects.label(Pod, name, {VOTER: "true" if name in voters else None})
-                works = pod and pod.is_ready and observed.state.is_healthy(name)
-                if pod and works and instance.ready_revision != pod.revision:
+                if pod and observed.state.works(name) and instance.ready_revision != pod.revision:
                     objects.annotate(PersistentVolumeClaim, name, {READY_REVISION: pod.revision})
                 if pod and pod.is_ready and instance.image == SEVERAL_IMAGES:
                     image = observed.pods[name].spec.containers[0].image

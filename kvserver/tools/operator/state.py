@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from kvserver.admin.diagnosis import quorum
+
 SEVERAL_IMAGES = "*"
 """Stands for a volume's image from an image change until the member has been ready again. Until
 then, the data can be in the format of either image."""
@@ -34,6 +36,8 @@ class Pod:
     """Whether the client Service selects the pod."""
     is_stuck: bool = False
     """Whether the pod has been unready for longer than a restart takes."""
+    ready_seconds: float = 0.0
+    """For how long the pod has been ready."""
     problem: str = ""
     """Kubernetes' reason why the pod doesn't run."""
 
@@ -82,7 +86,7 @@ class Instance:
     settings: str = ""
     """The options and pod template with which the member restarts; empty for those of the spec."""
     ready_revision: str = ""
-    """The `Pod.revision` with which the member was last ready and healthy."""
+    """The `Pod.revision` with which the member last worked (`ClusterState.works`)."""
     has_joined: bool = True
     """Whether the member has ever been in the member list."""
     is_leaving: bool = False
@@ -142,11 +146,7 @@ class ClusterState:
     hashes: Mapping[str, int] = field(default_factory=dict)
     """The members' hashes at one revision; empty unless they differ."""
     equal_members: frozenset[str] = frozenset()
-    """The members whose hashes were equal."""
-    is_stale: bool = False
-    """Whether the data was compared after the pods and members were read, which can take long."""
-    has_hash_failure: bool = False
-    """Whether the last comparison of the hashes had no result."""
+    """The members that respond, and whose hashes were found equal since their start."""
     lost_since: Mapping[str, float] = field(default_factory=dict)
     """When this operator first saw each unhealthy voter as lost, in Unix seconds."""
     problem: str = ""
@@ -180,11 +180,20 @@ class ClusterState:
     def instance(self, name: str) -> Instance | None:
         return self._by_name.get(name)
 
+    def is_ready(self, name: str) -> bool:
+        return any(i.name == name and i.pod and i.pod.is_ready for i in self.instances)
+
     def is_healthy(self, name: str) -> bool:
         return any(member.name == name and member.is_healthy for member in self.members or ())
 
+    def works(self, name: str) -> bool:
+        """Whether a member passes its probe, and answers the operator as a majority does. Settings
+        can break one without the other, so only both prove them (spec/operator.md R8)."""
+        has_majority = sum(m.is_healthy for m in self.voters) >= quorum(len(self.voters))
+        return has_majority and self.is_ready(name) and self.is_healthy(name)
+
     def has_worked(self, revision: str) -> bool:
-        """Whether a member had this pod template when it was last ready and healthy."""
+        """Whether a member had this pod template when it last worked."""
         return any(i.ready_revision == revision and not i.is_retired for i in self.instances)
 
     @property

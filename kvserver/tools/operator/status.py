@@ -6,12 +6,19 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from kvserver.admin.diagnosis import Health, MemberHealth, Severity
-from kvserver.admin.observation import Member
+from kvserver.admin.observation import Cause, Member
 from kvserver.observability.logs import seconds_of
 from kvserver.platform.clock import utc
 from kvserver.tools.operator.manifests import CLUSTER, RETIRED, Manifest
 from kvserver.tools.operator.members import Report, name_of
-from kvserver.tools.operator.plan import disagreement, loss, recovery_refusal, serving
+from kvserver.tools.operator.plan import (
+    disagreement,
+    is_failing,
+    loss,
+    recovery_refusal,
+    serving,
+    uncompared,
+)
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState
 from kvserver.tools.operator.steps import NoteFormed, NoteRecovered, Promote, Step, Wait
@@ -28,7 +35,8 @@ SPLIT_ADVICE = (
     "The operator changes no member and deletes no volume. Find the members whose data is wrong, or"
     f" that you have removed, and give their PersistentVolumeClaims the label {RETIRED}=true"
 )
-NOT_COMPARED = "The members' data could not be compared: a read fails, or users are changing"
+NOT_COMPARED = "The data of {} could not be compared: a read fails, or users are changing"
+ALL_IS_WELL = {"Available": "True", "BackupFresh": "True", "QuorumLost": "False", "Split": "False"}
 
 
 def timestamp(wall_seconds: float) -> str:
@@ -111,10 +119,11 @@ def new_status(
             member.pop("hash", None)
             if member["name"] in state.hashes:
                 member["hash"] = state.hashes[member["name"]]
-    healthy = sum(m["healthy"] and not m["learner"] and m["name"] in ready for m in members)
+    confirmed = ready if health.has_quorum else set()
+    healthy = sum(m["healthy"] and not m["learner"] and m["name"] in confirmed for m in members)
     conditions = _Conditions(last, state.now)
-    is_unknown = state.has_hash_failure or (state.members is None and len(ready) > 1)
-    doubt = NOT_COMPARED if is_unknown and not split else ""
+    unknown = ", ".join(uncompared(state))
+    doubt = NOT_COMPARED.format(unknown) if unknown and not split else ""
     if doubt:
         conditions.set("Split", None, "NotCompared", doubt)
     else:
@@ -122,9 +131,12 @@ def new_status(
     _set_availability(conditions, state, health, bool(ready))
     is_settled = type(step) is Step
     conditions.set("Progressing", not is_settled, type(step).__name__, str(step))
-    problem = _sentences([split, split and SPLIT_ADVICE, *errors, *_problems(state, health, step)])
+    problems = [split, split and SPLIT_ADVICE, *errors, *_problems(state, health, step)]
+    problem = _sentences(problems)
     reason = "Problem" if problem else "MemberUnhealthy"
     unhealthy = [f"{m['name']}: {m.get('reason')}" for m in members if _is_missing(m, state)]
+    if problem and state.members and not split:
+        problem = _sentences([*problems, *unhealthy])
     is_degraded = bool(problem or unhealthy)
     message = problem or _sentences(unhealthy)
     conditions.set("Degraded", is_degraded, reason if is_degraded else "AsExpected", message)
@@ -165,8 +177,12 @@ def failure_status(last: Mapping[str, Any], error: str, now: float) -> Manifest:
     """Return the changes to the status of an EtcdCluster that the operator can't reconcile."""
     conditions = _Conditions(last, now)
     conditions.set("Degraded", True, "ReconcileFailed", error)
-    others = [found for found in last.get("conditions", []) if found["type"] != "Degraded"]
-    return {"reason": error, "conditions": [*others, *conditions.all]}
+    for found in last.get("conditions", []):
+        if ALL_IS_WELL.get(found["type"]) == found["status"]:
+            conditions.set(found["type"], None, "ReconcileFailed", error)
+        elif found["type"] != "Degraded":
+            conditions.all.append(found)
+    return {"reason": error, "conditions": conditions.all}
 
 
 def _set_availability(
@@ -188,7 +204,8 @@ def _set_availability(
         "writes, set spec.recovery.fromMember to its name and "
         f"spec.recovery.outage to {state.outage}."
     )
-    conditions.set("QuorumLost", bool(state.outage), reason, advice if state.outage else "")
+    is_lost = None if has_ready_pod and not health.has_quorum else bool(state.outage)
+    conditions.set("QuorumLost", is_lost, reason, advice if state.outage else "")
 
 
 def _set_recovery(conditions: _Conditions, state: ClusterState, recovered_outage: str) -> str:
@@ -213,13 +230,19 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
         if instance.pod and instance.pod.problem and not instance.is_retired:
             yield f"{instance.name}: {instance.pod.problem}"
         pod = instance.pod
-        if pod and pod.is_stuck and instance.ready_revision not in ("", pod.revision):
-            yield f"{instance.name} hasn't been ready since its settings changed"
+        if (
+            pod
+            and is_failing(state, instance)
+            and instance.ready_revision not in ("", pod.revision)
+        ):
+            yield f"{instance.name} hasn't worked since its settings changed"
     for member in state.voters:
         if why := loss(state, member):
             due = state.lost_since.get(member.name, state.now) + state.replace_after_seconds
             when = "" if member.is_healthy else f" at {timestamp(due)}"
             yield f"{member.name} will be replaced{when}: {why}"
+    if any(state.is_ready(i.name) or is_failing(state, i) for i in state.instances):
+        yield state.problem
     if isinstance(step, Wait) and step.is_problem:
         yield str(step)
     if state.members is not None:
@@ -251,7 +274,8 @@ def _member(
     pod = instance.pod if instance else None
     listed = next((other for other in state.members or () if other.id == member.id), None)
     is_ready = pod is not None and pod.is_ready and not pod.may_start_empty
-    responds = listed.is_healthy if listed else is_ready and row.severity is not Severity.DANGER
+    has_failed = row.severity is Severity.DANGER or member.cause is Cause.CERTIFICATE
+    responds = listed.is_healthy if listed else is_ready and not has_failed
     is_healthy = responds and is_ready
     shown: Manifest = {
         "name": name,

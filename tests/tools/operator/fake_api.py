@@ -11,6 +11,7 @@ from typing import Any
 from lightkube import ApiError
 from lightkube.codecs import from_dict
 from lightkube.models.meta_v1 import Status
+from lightkube.resources.core_v1 import Pod
 
 from kvserver.observability.logs import NULL_LOGGER
 from kvserver.platform.clock import SystemClock
@@ -39,6 +40,7 @@ class FakeApi:
         """The number of changes that succeed before one fails; negative for no failure."""
         self.rejected: dict[str, int] = {}
         """The HTTP status with which to reject new objects, by the beginning of their name."""
+        self.allows_eviction = True
         self.objects = Objects(self._client, "n", SystemClock())
 
     @property
@@ -106,7 +108,11 @@ class FakeApi:
         found = [self.get(kind, name) for name in self.names(kind.__name__)]
         return [item for item in found if labels.items() <= (item.metadata.labels or {}).items()]
 
-    def create(self, resource: Any, dry_run: bool = False) -> Any:
+    def create(self, resource: Any, dry_run: bool = False, name: str = "", **_: Any) -> Any:
+        if isinstance(resource, Pod.Eviction):
+            if not self.allows_eviction:
+                raise _error(429, "it would violate the disruption budget")
+            return self.delete(Pod, name)
         self._count_write()
         new = deepcopy(resource.to_dict())
         meta = new["metadata"]

@@ -7,7 +7,7 @@ from math import inf
 from kvserver.admin.diagnosis import quorum
 from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.steps import Step
-from tests.tools.operator.world import BAD_SETTINGS, MISSING, PROGRAMS, World
+from tests.tools.operator.world import BAD_SETTINGS, MISSING, PROGRAMS, REFUSING_SETTINGS, World
 
 TICKS_MAX = 600
 SETTLED_TICKS = 3
@@ -78,7 +78,7 @@ def run_history(world: World) -> None:
         if world.cluster.password and rng.random() < 0.003:
             world.cluster.password, is_password_unknown = "changed by hand", True
     # Only an invalid spec is corrected: a rolling update would hide pods that are stuck.
-    if world.settings == BAD_SETTINGS:
+    if world.settings in (BAD_SETTINGS, REFUSING_SETTINGS):
         world.settings = "s1"
     if world.image == MISSING:
         world.image = rng.choice(list(PROGRAMS))
@@ -101,7 +101,7 @@ def _edit(world: World) -> None:
         case 0:
             world.replicas = rng.choice((0, 1, 2, 3, 3, 3, 4, 5))
         case 1:
-            world.settings = rng.choice(("s1", "s2", "s3", BAD_SETTINGS))
+            world.settings = rng.choice(("s1", "s2", "s3", BAD_SETTINGS, REFUSING_SETTINGS))
         case 2:
             world.image = rng.choice((*PROGRAMS, MISSING))
         case 3:

@@ -287,3 +287,18 @@ def test_lower_keep_frees_space_before_the_next_backup_unless_the_newest_is_dama
     arguments, no_cluster = ["--keep=1", str(tmp_path), "d"], {"ETCDCTL_ENDPOINTS": None}
     assert CliRunner().invoke(transfer.save, arguments, env=no_cluster).exit_code
     assert [s.name for s in read_catalog(target).snapshots] == (names if is_damaged else names[1:])
+
+
+def test_continuous_backup_replaces_only_the_orphaned_pod_of_its_own_cluster() -> None:
+    api = FakeApi()
+    for name in "cd":
+        api.add_cluster(name, HEALTHY, continuousBackup={"directory": name, "target": TARGET})
+    api.add("PersistentVolumeClaim", "backups", {FOR_BACKUPS: "true"})
+    api.reconcile_requests()
+    own, other = api.names("Pod")
+    for name in (own, other):
+        del api.stored["Pod", name]["metadata"]["ownerReferences"]
+    api.stored["EtcdCluster", "c"]["metadata"]["uid"] = "new"
+    del api.stored["EtcdCluster", "d"]
+    api.reconcile_requests()
+    assert api.names("Pod") == ["etcdcluster-c-new", other]

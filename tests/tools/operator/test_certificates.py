@@ -87,3 +87,15 @@ def test_existing_cluster_gets_new_authorities_only_on_request_and_while_it_is_s
     del api.stored["Pod", member]
     api.reconcile_cluster("c")
     assert before != content(api, "c-client-tls", "ca.crt") == content(api, "c-ca", "client.crt")
+
+
+def test_other_authorities_are_used_only_after_the_cluster_has_stopped() -> None:
+    api, member = founded()
+    before = content(api, "c-client-tls", "ca.crt")
+    api.stored["Secret", "c-ca"]["data"] = founded()[0].stored["Secret", "c-ca"]["data"]
+    api.reconcile_cluster("c")
+    assert "has other CAs" in api.status("EtcdCluster", "c")["reason"]
+    assert content(api, "c-client-tls", "ca.crt") == before
+    del api.stored["Pod", member]
+    api.reconcile_cluster("c")
+    assert content(api, "c-client-tls", "ca.crt") != before

@@ -19,7 +19,9 @@ from tests.tools.operator.world import (
     ISOLATING_SETTINGS,
     KEYDECK,
     MISSING,
+    REFUSING_SETTINGS,
     REPLACE_AFTER_SECONDS,
+    UNREADY_SETTINGS,
     World,
 )
 
@@ -205,14 +207,15 @@ def test_rolling_update_replaces_the_leader_last() -> None:
     assert len(stopped) == 3 and stopped[-1] == leader
 
 
-@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+@pytest.mark.parametrize("settings", [BAD_SETTINGS, REFUSING_SETTINGS, UNREADY_SETTINGS])
 def test_rolling_update_stops_at_the_first_failing_member_until_the_spec_is_corrected(
-    replicas: int,
+    replicas: int, settings: str
 ) -> None:
     world = settled(replicas)
-    world.settings = BAD_SETTINGS
+    world.settings = settings
     actions(world)
-    assert [pod.settings for pod in world.pods.values()].count(BAD_SETTINGS) == 1
+    assert [pod.settings for pod in world.pods.values()].count(settings) == 1
     world.settings = "s3"
     settle(world)
 
@@ -422,10 +425,41 @@ def test_restarted_pod_gets_no_clients_before_it_was_asked_whether_it_leads() ->
     assert serving(replace(world.observe(), members=None)) == set(others)
 
 
-def test_no_member_is_stopped_or_removed_on_an_observation_from_before_a_comparison() -> None:
-    state = settled().observe()
-    for changed in (replace(state, replicas=1), replace(state, revision="new")):
-        assert plan(changed).is_action and not plan(replace(changed, is_stale=True)).is_action
+def test_settings_that_pass_only_the_probe_neither_spread_nor_cost_the_quorum() -> None:
+    world = settled()
+    world.settings = REFUSING_SETTINGS
+    actions(world)
+    name = min(serving(world.observe()))
+    world.kill_container(name, inf)
+    world.pods[name].is_crashing = True
+    for world.settings in (REFUSING_SETTINGS, "s1"):
+        assert not actions(world) and world.has_quorum()
+    world.kill_container(name, 0)
+    settle(world)
+
+
+def test_first_member_that_refuses_the_operator_gets_corrected_settings() -> None:
+    world = World(3)
+    world.settings = REFUSING_SETTINGS
+    actions(world)
+    world.settings = "s1"
+    settle(world)
+
+
+def test_operator_that_reaches_no_member_updates_none_and_keeps_their_clients() -> None:
+    world = settled()
+    world.unreachable_until, world.settings = inf, "s2"
+    assert not actions(world) and len(serving(world.observe())) == 3
+
+
+def test_recovery_that_cannot_read_the_started_member_gives_the_cause() -> None:
+    world, kept = without_quorum()
+    world.request_recovery(kept)
+    world.cluster.password, world.status.disagreement = "unknown", "The hashes differ"
+    actions(world)
+    state = world.observe()
+    assert state.problem in str(plan(state)) and "retired" not in str(plan(state))
+    assert not disagreement(state) and serving(state) == {kept}
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
@@ -435,7 +469,9 @@ def test_ready_pod_whose_settings_lock_the_operator_out_gets_corrected_ones(repl
     members = tuple(replace(m, is_healthy=m.name != first.name) for m in state.voters)
     state = replace(state, members=members if others else None)
     assert not plan(replace(state, revision="new")).is_action
-    state = replace(state, instances=(replace(first, pod=Pod("bad")), *others), _by_name={})
+    state = replace(
+        state, instances=(replace(first, pod=Pod("bad", ready_seconds=60)), *others), _by_name={}
+    )
     assert plan(state) == steps.UpdatePod(first.name)
 
 

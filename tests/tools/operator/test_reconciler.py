@@ -1,4 +1,4 @@
-"""The objects that the operator creates for a cluster whose members don't run."""
+"""The objects that the operator creates and deletes for a cluster whose members don't run."""
 
 from __future__ import annotations
 
@@ -13,9 +13,13 @@ from kvserver.tools.operator.manifests import (
     CLUSTER,
     INITIAL_CLUSTER,
     INITIAL_STATE,
+    LAST_SETTINGS,
     PEER_URL,
+    READY_REVISION,
     VOTER,
 )
+from kvserver.tools.operator.observer import ClusterObserver
+from kvserver.tools.operator.state import Member
 from tests.tools.operator.fake_api import FakeApi
 
 
@@ -92,3 +96,58 @@ def test_member_whose_volume_was_made_for_another_address_does_not_run(origin: A
     for _ in range(2):
         api.reconcile_cluster("c")
     assert not api.names("Pod") and url in api.status("EtcdCluster", "c")["reason"]
+
+
+def with_outdated_pods(replicas: int = 3) -> FakeApi:
+    api = FakeApi()
+    spec = api.add_cluster("c", replicas=replicas)
+    for name in ("c-a", "c-b", "c-c")[:replicas]:
+        api.add_member(spec, name)
+        api.reconcile_cluster("c")
+        api.stored["Pod", name]["status"] = {"conditions": [{"type": "Ready", "status": "True"}]}
+    api.stored["EtcdCluster", "c"]["spec"]["options"] = {"log-level": "warn"}
+    api.stored["EtcdCluster", "c"]["status"] = {}
+    return api
+
+
+def is_updated(api: FakeApi, meanwhile: Any = bool, **changes: Any) -> bool:
+    """Reconcile as if all members were healthy, and return whether the first one was updated."""
+
+    class Observer(ClusterObserver):
+        def observe(self, spec: Any, last: Any) -> Any:
+            found = super().observe(spec, last)
+            members = tuple(Member(n, name) for n, name in enumerate(found.pods, 1))
+            meanwhile()
+            return replace(found, state=replace(found.state, members=members), **changes)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kvserver.tools.operator.reconciler.ClusterObserver", Observer)
+        api.reconcile_cluster("c")
+    assert api.condition("c", "Degraded")["reason"] != "ReconcileFailed"
+    noted = api.stored["PersistentVolumeClaim", "c-a"]["metadata"]["annotations"]
+    assert (LAST_SETTINGS in noted) == ("c-a" in api.names("Pod"))
+    return LAST_SETTINGS not in noted
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_update_of_three_voters_obeys_the_budget(replicas: int, is_allowed: bool) -> None:
+    api = with_outdated_pods(replicas)
+    api.allows_eviction = is_allowed
+    assert is_updated(api) == (is_allowed or replicas < 3)
+
+
+def test_no_step_is_taken_on_an_outdated_observation() -> None:
+    api = with_outdated_pods()
+    spec = api.stored["EtcdCluster", "c"]["spec"]
+    assert not is_updated(api, lambda: spec.update(options={"log-level": "error"}))
+    assert not is_updated(api, has_compared=True)
+    assert not is_updated(api, lambda: api.stored.pop(("Pod", "c-c")))
+
+
+def test_probe_alone_proves_neither_the_settings_nor_equal_data() -> None:
+    api = with_outdated_pods()
+    api.reconcile_cluster("c")
+    assert READY_REVISION not in str(api.stored["PersistentVolumeClaim", "c-a"])
+    labels = {"namespace": "n", "cluster": "c", "condition": "Split"}
+    assert REGISTRY.get_sample_value("keydeck_operator_condition", labels) == -1

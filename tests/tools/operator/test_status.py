@@ -20,6 +20,7 @@ from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Member, Recovery
 from kvserver.tools.operator.status import (
     condition_message,
+    failure_status,
     known_members,
     new_status,
     problem_text,
@@ -75,7 +76,8 @@ def status_of(observation: Observation, pods: list[Pod], **fields: Any) -> dict[
     """Return the status, with each condition under its type."""
     ready = [name for name, found in zip(NAMES, pods, strict=True) if is_ready(found)]
     health = diagnose_pods(SPEC, observation, ready)
-    state = observed(pods, problem=problem_text(health), known_voters=frozenset(NAMES), **fields)
+    problem = "" if fields.get("members") else problem_text(health)
+    state = observed(pods, problem=problem, known_voters=frozenset(NAMES), **fields)
     status = new_status(SPEC, 1, LISTED, state, health, None, {}, plan(state), None)
     return status | {condition["type"]: condition for condition in status["conditions"]}
 
@@ -87,6 +89,7 @@ def status_with_third_pod(third: Pod, **fields: Any) -> dict[str, Any]:
     seen = tuple(replace(member, status=LEADING if runs else None) for member, runs in both)
     members = tuple(Member(member.id, member.name, is_healthy=runs) for member, runs in both)
     pods = [pod(READY), pod(READY), third]
+    fields.setdefault("equal_members", frozenset(NAMES))
     return status_of(Observation(seen, has_quorum=True), pods, members=members, **fields)
 
 
@@ -178,6 +181,21 @@ def test_cluster_that_rejects_the_operators_password_is_degraded_but_available()
     status = status_of(Observation(members, has_quorum=True), [pod(READY)] * 3)
     assert (status["Available"]["status"], status["ready"]) == ("True", "3/3")
     assert "reject the operator's password" in status["Degraded"]["message"]
+    assert status["Split"]["status"] == "Unknown"
+
+
+@pytest.mark.parametrize("other", [{"is_paused": True}, {"leaders": NAMES}], ids=str)
+def test_rejected_password_is_reported_whatever_the_operator_waits_for(other: Any) -> None:
+    members = tuple(replace(member, cause=Cause.CREDENTIALS) for member in SILENT.members)
+    status = status_of(Observation(members, has_quorum=True), [pod(READY)] * 3, **other)
+    assert "reject the operator's password" in status["reason"]
+
+
+def test_failed_reconciliation_makes_good_conditions_unknown_and_keeps_a_split() -> None:
+    for leaders, expected in (((), "Unknown"), (NAMES, "True")):
+        status = failure_status(status_with_third_pod(pod(READY), leaders=leaders), "error", 0)
+        found = {each["type"]: each["status"] for each in status["conditions"]}
+        assert found["Split"] == expected and found["Available"] != "True"
 
 
 def test_cluster_with_a_quorum_but_no_ready_pod_is_not_available() -> None:
@@ -197,7 +215,7 @@ def test_split_cluster_keeps_its_last_member_list_and_says_what_to_do() -> None:
 
 
 def test_split_is_unknown_but_stops_nothing_if_the_hashes_cannot_be_read() -> None:
-    status = status_with_third_pod(pod(READY), has_hash_failure=True)
+    status = status_with_third_pod(pod(READY), equal_members=frozenset(NAMES[:2]))
     assert status["Split"]["status"] == "Unknown" and "not be compared" in status["reason"]
     assert status["ready"] == "3/3" and not condition_message(status, "Split")
 
@@ -212,7 +230,9 @@ def test_paused_cluster_gives_the_pause_as_the_reason_for_a_missing_member() -> 
 
 
 def test_availability_is_unknown_if_pods_are_ready_but_do_not_respond() -> None:
-    assert status_of(SILENT, [pod(READY)] * 3)["Available"]["status"] == "Unknown"
+    status = status_of(SILENT, [pod(READY)] * 3)
+    assert {status[kind]["status"] for kind in ("Available", "QuorumLost", "Split")} == {"Unknown"}
+    assert status["ready"] == "0/3"
 
 
 def test_status_without_a_quorum_shows_no_healthy_member_and_how_to_recover() -> None:

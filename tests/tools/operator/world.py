@@ -38,6 +38,8 @@ BAD_SETTINGS = "bad"
 """Pods with these settings are OOM-killed at every start."""
 ISOLATING_SETTINGS = "isolating"
 """Pods with these settings run, but reach no other member."""
+REFUSING_SETTINGS, UNREADY_SETTINGS = "refusing", "unready"
+"""Members with these settings vote, but fail the operator's calls or their probe, respectively."""
 KEYDECK, ETCD, MISSING = "keydeck:1", "etcd:3.7", "missing:1"
 PROGRAMS = {KEYDECK: "keydeck", "store:2": "keydeck", ETCD: "etcd", "keydeck/etcd:3.7": "etcd"}
 """The server in each image that can be pulled."""
@@ -199,6 +201,8 @@ class World:
         self.status.disagreement = disagreement(state)
         for name, pod in self.pods.items():
             pod.has_clients = name in selected
+            if state.works(name):
+                self.volumes[name].ready_revision = f"{pod.settings} {pod.step.image}"
             is_seen = state.members is not None and pod.is_running and not state.recovering
             assert not (is_seen and pod.has_clients and self.is_stray(name)), "clients see the past"
 
@@ -276,7 +280,9 @@ class World:
         }
         running = {name: cluster for cluster, names in groups.items() for name in names}
         asked = {
-            name: found for name, found in running.items() if not self.volumes[name].is_retired
+            name: found
+            for name, found in running.items()
+            if not self.volumes[name].is_retired and self.pods[name].settings != REFUSING_SETTINGS
         }
         status, members = self.status, None
         if asked and self.now >= self.unreachable_until and self.sign_in():
@@ -366,9 +372,9 @@ class World:
     def _instance(self, name: str, is_ready: bool) -> Instance:
         volume, pod, seen = self.volumes[name], self.pods.get(name), None
         if pod is not None:
+            is_ready &= pod.settings != UNREADY_SETTINGS
             if is_ready:
                 volume.image, pod.ready_at = pod.step.image, self.now
-                volume.ready_revision = f"{pod.settings} {pod.step.image}"
             seen = Pod(
                 revision=f"{pod.settings} {pod.step.image}",
                 is_ready=is_ready,
@@ -379,6 +385,7 @@ class World:
                 may_start_empty=pod.may_start_empty,
                 has_clients=pod.has_clients,
                 is_stuck=self.now > pod.ready_at + STUCK_SECONDS,
+                ready_seconds=self.now - pod.starts_at if is_ready else 0.0,
                 problem="crash" if pod.is_crashing or pod.has_ended else "",
             )
         is_stranded = volume.node_down_until == inf and seen is not None and not seen.is_terminating
