@@ -440,7 +440,8 @@ SILENT_FINDINGS: dict[State | Cause, tuple[str, str, str, str]] = {
         "certificate-rejected",
         "Certificate rejected",
         "The TLS handshake with {names} failed",
-        "Check the CA certificate, the server name and the client certificate.",
+        "Check the CA certificate, the server name, the client certificate, and the expiry date "
+        "and key type of the member's certificate.",
     ),
     State.DOWN: ("member-down", "{names} {be} down", "{names} {be} down", "Start {them} again."),
     State.DAMAGED: (

@@ -18,6 +18,9 @@ SETTINGS_FRAME = b"\4"
 SESSION_TICKET, CERTIFICATE_REQUEST = 4, 13
 """Types of handshake messages. A server sends tickets only to a client that it has accepted."""
 CLIENT_REJECTED = "the client certificate is missing or was rejected"
+ED25519_KEY = bytes.fromhex("302a300506032b6570")
+P521_KEY = bytes.fromhex("06072a8648ce3d020106052b81040023")
+"""The DER that precedes these types of public key in a certificate."""
 MAYBE_TLS = re.compile(
     "^failed to connect.*(Socket closed|reset|Broken pipe|TSI_|SSL|Verification|handshake|http/2)",
     re.IGNORECASE,
@@ -62,8 +65,10 @@ def tls_problem(config: ClientConfig, endpoint: Endpoint) -> str | None:
     except ssl.SSLCertVerificationError as error:
         return f"the server's certificate is not trusted: {error.verify_message}"
     except OSError as error:
-        alert = (getattr(error, "reason", None) or "").partition("ALERT_")[2]
-    if endpoint.is_tls and alert:
+        reason = getattr(error, "reason", None) or ""
+    if reason == "KEY_VALUES_MISMATCH":
+        return "the key doesn't match the client certificate"
+    if endpoint.is_tls and (alert := reason.partition("ALERT_")[2]):
         return f"{CLIENT_REJECTED} (TLS alert: {alert.replace('_', ' ').lower()})"
     if endpoint.is_tls and _answers_without_tls(config, endpoint):
         return "the endpoint doesn't use TLS; try http://"
@@ -88,6 +93,11 @@ def _handshake(config: ClientConfig, endpoint: Endpoint, connection: socket.sock
     messages: list[int] = []
     context._msg_callback = lambda *details: messages.append(details[4])  # type: ignore[attr-defined]
     with context.wrap_socket(connection, server_hostname=name) as tls:
+        if kind := _unsupported_key(tls):
+            return (
+                f"the server's certificate has a key that gRPC for Python can't use ({kind}); "
+                "issue one with RSA, P-256 or P-384"
+            )
         # In TLS 1.3 the server checks the client's certificate after the client's handshake, and
         # may then just close the connection. So does a proxy that can't reach its member.
         is_checked_late = tls.version() == "TLSv1.3" and CERTIFICATE_REQUEST in messages
@@ -96,6 +106,13 @@ def _handshake(config: ClientConfig, endpoint: Endpoint, connection: socket.sock
             if tls.recv(1):
                 return None
     return CLIENT_REJECTED if is_checked_late and SESSION_TICKET not in messages else None
+
+
+def _unsupported_key(tls: ssl.SSLSocket) -> str | None:
+    certificate = tls.getpeercert(binary_form=True) or b""
+    if P521_KEY in certificate and tls.version() == "TLSv1.3":
+        return "P-521 with TLS 1.3"
+    return "Ed25519" if ED25519_KEY in certificate else None
 
 
 def _offer_tls(connection: socket.socket) -> str:

@@ -1,9 +1,10 @@
-"""Implements `--discovery-insecure-skip-tls-verify`. gRPC's client can't disable verification, so
-discovery fetches the server's certificate and trusts it."""
+"""Implements the options that skip TLS verification. gRPC's client can't disable it, so the
+servers' certificates are fetched and trusted. An expired one is still rejected."""
 
 from __future__ import annotations
 
 import ssl
+from collections import Counter
 from collections.abc import Iterable
 
 from cryptography import x509
@@ -13,30 +14,32 @@ from kvserver.client import Endpoint
 from kvserver.errors import FatalError
 
 
-def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple[bytes, str]:
-    """Fetch the endpoints' certificates. Return them as PEM, with the server name of the first one.
-    Raises `FatalError` if no endpoint responds."""
-    certificates: list[str] = []
+def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple[bytes, str | None]:
+    """Fetch the endpoints' certificates. Return them as PEM, with the server name that fits most of
+    them; None stands for each endpoint's host. Raises `FatalError` if no endpoint responds."""
+    certificates = ""
+    fitting: Counter[str | None] = Counter({None: 0})
     failure: Exception | None = None
     for endpoint in endpoints:
         try:
-            address = (endpoint.host, endpoint.port)
-            certificates.append(ssl.get_server_certificate(address, timeout=seconds))
+            pem = ssl.get_server_certificate((endpoint.host, endpoint.port), timeout=seconds)
         except OSError as error:
             failure = error
+            continue
+        certificates += pem
+        fitting.update(names := _names(pem))
+        fitting[None] += endpoint.host in names
     if not certificates:
         raise FatalError(f"discovery failed: no endpoint shows a certificate: {failure}")
-    return "".join(certificates).encode(), _name(certificates[0])
+    return certificates.encode(), fitting.most_common(1)[0][0]
 
 
-def _name(pem: str) -> str:
+def _names(pem: str) -> list[str]:
     certificate = x509.load_pem_x509_certificate(pem.encode())
     try:
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-        return str(names[0].value) if names else ""
-    names_of_dns = found.value.get_values_for_type(x509.DNSName)
-    if names_of_dns:
-        return names_of_dns[0].replace("*", "any", 1)
-    return str(found.value.get_values_for_type(x509.IPAddress)[0])
+        return [str(name.value) for name in names]
+    hosts = [*found.get_values_for_type(x509.DNSName), *found.get_values_for_type(x509.IPAddress)]
+    return sorted({str(host).replace("*", "any", 1) for host in hosts})

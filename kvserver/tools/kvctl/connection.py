@@ -8,6 +8,7 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, TlsFaile
 from kvserver.client.config import system_certificates
 from kvserver.client.errors import is_unreachable
 from kvserver.client.stubs import MethodSelector
+from kvserver.client.tls import explained
 from kvserver.errors import Code, FatalError
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -88,7 +90,7 @@ OPTIONS: tuple[GlobalOption, ...] = (
     _option(
         "--insecure-skip-tls-verify",
         kind=GlobalSwitch,
-        help="accept every certificate; for tests, because anyone can answer then",
+        help="trust any unexpired certificate; for tests, because anyone can answer then",
     ),
     _option(
         "--discovery-srv", "-d", default="", help="domain whose SRV records have the endpoints"
@@ -164,7 +166,9 @@ class Connection:
         self.endpoints = list(endpoints) or endpoint_texts(settings)
         if settings.debug:
             for option in OPTIONS:
-                shown = "…" if option.name == "password" else getattr(settings, option.name or "")
+                shown = getattr(settings, option.name or "")
+                if shown and option.name in ("user", "password", "auth_jwt_token"):
+                    shown = "…"
                 print(f"{option.envvar}={shown}", file=sys.stderr)
         self.client = Client(client_config(settings, self.endpoints))
         with call_errors(EXIT_BAD_CONNECTION):
@@ -175,13 +179,15 @@ class Connection:
     ) -> list[EndpointResult]:
         """Send a request to all endpoints concurrently; the results are in the order of
         `endpoints`."""
-        return fan_out(
+        results = fan_out(
             self.client,
             self.client.config.endpoints,
             select_method,
             request,
             self.seconds if seconds is None else seconds,
         )
+        explain = partial(explained, self.client.config)
+        return [replace(r, failure=r.failure and explain(r.endpoint, r.failure)) for r in results]
 
 
 @contextmanager
@@ -225,6 +231,11 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
         for url, result in zip(urls, results, strict=True)
         if result.response is None or result.response.header.cluster_id == listed.header.cluster_id
     ]
+    answered = {result.response.header.member_id for result in results if result.response}
+    for member in listed.members:
+        if member.ID not in answered and not member.isLearner:  # learners reject MemberList
+            name = member.name or f"{member.ID:x}"
+            print(f"Warning: {name} doesn't answer; the result may be incomplete", file=sys.stderr)
     return Connection(settings, ours)
 
 
@@ -259,9 +270,10 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
         parsed = tuple(Endpoint.of_flag(text, prefers_tls=not is_plain) for text in endpoints)
     except ValueError as error:
         bad_arguments(str(error))
-    authority, server_name = _read_file(settings.cacert), None
+    ca_file = "" if settings.insecure_skip_tls_verify else settings.cacert
+    authority, server_name = _read_file(ca_file), None
     if settings.insecure_skip_tls_verify and any(endpoint.is_tls for endpoint in parsed):
-        parsed, authority, server_name = _unverified(parsed, settings.dial_timeout)
+        authority, server_name = _unverified(parsed, settings.dial_timeout)
     elif authority is None and any(endpoint.is_tls for endpoint in parsed):
         authority = system_certificates()
     user, password = credentials(settings.user, settings.password, "Password")
@@ -270,7 +282,7 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
         tls_ca=authority,
         tls_certificate=_read_file(settings.cert),
         tls_key=_read_file(settings.key),
-        tls_files=("" if server_name else settings.cacert, settings.cert, settings.key),
+        tls_files=(ca_file, settings.cert, settings.key),
         tls_server_name=server_name,
         user=user,
         password=password,
@@ -304,21 +316,13 @@ def _read_file(path: str) -> bytes | None:
         bad_arguments(f"open {path}: {os_reason(error)}")
 
 
-def _unverified(
-    endpoints: Sequence[Endpoint], seconds: float
-) -> tuple[tuple[Endpoint, ...], bytes, str]:
-    """Return the first responding endpoint, its TLS certificate and its server name.
+def _unverified(endpoints: Sequence[Endpoint], seconds: float) -> tuple[bytes, str | None]:
+    from kvserver.discovery.insecure_tls import disable_verification  # a slow import
 
-    This implements skipping TLS verification, which gRPC doesn't support: the presented certificate
-    is trusted instead. Members have different certificates, so only one endpoint can be used."""
-    from kvserver.discovery.insecure_tls import disable_verification
-
-    for endpoint in endpoints:
-        try:
-            return (endpoint,), *disable_verification([endpoint], seconds)
-        except FatalError:
-            continue
-    raise CommandFailed("context deadline exceeded", EXIT_BAD_CONNECTION)
+    try:
+        return disable_verification(endpoints, seconds)
+    except FatalError:
+        raise CommandFailed("context deadline exceeded", EXIT_BAD_CONNECTION) from None
 
 
 def member_endpoints(settings: CtlSettings) -> list[str]:

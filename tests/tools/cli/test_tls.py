@@ -1,0 +1,47 @@
+"""`kvctl` with certificates that it doesn't verify, or can't use."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support.in_process import running
+from tests.support.servers import PROGRAMS
+
+CURVE = "ec -pkeyopt ec_paramgen_curve:"
+
+
+async def health(directory: Path, key_type: str, *names: str) -> str:
+    """Start a member for each list of alternative names, and return what `endpoint health` says."""
+    command = [str(PROGRAMS / "kvctl"), "endpoint", "health", "--insecure-skip-tls-verify"]
+    async with AsyncExitStack() as stack:
+        for number, listed in enumerate(names):
+            cert, key = f"{directory}/{number}.crt", f"{directory}/{number}.key"
+            issue = f"openssl req -x509 -noenc -subj /O=etcd -newkey {key_type} -addext".split()
+            issue += [f"subjectAltName={listed}", "-out", cert, "-keyout", key]
+            await asyncio.to_thread(subprocess.run, issue, check=True)
+            urls = ("https://127.0.0.1:0",)
+            member = await stack.enter_async_context(
+                running(
+                    directory / str(number), cert_file=cert, key_file=key, listen_client_urls=urls
+                )
+            )
+            command += [f"--endpoints=https://{member.address}"]
+        command += ["--command-timeout=60s", "--dial-timeout=60s"]
+        result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+    return str(result.stdout + result.stderr)
+
+
+@pytest.mark.parametrize("shared", ["IP:127.0.0.1", "DNS:shared"])
+async def test_skipping_verification_reaches_all_endpoints(tmp_path: Path, shared: str) -> None:
+    output = await health(tmp_path, f"{CURVE}P-384", f"DNS:a,{shared}", f"DNS:b,{shared}")
+    assert output.count("is healthy") == 2, output
+
+
+@pytest.mark.parametrize("key_type", ["Ed25519", f"{CURVE}P-521"])
+async def test_unsupported_key_type_is_named(tmp_path: Path, key_type: str) -> None:
+    assert key_type.removeprefix(CURVE) in await health(tmp_path, key_type, "IP:127.0.0.1")
