@@ -53,7 +53,7 @@ def unwinding_on_signals() -> Iterator[None]:
 def atomic_write(path: str) -> Iterator[BinaryIO]:
     """Yield a temporary file that replaces `path` when the block ends, or is removed on error."""
     _refuse_special_file(path)
-    partial = f"{path}.part"
+    partial = f"{path}.{os.urandom(4).hex()}.part"  # another process may write the same path
     descriptor = create_private(partial)
     try:
         with unwinding_on_signals(), os.fdopen(descriptor, "w+b") as file:

@@ -54,7 +54,7 @@ def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
     if not arguments:
         bad_arguments("lock takes a lock name argument and an optional command to execute")
     name, *program = arguments
-    hold(Connection(settings), name, b"", max(ttl, 1), "session expired", program)
+    hold(Connection(settings), name, b"", ttl if ttl > 0 else 60, "session expired", program)
 
 
 def hold(
@@ -87,7 +87,7 @@ def hold(
 def _run_with_lock(program: Sequence[str], key: bytes, revision: int) -> None:
     variables = {"ETCD_LOCK_KEY": os.fsdecode(key), "ETCD_LOCK_REV": str(revision)}
     if reason := run_program(program, variables):
-        code = reason.removeprefix("exit status ")
+        code = "255" if reason.startswith("signal: ") else reason.removeprefix("exit status ")
         raise CommandFailed(reason, int(code) if code.isdigit() else 1)
 
 

@@ -235,6 +235,7 @@ def undelete(
     restored = write_guarded(connection, changes)
     if restored < len(changes):
         raise CommandFailed(
-            f"restored {restored} keys; the others exist again, so nothing was overwritten"
+            f"restored {restored} of {len(changes)} keys, then stopped because one exists again. "
+            "Nothing was overwritten; run undelete again for the rest"
         )
     print(f"restored {restored} {'key' if restored == 1 else 'keys'}")

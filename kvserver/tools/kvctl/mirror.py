@@ -14,6 +14,7 @@ import click
 from kvserver.admin.batches import Change, batched
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.resumable_watch import Events, Gap, ResumableWatch
+from kvserver.client.waiting import SECONDS_MAX
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
@@ -65,6 +66,7 @@ def make_mirror(
         bad_arguments(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one"
         )
+    settings.command_timeout = SECONDS_MAX
     target = copy(settings)
     for name, value in destination.items():
         setattr(target, name.removeprefix("dest_"), value)

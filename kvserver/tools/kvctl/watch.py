@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -12,6 +13,7 @@ import click
 
 from kvserver.client import CallFailed
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch
+from kvserver.client.waiting import SECONDS_MAX
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -64,6 +66,7 @@ def watch(
     progress_notify: bool,
     interactive: bool,
 ) -> None:
+    settings.command_timeout = SECONDS_MAX
     from_environment = _range_of_environment()
     if interactive:
         _read_commands(Connection(settings), from_environment)
@@ -189,9 +192,13 @@ class EventPrinter:
 def run_program(program: Sequence[str], environment: dict[str, str]) -> str:
     """Run a program with kvctl's stdout and stderr. Return an error message, or "" on success."""
     try:
-        code = subprocess.run(program, env=os.environ | environment, check=False).returncode
+        code = subprocess.run(
+            program, stdin=subprocess.DEVNULL, env=os.environ | environment, check=False
+        ).returncode
     except OSError as error:
         return f'exec: "{program[0]}": {os_reason(error)}'
+    if code < 0:
+        return f"signal: {signal.strsignal(-code)}".lower()
     return f"exit status {code}" if code else ""
 
 

@@ -8,13 +8,17 @@ import os
 import shutil
 import stat
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from kvserver.client.transport import Transport
 from kvserver.proto import rpc_pb2
+from kvserver.tools.cli.arguments import CommandFailed
+from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.kvctl.edit import edited
+from kvserver.tools.kvctl.mirror import Mirror
 from tests.support.servers import PROGRAMS
 from tests.tools.cli.calling import Result
 
@@ -121,7 +125,6 @@ def test_output_file_is_private_and_does_not_follow_existing_links(
     other, path = tmp_path / "other", tmp_path / "out"
     other.write_text("unchanged")
     create_link(path, other)
-    create_link(tmp_path / "out.part", other)
     done(*command, str(path))
     assert other.read_text() == "unchanged"
     assert path.lstat().st_mode == stat.S_IFREG | 0o600
@@ -316,3 +319,29 @@ def test_import_of_long_keys_keeps_each_request_below_the_size_limit(done: Done)
     entries = (f'{{"key": "long/{number:08000}", "value": ""}}\n' for number in range(120))
     assert done("import", "--yes", stdin="".join(entries).encode()).endswith("120 keys stored\n")
     assert done("del", "--prefix", "long/") == "120\n"
+
+
+def test_output_file_survives_an_overlapping_write_that_fails(tmp_path: Path) -> None:
+    path = tmp_path / "out"
+    with pytest.raises(InterruptedError), ExitStack() as second:
+        with atomic_write(str(path)) as first:
+            first.write(b"complete")
+            second.enter_context(atomic_write(str(path)))
+        raise InterruptedError
+    assert [file.read_bytes() for file in tmp_path.iterdir()] == [b"complete"]
+
+
+def test_debug_output_has_no_credentials(kvctl: Run) -> None:
+    assert "s3cret" not in kvctl("--debug", "--user=u:s3cret", "get", "k").err
+
+
+@pytest.mark.parametrize("command", [("watch", "k"), ("make-mirror", "127.0.0.1:1")])
+def test_endless_command_ignores_the_command_timeout(
+    kvctl: Run, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
+) -> None:
+    async def read(self: Transport, method: object, request: object, seconds: float) -> None:
+        raise CommandFailed("waits" if seconds > 86_400 else "times out")
+
+    monkeypatch.setattr(Transport, "read", read)
+    monkeypatch.setattr(Mirror, "print_count", lambda self: None)
+    assert "waits" in kvctl(*command).err
