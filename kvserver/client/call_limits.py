@@ -49,6 +49,10 @@ class CallLimits:
         try:
             is_admitted = turns.take(turn) or await turns.wait(turn, deadline, may_overtake)
             return await call() if is_admitted else None
+        except asyncio.CancelledError:
+            # Under the caller's own timeouts, the oldest waiter is about to be cancelled too.
+            turns.end(turn, admits_newest=True)
+            raise
         finally:
             turns.end(turn)
             if not turns.began_at and self._turns.get(key) is turns:
@@ -109,13 +113,15 @@ class _Turns:
             await wakeups.take(until)
         return turn not in self._waiting
 
-    def end(self, turn: object) -> None:
+    def end(self, turn: object, *, admits_newest: bool = False) -> None:
         """End a turn, or the wait for it. Safe to repeat."""
         self.began_at.pop(turn, None)
-        if self._waiting.pop(turn, None) and self._waiting:
+        has_new_last = self._waiting.pop(turn, None) or admits_newest
+        order = reversed(self._waiting) if admits_newest else iter(self._waiting)
+        if self._waiting and self.take(following := next(order)):
+            self._waiting.pop(following).put(None)
+        if has_new_last and self._waiting:
             next(reversed(self._waiting.values())).put(None)
-        if self._waiting and self.take(first := next(iter(self._waiting))):
-            self._waiting.pop(first).put(None)
 
     def _old_turn(self, now: float) -> object:
         turn, began_at = next(iter(self.began_at.items()))

@@ -52,6 +52,9 @@ RECHECK_SECONDS = 30.0
 PLACES_MAX = 32
 """How many keys a client has in one lock's queue. Each has a lease to renew, and makes every check
 of the queue slower."""
+UNCHECKED_SECONDS_MAX = 2.0
+"""How long waiters pass on places without learning whether these hold the lock, which would keep
+all other clients from it."""
 CLIENT_PLACES = 128
 """The places that are divided among a client's locks with several waiters; each gets at least one.
 The renewals of thousands would delay those of held locks."""
@@ -108,6 +111,8 @@ class _Waiters:
         self.queue: list[_Use] = []
         self.answered_at = -math.inf
         """When the cluster last answered a check for a waiter without a place."""
+        self.unchecked_since = math.inf
+        """When the first waiter left after the last check of the queue."""
         self._places: list[Session] = []
         self._adding: set[_Use] = set()
         self._lock = threading.RLock()  # a finalizer may run while it is held
@@ -165,10 +170,15 @@ class _Waiters:
         """End the wait, and return the places that are given up."""
         with self._lock:
             self._adding.discard(use)
+            if was_first := self.queue[:1] == [use]:
+                self.unchecked_since = min(self.unchecked_since, now := monotonic())
+            is_stuck = was_first and now - self.unchecked_since > UNCHECKED_SECONDS_MAX
             use.leave(self.queue)
             if len(self.queue) <= 1:
                 self._crowded.discard(self)
-            ended = self._give_up(self.places[len(self.queue) :])
+            ended = self._give_up(self.places[0 if is_stuck else len(self.queue) :])
+            if not self._places:
+                self.unchecked_since = math.inf
             self._ask_for_place()
             use.waiters = None
             return ended
@@ -521,6 +531,7 @@ class _Queued(_Holder):
                     continue
             if not (found and found.succeeded):
                 found = await self._check(place, max(answer_by, deadline_in(GIVE_UP_SECONDS)))
+            waiters.unchecked_since = math.inf
             keys = found.responses[-1].response_range.kvs if found.succeeded else []
             if len(keys) == 1 and waiters.take(use, place):
                 place.watch_key(found.header.revision)

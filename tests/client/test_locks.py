@@ -476,6 +476,7 @@ async def test_check_of_the_queue_outlasts_cancelled_waiters(
         await may_answer.wait(monotonic() + SECONDS_MAX)
         return await read_queue(lock, *arguments)
 
+    monkeypatch.setattr("kvserver.client.concurrency.UNCHECKED_SECONDS_MAX", SECONDS_MAX)
     reads, may_answer, read_queue = Inbox[bool](), Inbox[None](), AsyncLock._read_queue
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         locks = [etcd.lock(name, ttl_seconds=600) for _ in range(3)]
@@ -492,6 +493,41 @@ async def test_check_of_the_queue_outlasts_cancelled_waiters(
         may_answer.put(None)
         assert await tasks[2] and locks[2].key == oldest.key and not reads.items
         await locks[2].release()
+
+
+async def test_places_that_no_waiter_checks_are_given_up(
+    member: Member, other: Client, name: str, monkeypatch
+) -> None:
+    """They would hold the lock for as long as new waiters arrive."""
+
+    async def never(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("kvserver.client.concurrency.UNCHECKED_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(AsyncLock, "_check", never)
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        locks = [etcd.lock(name, ttl_seconds=600) for _ in range(3)]
+        with other.lock(name, ttl_seconds=600):
+            tasks = [asyncio.create_task(lock.acquire()) for lock in locks]
+            oldest = (await has_places(locks[0], 3))[0]
+        for task, is_lost in zip(tasks, (False, True, True), strict=True):
+            task.cancel()
+            await asyncio.wait([task])
+            assert oldest.is_lost == is_lost
+
+
+async def test_turn_of_a_cancelled_call_passes_to_the_newest() -> None:
+    async def call(number: int) -> None:
+        order.append(number)
+        await asyncio.sleep(0 if number else SECONDS_MAX)
+
+    limits, order = call_limits.CallLimits(), list[int]()
+    calls = (limits.in_turn("kind", 1, partial(call, number), math.inf) for number in range(4))
+    tasks = [*map(asyncio.create_task, calls)]
+    await asyncio.sleep(0)
+    tasks[0].cancel()
+    await asyncio.wait(tasks)
+    assert order == [0, 3, 1, 2]
 
 
 async def test_blocks_behind_one_that_has_lost_the_lock_leave_it_to_others(
