@@ -99,7 +99,7 @@ def pod_state(pod: Any, now: float) -> Pod:
         forces_new_cluster=FORCED in annotations,
         may_start_empty=may_start_empty,
         has_clients=VOTER in (pod.metadata.labels or {}),
-        is_stuck=is_late and not is_ready(pod),
+        is_stuck=is_late and not (deadline or is_ready(pod)),
         ready_seconds=now - ready_since.timestamp() if ready_since else 0.0,
         problem=f"Terminating: node {pod.spec.nodeName} doesn't end it" if is_overdue else problem,
     )

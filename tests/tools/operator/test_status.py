@@ -299,3 +299,8 @@ def test_pod_that_the_kubelet_is_just_ending_is_not_overdue(
         UNREADY, deletionTimestamp=timestamp(deleted_at), deletionGracePeriodSeconds=grace_seconds
     )
     assert pod_state(ended, 1000).is_overdue == is_overdue
+
+
+def test_old_pod_that_has_just_been_deleted_needs_no_attention() -> None:
+    deleted = pod(READY, creationTimestamp=timestamp(0), deletionTimestamp=timestamp(1020))
+    assert not status_with_third_pod(deleted)["reason"]
