@@ -151,6 +151,7 @@ def metrics() -> Iterator[str]:
     yield "## Console\n"
     yield from metric_entries(probes.metrics().content.decode())
     yield "## Operator\n"
+    import_module("kvserver.tools.operator.controller")  # registers the metrics
     yield from metric_entries(generate_latest(REGISTRY).decode(), "keydeck_operator_")
 
 
