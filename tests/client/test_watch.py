@@ -153,10 +153,13 @@ def test_watch_asks_for_fragments_only_if_a_response_is_too_large(
         small.watch("k", start_revision=wanted[0]) as watch,
     ):
         assert [event.kv.mod_revision for event in islice(watch, 5)] == wanted
-        wait_until(lambda: not asked[-1], SECONDS_MAX, "a stream without fragments")
+        expected = [False] if size == 10 else [False, True, False]
+        if client.status().version.startswith("3.4."):  # it can't say that a watch has caught up
+            del expected[2:]
+        wait_until(lambda: asked[-1] == expected[-1], SECONDS_MAX, "the last stream")
         later = put(client, b"k")
         assert next(iter(watch)).kv.mod_revision == later
-    assert asked == ([False] if size == 10 else [False, True, False])
+    assert asked == expected
 
 
 def test_watch_survives_a_stream_on_which_etcd_ignores_the_request_for_fragments(
