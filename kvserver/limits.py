@@ -52,6 +52,9 @@ FLUSH_BYTES_MAX: Final = 16 * 1024 * 1024
 UNFLUSHED_BYTES_MAX: Final = 256 * 1024 * 1024
 """New proposals wait while this many bytes of applied changes aren't flushed to LMDB. This bounds
 memory use when the disk is slow."""
+UNWRITTEN_BYTES_MAX: Final = 64 * 1024 * 1024
+"""A follower takes no entries while this many bytes wait for the WAL, or `UNFLUSHED_BYTES_MAX` for
+LMDB."""
 DEFRAGMENT_STEP_BYTES: Final = 8 * 1024 * 1024
 """What a defragmentation copies between two flushes, in addition to the new records."""
 FLUSH_SLICE_RECORDS: Final = 1000

@@ -212,7 +212,9 @@ class MemberLoop:
         if self.is_stopped or self._ready_delay.is_active:
             return
         if self.inbox.received:
-            self.messages.step_received(self.proposals.now, leads=self.is_leader)
+            self.messages.step_received(
+                self.proposals.now, leads=self.is_leader, drops_appends=self._storage.is_disk_behind
+            )
         if self.proposals.new:
             self.proposals.give_to_raft(self._storage.may_append)
         if self.reads.waiting and self.leader:

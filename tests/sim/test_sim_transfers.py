@@ -187,6 +187,25 @@ def test_many_simulation_seeds_inject_database_transfer_faults() -> None:
     assert 5 <= sum(DATABASE in profile_of(seed).faults for seed in range(1, 25)) <= 20
 
 
+@pytest.mark.parametrize("thread", ["append", "flush"])
+def test_follower_with_a_slow_disk_takes_no_more_entries_until_it_has_written_some(
+    scripted: Scripted, thread: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvserver.member.disk.storage.UNFLUSHED_BYTES_MAX", 5000)
+    monkeypatch.setattr("kvserver.member.disk.storage.UNWRITTEN_BYTES_MAX", 5000)
+    slow, leader = scripted.followers[0], scripted.leader
+    log = slow.core.member.node.storage
+    before = log.last_index
+    with monkeypatch.context() as patch:
+        patch.setattr(getattr(slow, thread), "_latency", lambda: 8.0)
+        for _ in range(30):
+            scripted.ask(leader.name, rpc.PutRequest(key=b"k", value=bytes(1000)))
+        assert log.last_index - before < 10
+    scripted.run(10.0)
+    wait_until_caught_up(scripted, slow.name)
+    assert scripted.leader is leader
+
+
 def test_leader_without_room_for_a_temporary_file_sends_the_database(scripted: Scripted) -> None:
     scripted.leader.machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
     process = lag(scripted)

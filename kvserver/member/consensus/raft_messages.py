@@ -119,9 +119,9 @@ class RaftMessageQueue:
 
     # -- in
 
-    def step_received(self, now: float, *, leads: bool) -> None:
+    def step_received(self, now: float, *, leads: bool, drops_appends: bool) -> None:
         """Pass the queued messages from other members to raft. `leads` says whether this member was
-        the leader when its loop last ran."""
+        the leader when its loop last ran. Dropped appends are sent again, like lost ones."""
         inbox = self._inbox
         received, inbox.received = inbox.received, []
         step = self._node.step
@@ -131,7 +131,7 @@ class RaftMessageQueue:
                 self._step_proposal(message, now)
                 supports_early_commit = message.context == SUPPORTS_EARLY_COMMIT
                 self._commits.expect(message.from_, supports_early_commit=supports_early_commit)
-            else:
+            elif not (drops_appends and kind is MessageType.APPEND):
                 if kind is MessageType.READ_INDEX:
                     self._commits.expect(message.from_)
                 step(message)

@@ -24,6 +24,7 @@ from kvserver.limits import (
     SNAPSHOT_CATCH_UP_ENTRIES,
     SNAPSHOT_ENTRIES,
     UNFLUSHED_BYTES_MAX,
+    UNWRITTEN_BYTES_MAX,
 )
 from kvserver.member.disk.interfaces import Disk
 from kvserver.member.disk.read_ahead import ReadAhead
@@ -129,6 +130,7 @@ class MemberStorage:
         self._conf_state = node.conf_state
         self._conf_state_bytes = encode_conf_state(node.conf_state)
         self._conf_state_index = 0
+        self._unwritten_bytes = 0
         self._is_backlogged = False
         """Whether changes are applied faster than the disk can write them."""
         self._is_job_under_way = False
@@ -155,6 +157,11 @@ class MemberStorage:
         write are collected for the next write (group commit)."""
         return not (self.appends_under_way or self._is_backlogged)
 
+    @property
+    def is_disk_behind(self) -> bool:
+        """Whether more entries from the leader would only pile up in memory."""
+        return self._is_backlogged or self._unwritten_bytes > UNWRITTEN_BYTES_MAX
+
     def append(
         self, hard_state: HardState | None, entries: list[Entry], done: Callable[[], None]
     ) -> None:
@@ -163,13 +170,16 @@ class MemberStorage:
 
         def finished(took_seconds: float) -> None:
             self.appends_under_way -= 1
+            self._unwritten_bytes -= size
             self.stats.wal_fsync.observe(took_seconds)
             if took_seconds > 1.0:
                 self._log.warn("slow fdatasync", took=took_seconds, expected_duration=1.0)
             done()
 
         batch = self._wal.encode(hard_state, entries, True)
-        self.stats.wal_bytes += len(batch.data)
+        size = len(batch.data)
+        self.stats.wal_bytes += size
+        self._unwritten_bytes += size
         self.appends_under_way += 1
         self._wal_thread.submit(partial(self._wal.write, batch), finished)
 
