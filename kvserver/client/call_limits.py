@@ -50,8 +50,7 @@ class CallLimits:
             is_admitted = turns.take(turn) or await turns.wait(turn, deadline, may_overtake)
             return await call() if is_admitted else None
         except asyncio.CancelledError:
-            # Under the caller's own timeouts, the oldest waiter is about to be cancelled too.
-            turns.end(turn, admits_newest=True)
+            turns.end(turn, is_cancelled=True)
             raise
         finally:
             turns.end(turn)
@@ -92,6 +91,7 @@ class _Turns:
         self.began_at: dict[object, float] = {}
         self._count_max = count_max
         self._waiting = OrderedDict[object, Inbox[None]]()
+        self._out_of_order: set[object] = set()
 
     def take(self, turn: object) -> bool:
         if is_free := len(self.began_at) < self._count_max:
@@ -113,13 +113,20 @@ class _Turns:
             await wakeups.take(until)
         return turn not in self._waiting
 
-    def end(self, turn: object, *, admits_newest: bool = False) -> None:
-        """End a turn, or the wait for it. Safe to repeat."""
+    def end(self, turn: object, *, is_cancelled: bool = False) -> None:
+        """End a turn, or the wait for it. Safe to repeat.
+
+        Under the callers' own timeouts, the oldest waiter is about to be cancelled too. So a
+        cancelled turn passes to the newest, but not twice in a row, or the oldest would starve."""
+        admits_newest = is_cancelled and turn not in self._out_of_order
+        self._out_of_order.discard(turn)
         self.began_at.pop(turn, None)
         has_new_last = self._waiting.pop(turn, None) or admits_newest
         order = reversed(self._waiting) if admits_newest else iter(self._waiting)
         if self._waiting and self.take(following := next(order)):
             self._waiting.pop(following).put(None)
+            if admits_newest:
+                self._out_of_order.add(following)
         if has_new_last and self._waiting:
             next(reversed(self._waiting.values())).put(None)
 

@@ -516,18 +516,16 @@ async def test_places_that_no_waiter_checks_are_given_up(
             assert oldest.is_lost == is_lost
 
 
-async def test_turn_of_a_cancelled_call_passes_to_the_newest() -> None:
+async def test_turn_of_cancelled_calls_passes_to_the_newest_and_then_to_the_oldest() -> None:
     async def call(number: int) -> None:
         order.append(number)
-        await asyncio.sleep(0 if number else SECONDS_MAX)
+        await asyncio.sleep(0)
+        raise asyncio.CancelledError
 
     limits, order = call_limits.CallLimits(), list[int]()
-    calls = (limits.in_turn("kind", 1, partial(call, number), math.inf) for number in range(4))
-    tasks = [*map(asyncio.create_task, calls)]
-    await asyncio.sleep(0)
-    tasks[0].cancel()
-    await asyncio.wait(tasks)
-    assert order == [0, 3, 1, 2]
+    calls = (limits.in_turn("kind", 1, partial(call, number), math.inf) for number in range(5))
+    await asyncio.wait([*map(asyncio.create_task, calls)])
+    assert order == [0, 4, 1, 3, 2]
 
 
 async def test_blocks_behind_one_that_has_lost_the_lock_leave_it_to_others(
