@@ -19,7 +19,11 @@ from contextlib import closing
 from typing import Any, Protocol, TypeVar
 
 from kvserver.errors import KeydeckError
-from kvserver.limits import SNAPSHOT_CONVERTED_BYTES_PER_SECOND, SNAPSHOT_READ_BYTES
+from kvserver.limits import (
+    SNAPSHOT_CONVERTED_BYTES_PER_SECOND,
+    SNAPSHOT_READ_BYTES,
+    WAL_SEGMENT_BYTES,
+)
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
@@ -32,6 +36,9 @@ from kvserver.storage.bbolt.spool import ClosableView, ImageBuilder, SpoolFile
 from kvserver.storage.filesystem import FileSystem, RealFileSystem
 
 T = TypeVar("T")
+
+FREE_BYTES_MIN = 3 * WAL_SEGMENT_BYTES
+"""The disk space that transfers without a temporary file leave free, if there was that much."""
 
 
 class AppliedState(Protocol):
@@ -80,6 +87,8 @@ class SnapshotSender:
         self._tasks: set[asyncio.Task[None]] = set()
         self._failures: Counter[int] = Counter()
         """For each member, the number of transfers that have failed since the last success."""
+        self._free_bytes_min = 0
+        """It never falls, because the database doesn't shrink after a transfer."""
 
     def send(self, peer: Peer, message: Message) -> None:
         if len(self._tasks) >= self._limits.transfers_max:
@@ -157,12 +166,21 @@ class SnapshotSender:
             await self._upload(peer, message._replace(snapshot=snapshot), first.size_bytes, pages)
 
     async def _until_disk_fills(self, image: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        """Yield `image`, unless the database, which grows meanwhile, takes half the free space."""
-        before = await self._in_thread(self._fs.free_bytes, self._directory)
+        """Yield `image`, unless the database, which grows meanwhile, takes half the free space or
+        what the member's own writes need."""
+        before = await self._require_free(self._free_bytes_min)
+        self._free_bytes_min = max(self._free_bytes_min, min(before * 7 // 8, FREE_BYTES_MIN))
         async for pages in image:
-            if (free := await self._in_thread(self._fs.free_bytes, self._directory)) < before // 2:
-                raise KeydeckError(f"too little space left in {self._directory}: {free} bytes")
+            await self._require_free(max(before // 2, self._free_bytes_min))
             yield pages
+
+    async def _require_free(self, needed: int) -> int:
+        if (free := await self._in_thread(self._fs.free_bytes, self._directory)) < needed:
+            raise KeydeckError(
+                f"too little space left in {self._directory}: "
+                f"{free} bytes are free, {needed} are needed"
+            )
+        return free
 
     async def _upload(
         self, peer: Peer, message: Message, size_bytes: int, image: AsyncIterator[bytes]

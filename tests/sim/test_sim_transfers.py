@@ -214,6 +214,27 @@ def test_leader_without_room_for_a_temporary_file_sends_the_database(scripted: S
     scripted.cluster.invariants.check_hash(process)
 
 
+def test_repeated_transfers_without_a_temporary_file_leave_the_leader_some_space(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The database grows during each attempt, and doesn't shrink afterwards."""
+    fs, step = scripted.leader.machine.disk.fs, snapshot_sender.ImageBuilder.step
+
+    def grow(builder: snapshot_sender.ImageBuilder) -> bool:
+        if is_complete := step(builder):
+            fs.capacity //= 3
+        return is_complete
+
+    fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
+    with monkeypatch.context() as patch:
+        patch.setattr(snapshot_sender.ImageBuilder, "step", grow)
+        process = lag(scripted)
+        scripted.run(5.0)
+    assert SNAPSHOT_DISK_RESERVE_BYTES // 4 < fs.capacity < SNAPSHOT_DISK_RESERVE_BYTES // 2
+    fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
+    wait_until_caught_up(scripted, process.name)
+
+
 @pytest.mark.parametrize("step", ["image", "flush"])
 def test_receiver_without_room_keeps_running_and_both_sides_log_the_cause(
     scripted: Scripted, step: str
