@@ -29,7 +29,7 @@ async def test_write_timeout_after_waiting_for_a_token_is_not_reported_as_invali
         raise errors.Timeout
 
     member: Any = SimpleNamespace(reads=SimpleNamespace(readable=readable))
-    checker: Any = SimpleNamespace(store=None)
+    checker: Any = SimpleNamespace(store=SimpleNamespace(listeners=[]))
     call = LocalCall({}, Remote("test"))
     with pytest.raises(errors.Timeout):
         await Access(checker, member, False, None)._run_later(write, call, b"")
