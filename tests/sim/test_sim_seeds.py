@@ -38,6 +38,12 @@ REPLAYED = (13, 18, 54, 56)
 """Seeds without and with authentication, and with transfers of whole databases."""
 
 
+def test_simulation_notices_a_wrong_range_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvserver.storage.mvcc.range_stream.range_kvs_parts", lambda _: [])
+    failure = run_seed(RANGE_STREAM_SEED_MIN, SECONDS).failure
+    assert "a wrong answer" in failure
+
+
 def test_simulation_with_range_streams_violates_no_invariant() -> None:
     seed = next(s for s in count(RANGE_STREAM_SEED_MIN) if profile_of(s).keys > 10)  # two chunks
     outcome = run_seed(seed, SECONDS)

@@ -202,8 +202,11 @@ class StreamPipe:
         on_body: Callable[[bytes], None],
         on_broken: Callable[[str], None],
         read_seconds: float = 0.0,
+        on_end: Callable[[RequestError | None], None] | None = None,
     ) -> None:
-        """Open a stream. `read_seconds` is how long the client takes to read each response."""
+        """Open a stream. `read_seconds` is how long the client takes to read each response.
+        Without `on_end`, the server's end of the stream breaks it, and responses may be lost."""
+        self._on_end = on_end
         self.is_broken = False
         self.label = target
         self._fabric = fabric
@@ -291,7 +294,7 @@ class StreamPipe:
             self._process.loop.call_soon(self._requests.feed, body)
 
     async def _pump(self, process: Process, inner: LocalStream) -> None:
-        reason = "the stream ended"
+        failure = None
         try:
             while (parts := await inner.take()) is not None:
                 body = b"".join(parts)
@@ -299,8 +302,11 @@ class StreamPipe:
                     await asyncio.sleep(self.read_seconds)
                 self._pass(self._to_client, self._loop, self._on_body, body)
         except RequestError as error:
-            reason = error.message
-        self._break(reason)
+            failure = error
+        if self._on_end:
+            self._pass(self._to_client, self._loop, self._on_end, failure)
+        else:
+            self._break(failure.message if failure else "the stream ended")
 
 
 def range_stream(
@@ -311,18 +317,20 @@ def range_stream(
     body: bytes,
     settle: Callable[[Any, str], None],
 ) -> Callable[[], None]:
-    """Like `call` for a Range as root, but through RangeStream. Any error counts as `Broken`."""
+    """Like `call` for a Range as root, but through RangeStream."""
     merged = rpc.RangeStreamResponse()
 
     def on_body(chunk: bytes) -> None:
         merged.MergeFromString(chunk)
-        if merged.range_response.HasField("header"):
-            settle(merged.range_response.SerializeToString(), pipe.label)
-            pipe.close()
+
+    def on_broken(reason: str) -> None:
+        settle(Broken(reason), target)
+
+    def on_end(failure: RequestError | None) -> None:
+        settle(failure or merged.range_response.SerializeToString(), pipe.label)
+        pipe.close()
 
     path = "/etcdserverpb.KV/RangeStream"
-    pipe = StreamPipe(
-        fabric, loop, client, target, path, on_body, lambda _: settle(Broken(), target)
-    )
+    pipe = StreamPipe(fabric, loop, client, target, path, on_body, on_broken, on_end=on_end)
     pipe.send(body)
     return pipe.close
