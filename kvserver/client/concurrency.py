@@ -602,9 +602,13 @@ class _Queued(_Holder):
             until = deadline_in(ATTEMPT_SECONDS)
             place.check = in_thread(lambda: run(self._read_queue(place, until)))
         place.is_being_checked, check = True, place.check
-        has_result = check and await has_ended(check, answer_by) and not check.exception()
+        if check and not await has_ended(check, answer_by):
+            raise self._client.transport.unavailable()
         place.check = None
-        found = check.result() if check and has_result else await self._read_queue(place, answer_by)
+        if check and not check.exception():
+            found = check.result()
+        else:
+            found = await self._read_queue(place, answer_by)
         place.is_being_checked = False
         return found
 

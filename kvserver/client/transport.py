@@ -354,6 +354,8 @@ class Transport:
                 stubs.fail()
             self._suspect(endpoint, request, cause)
             pool.release(stubs, None, is_cancelled=True)
+            if task:  # `grpc.aio` drops anyio's exception, which is raised again here
+                await asyncio.sleep(0)
             raise
         pool.release(stubs, None)
         return response

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial, wraps
 
+import anyio
 import grpc
 import pytest
 
@@ -133,6 +134,14 @@ async def test_late_response_doesnt_undo_the_move_to_another_member(
         faster = etcd.transport._preferred = etcd.transport.config.endpoints[1]
         await renewal
         assert etcd.transport._in_order(())[0] == faster
+
+
+async def test_timeout_of_anyio_ends_a_call_with_its_own_error(member: Member) -> None:
+    async with AsyncClient(member.address) as etcd:
+        await etcd.get("k")
+        member.fault = "silence"
+        with pytest.raises(TimeoutError), anyio.fail_after(0.05):
+            await etcd.get("k")
 
 
 def test_member_is_left_after_an_interrupted_blocking_call(member: Member) -> None:

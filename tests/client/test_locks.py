@@ -490,6 +490,8 @@ async def test_check_of_the_queue_outlasts_cancelled_waiters(
             await reads.take()
             task.cancel()
             await asyncio.wait([task])
+        with pytest.raises(Unavailable):  # nor does a waiter's own timeout end it
+            await locks[0]._check(oldest, 0.0)
         may_answer.put(None)
         assert await tasks[2] and locks[2].key == oldest.key and not reads.items
         await locks[2].release()
