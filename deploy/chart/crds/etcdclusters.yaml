@@ -339,6 +339,7 @@ spec:
                     something needs attention. QuorumLost: there has been no quorum for 30 seconds. Recovery: spec.recovery is Running,
                     Completed or Refused. Split: the members disagree about the cluster, and the operator only restarts pods.
                     BackupFresh: the scheduled backups are recent. EvenReplicas: the number of members is even.
+                    SmallVolumes: storage.size is below the quota.
                   type: array
                   x-kubernetes-list-type: map
                   x-kubernetes-list-map-keys: [type]

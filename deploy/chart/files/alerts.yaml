@@ -79,7 +79,11 @@ groups:
           summary: "The operator can't bring {{ $labels.cluster }} to its spec"
           description: Its log says why.
       - alert: KeydeckOperatorDown
-        expr: absent(keydeck_operator_clusters > 0) and on() count(up{keydeck_dev_cluster!=""}) > 0
+        # Without an operator, the members' targets disappear with their pods.
+        expr: >-
+          absent(keydeck_operator_clusters > 0) and on() up{keydeck_dev_cluster!=""}
+          or absent(keydeck_operator_clusters) and on()
+          (up{job=~".*keydeck-operator"} or last_over_time(up{keydeck_dev_cluster!=""}[1d]))
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -7,6 +7,7 @@ clients have another CA.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from cryptography import x509
@@ -85,10 +86,10 @@ def certify(
         )
     present = objects.secret(spec, name)
     if not _is_current(present, authority, wanted.hosts, now):
-        if _has_other_authority(present, authority) and objects.pods(spec):
+        if _members_trust_another(objects, spec, authority, wanted.is_peer):
             raise Refused(
                 f"Secret {secret} has other CAs than the running members, so no certificate is"
-                " renewed. Put the previous ones back, or set spec.replicas to 0 to change to these"
+                " issued. Put the previous ones back, or set spec.replicas to 0 to change to these"
             )
         pair = issue(authority, wanted.common_name, wanted.hosts, now, ttl)
         content = {"tls.crt": pair.certificate, "tls.key": pair.key}
@@ -162,14 +163,20 @@ def _is_current(
     return names == list(map(general_name, hosts)) and now < since + (until - since) * 2 / 3
 
 
-def _has_other_authority(secret: Mapping[str, bytes], authority: KeyPair) -> bool:
-    try:
-        trusted = x509.load_pem_x509_certificate(secret.get("ca.crt", b""))
-    except ValueError:
-        return False
-    return (
-        trusted.public_key() != x509.load_pem_x509_certificate(authority.certificate).public_key()
-    )
+def _members_trust_another(
+    objects: Objects, spec: ClusterSpec, authority: KeyPair, is_peer: bool
+) -> bool:
+    """Whether members run, and the Secrets for one of their ports name only other CAs."""
+    names = [f"{pod}-peer-tls" if is_peer else f"{pod}-tls" for pod in objects.pods(spec)]
+    if names and not is_peer:
+        names.append(f"{spec.name}-client-tls")
+    trusted = []
+    for name in names:
+        content = objects.secret(spec, name).get("ca.crt", b"")
+        with suppress(ValueError):
+            trusted.append(x509.load_pem_x509_certificate(content).public_key())
+    key = x509.load_pem_x509_certificate(authority.certificate).public_key()
+    return bool(trusted) and key not in trusted
 
 
 def _load(pair: KeyPair) -> x509.Certificate | None:

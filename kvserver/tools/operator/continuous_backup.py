@@ -58,7 +58,7 @@ def follow_continuous_backup(
 def _delete_orphans(objects: Objects, spec: ClusterSpec) -> None:
     """Delete the pod that an earlier EtcdCluster of this name has left. It holds the directory."""
     for pod in objects.list(Pod, {**MANAGED, tasks.TASK: "continuous-backup"}):
-        values = [variable.value for variable in pod.spec.containers[0].env]
+        values = [variable.value for each in pod.spec.containers for variable in each.env or ()]
         if not pod.metadata.ownerReferences and _endpoint(spec) in values:
             objects.delete(Pod, pod.metadata.name)
 

@@ -11,7 +11,7 @@ from lightkube.resources.core_v1 import Pod
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests
 from kvserver.tools.operator.objects import Objects, Refused
-from kvserver.tools.operator.pods import pod_problem
+from kvserver.tools.operator.pods import pod_problem, termination
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import Image
 
@@ -63,15 +63,15 @@ class ImageCheck:
 
     def _advance(self, spec: ClusterSpec) -> str:
         """Create, read or delete the pod. Return why it doesn't run, or ""."""
-        wanted = manifests.version_pod(spec)
         pod = self._objects.version_pod(spec)
         if pod is None:
-            self._objects.create(wanted)
+            self._objects.create(manifests.version_pod(spec))
             return ""
-        is_current = wanted["metadata"]["annotations"].items() <= pod.metadata.annotations.items()
-        if is_current and pod.status.phase == "Succeeded":
-            self._outputs = {spec.image: self._objects.log(pod.metadata.name)}
-        elif is_current and pod.status.phase != "Failed":
+        is_current = pod.metadata.annotations.get(manifests.REVISION) == manifests.revision(spec)
+        ended = termination(pod, manifests.SERVER)
+        if is_current and ended and ended.exitCode == 0:
+            self._outputs = {spec.image: self._objects.log(pod.metadata.name, manifests.SERVER)}
+        elif is_current and pod.status.phase not in ("Succeeded", "Failed"):
             return pod_problem(pod, self._clock.wall())
         self._objects.delete(Pod, pod.metadata.name)
         return ""

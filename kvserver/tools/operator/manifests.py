@@ -29,6 +29,8 @@ VOTER = "keydeck.dev/voter"
 """The label that marks the pods of healthy voting members. Only they receive client traffic."""
 REVISION = "keydeck.dev/revision"
 """The pod annotation that holds the hash of the template the pod was created from."""
+IMAGE = "keydeck.dev/image"
+"""The pod annotation with the requested image. Admission webhooks can change that in its spec."""
 FORCED = "keydeck.dev/force-new-cluster"
 """Annotation of a pod that was started with `--force-new-cluster`."""
 LAST_IMAGE = "keydeck.dev/last-image"
@@ -48,6 +50,8 @@ CERTIFICATES, PEER_CERTIFICATES = "/etc/etcd/tls", "/etc/etcd/peer-tls"
 USER = 65532
 CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
 FAULT_TOLERANT_MIN = 3
+SERVER = "etcd"
+"""The name of the server's container. Admission webhooks can add others, also before it."""
 PLACEHOLDER = "member"
 VERSION_LIMITS = {"cpu": "1", "memory": "256Mi"}
 CONVERT_SCRIPT = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data-dir "$0"'
@@ -99,6 +103,9 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
         **initial_annotations(spec, name, start),
         REVISION: template_revision,
     }
+    if template_revision:  # these aren't worth a restart, so they aren't part of the revision
+        metadata["annotations"][IMAGE] = spec.image
+        metadata["annotations"]["kubectl.kubernetes.io/default-container"] = SERVER
     if start.forces_new_cluster:
         metadata["annotations"][FORCED] = "true"
     volumes: list[Manifest] = [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]
@@ -149,7 +156,7 @@ def version_pod(spec: ClusterSpec) -> Manifest:
     """Return the manifest of a pod that prints the version of the server in `spec.image`. It lacks
     the cluster's label, which would make it a member's pod."""
     container = {
-        "name": "etcd",
+        "name": SERVER,
         "image": spec.image,
         "imagePullPolicy": spec.image_pull_policy,
         "command": ["etcd", "--version"],
@@ -159,8 +166,8 @@ def version_pod(spec: ClusterSpec) -> Manifest:
     }
     metadata = {
         **_meta(spec, version_pod_name(spec)),
-        "labels": MANAGED,
-        "annotations": {REVISION: revision(spec)},
+        "labels": task_labels(spec),
+        "annotations": {**spec.pod_template.get("annotations", {}), REVISION: revision(spec)},
     }
     return {
         "apiVersion": "v1",
@@ -174,6 +181,12 @@ def version_pod(spec: ClusterSpec) -> Manifest:
             "containers": [container],
         },
     }
+
+
+def task_labels(spec: ClusterSpec) -> dict[str, str]:
+    """Return the labels of a pod that isn't a member."""
+    labels = spec.pod_template.get("labels", {})
+    return {key: labels[key] for key in labels if not key.startswith("keydeck.dev/")} | MANAGED
 
 
 def placement(spec: ClusterSpec) -> Manifest:
@@ -240,7 +253,7 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
     command = ["etcd", *(f"--{flag}={value}" for flag, value in flags.items())]
     alive = _probe("/health?serializable=true&exclude=NOSPACE&exclude=CORRUPT")
     return {
-        **_container("etcd", spec.image, command, *mounts),
+        **_container(SERVER, spec.image, command, *mounts),
         "imagePullPolicy": spec.image_pull_policy,
         "env": [
             _from_annotation("INITIAL_CLUSTER", INITIAL_CLUSTER),

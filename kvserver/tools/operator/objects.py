@@ -93,8 +93,10 @@ class Objects:
         found = self.find(Pod, version_pod_name(spec))
         return found if found is not None and spec.uid in _cluster_owners(found) else None
 
-    def log(self, pod: str) -> str:
-        return "".join(self._client.log(pod, namespace=self._namespace, tail_lines=20))
+    def log(self, pod: str, container: str) -> str:
+        return "".join(
+            self._client.log(pod, namespace=self._namespace, container=container, tail_lines=20)
+        )
 
     def is_node_gone(self, name: str) -> bool:
         """Whether the node has been deleted; False if the operator may not read nodes."""

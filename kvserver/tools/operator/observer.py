@@ -17,7 +17,7 @@ from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests
 from kvserver.tools.operator.hashes import HashCheck
 from kvserver.tools.operator.images import ImageCheck
-from kvserver.tools.operator.members import Members, Report, diagnose_pods, is_rejected, name_of
+from kvserver.tools.operator.members import Members, Report, diagnose_pods, name_of
 from kvserver.tools.operator.objects import EtcdCluster, Objects, address_of
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
 from kvserver.tools.operator.plan import lost_since, uncompared
@@ -148,7 +148,7 @@ class ClusterObserver:
         )
         self._lost_since = lost_since(state, self._lost_since)
         state = replace(state, lost_since=self._lost_since)
-        if not (report or stored) and health.has_finding("credentials-rejected"):
+        if not hashes and health.has_finding("credentials-rejected"):
             state = replace(state, hashes=self._revisions(state))
         has_compared = self._hash_check.attempts > attempts
         return ObservedCluster(state, health, report, pods, volumes, passwords, has_compared)
@@ -170,7 +170,7 @@ class ClusterObserver:
         names = uncompared(state)
         if not (self.members and names and len(state.leaders) == 1):
             return {}
-        if found := self.members.different_revisions(names):
+        if found := self.members.different_revisions({*names, *state.equal_members}):
             self._hash_check.forget()
         return found
 
@@ -207,7 +207,7 @@ class ClusterObserver:
                 self.members = Members(spec, endpoints, tls, password, known)
                 self._members_key, self.password = key, password
             observation = self.members.observe()
-            if not is_rejected(observation):
+            if not self.members.is_rejected:
                 break
         assert self.members is not None
         health = diagnose_pods(spec, observation, ready)

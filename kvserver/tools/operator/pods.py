@@ -11,6 +11,7 @@ from typing import Any
 
 from kvserver.tools.operator.manifests import (
     FORCED,
+    IMAGE,
     INITIAL_CLUSTER,
     INITIAL_STATE,
     JOINED,
@@ -22,6 +23,7 @@ from kvserver.tools.operator.manifests import (
     REMOVED,
     RETIRED,
     REVISION,
+    SERVER,
     VOTER,
 )
 from kvserver.tools.operator.state import Instance, Pod
@@ -109,6 +111,20 @@ def is_ready(pod: Any) -> bool:
     """Whether the pod passes its readiness probe and isn't terminating."""
     is_running = pod.metadata.deletionTimestamp is None and not _has_ended(pod)
     return is_running and _condition(pod, "Ready", "True") is not None
+
+
+def requested_image(pod: Any) -> str:
+    """Return the image with which the operator has submitted a member's pod."""
+    actual = next(found.image for found in pod.spec.containers if found.name == SERVER)
+    return str((pod.metadata.annotations or {}).get(IMAGE, actual))
+
+
+def termination(pod: Any, container: str) -> Any | None:
+    """Return how a container has ended, if it has. An injected sidecar keeps its pod running."""
+    states = (
+        found.state for found in pod.status.containerStatuses or [] if found.name == container
+    )
+    return next((state.terminated for state in states if state), None)
 
 
 def has_no_node_for_volume(pod: Any) -> bool:

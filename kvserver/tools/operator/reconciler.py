@@ -43,6 +43,7 @@ from kvserver.tools.operator.objects import (
 )
 from kvserver.tools.operator.observer import ClusterObserver, ObservedCluster
 from kvserver.tools.operator.plan import plan, serving
+from kvserver.tools.operator.pods import requested_image
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState
 from kvserver.tools.operator.status import new_status
@@ -206,6 +207,8 @@ class Reconciler:
             with _unless_gone():
                 objects.label(PersistentVolumeClaim, name, labels)
 
+        if isinstance(step, steps.UpdatePod | steps.AddLearner):
+            _check_quota(spec, observed)
         match step:
             case steps.CreateVolume(name):
                 objects.create(manifests.volume(spec, name))
@@ -292,9 +295,11 @@ class Reconciler:
         would be rejected, which the CRD can't rule out."""
         if error := self._rejection(spec, name):
             raise error
-        # Only the budget can decide between this step and a drain. A smaller cluster loses its
+        # Only the budget can decide between this step and a drain. If it lacks a voter, it allows
+        # neither, and the plan has decided that this repair can't wait. A smaller cluster loses its
         # quorum in any restart, and its budget may allow none.
-        if state.is_ready(name) and len(state.known_voters) >= manifests.FAULT_TOLERANT_MIN:
+        voters, counted = state.known_voters, set(filter(state.is_ready, serving(state)))
+        if voters <= counted and len(voters) >= manifests.FAULT_TOLERANT_MIN:
             self._objects.evict(name)
         else:
             self._objects.delete(Pod, name)
@@ -326,13 +331,14 @@ class Reconciler:
                 if pod and observed.state.works(name) and instance.ready_revision != pod.revision:
                     objects.annotate(PersistentVolumeClaim, name, {READY_REVISION: pod.revision})
                 if pod and pod.is_ready and instance.image == SEVERAL_IMAGES:
-                    image = observed.pods[name].spec.containers[0].image
+                    image = requested_image(observed.pods[name])
                     objects.annotate(PersistentVolumeClaim, name, {LAST_IMAGE: image})
-                volume = observed.volumes.get(name)
-                if pod and pod.is_ready and volume and _is_smaller(volume, spec.storage_size):
+            with self._isolated(spec), _unless_gone():
+                is_used = instance.has_volume and not instance.is_retired
+                if is_used and _can_grow(observed.volumes[name], spec.storage_size):
                     size = {"resources": {"requests": {"storage": spec.storage_size}}}
                     objects.patch(PersistentVolumeClaim, name, {"spec": size})
-        if int(spec.options.get("quota-backend-bytes", 0)) > to_integer(spec.storage_size):
+        if "quota-backend-bytes" in spec.options and spec.has_small_volumes:
             self._errors.append("The option quota-backend-bytes is larger than storage.size")
 
     # Reporting
@@ -397,5 +403,19 @@ def _unless_gone() -> Iterator[None]:
             raise
 
 
-def _is_smaller(volume: Any, size: str) -> bool:
-    return to_integer(volume.spec.resources.requests["storage"]) < to_integer(size)
+def _check_quota(spec: ClusterSpec, observed: ObservedCluster) -> None:
+    """Raise `Refused` if the spec lowers the quota below the size of the database. The alarm of the
+    first member with that quota would apply to all."""
+    statuses = (row.member.status for row in observed.health.rows)
+    size = max((status.db_size_bytes for status in statuses if status), default=0)
+    used = (spec.with_settings(i.settings) for i in observed.state.instances if not i.is_retired)
+    if 0 < spec.quota_bytes <= size and any(old.quota_bytes > spec.quota_bytes for old in used):
+        raise Refused(
+            f"A quota of {spec.quota_bytes:,} bytes would stop all writes, because the database has"
+            f" {size:,}. Raise the option quota-backend-bytes, or compact and defragment first"
+        )
+
+
+def _can_grow(volume: Any, size: str) -> bool:
+    is_bound = volume.status is not None and volume.status.phase == "Bound"
+    return is_bound and to_integer(volume.spec.resources.requests["storage"]) < to_integer(size)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kvserver.kubernetes.quantity import to_integer
+from kvserver.limits import QUOTA_BYTES_DEFAULT
 from kvserver.tools.operator.state import Recovery
 
 RESOURCES_DEFAULT = {"requests": {"cpu": "100m", "memory": "256Mi"}}
@@ -119,6 +120,14 @@ class ClusterSpec:
         """Return this spec with the `settings` of an earlier one, unless they are empty."""
         found = json.loads(settings or self.settings)
         return replace(self, options=found["options"], pod_template=found["pod_template"])
+
+    @property
+    def quota_bytes(self) -> int:
+        return int(self.options.get("quota-backend-bytes", 0)) or QUOTA_BYTES_DEFAULT
+
+    @property
+    def has_small_volumes(self) -> bool:
+        return self.quota_bytes > to_integer(self.storage_size)
 
     @property
     def scheme(self) -> str:

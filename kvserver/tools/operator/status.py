@@ -147,6 +147,12 @@ def new_status(
     if state.replicas and state.replicas % 2 == 0:
         text = f"{state.replicas} members tolerate no more failures than {state.replicas - 1}"
         conditions.set("EvenReplicas", True, "EvenReplicas", text)
+    if spec.has_small_volumes:
+        text = (
+            f"The volumes can fill up before the quota of {_size(spec.quota_bytes)} applies, which"
+            " stops the members. Raise storage.size, or lower the option quota-backend-bytes"
+        )
+        conditions.set("SmallVolumes", True, "SmallVolumes", text)
     if backup_problem is not None:
         reason = "Old" if backup_problem else "Fresh"
         conditions.set("BackupFresh", not backup_problem, reason, backup_problem)

@@ -15,9 +15,15 @@ from urllib.parse import urlencode
 
 from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod, Secret
 
-from kvserver.tools.operator.manifests import CONTAINER_SECURITY, MANAGED, POD_SECURITY, Manifest
-from kvserver.tools.operator.objects import GROUP, Objects, Refused, labels_of
-from kvserver.tools.operator.pods import pod_problem
+from kvserver.tools.operator.manifests import (
+    CONTAINER_SECURITY,
+    MANAGED,
+    POD_SECURITY,
+    Manifest,
+    task_labels,
+)
+from kvserver.tools.operator.objects import Objects, Refused, labels_of
+from kvserver.tools.operator.pods import pod_problem, termination
 from kvserver.tools.operator.spec import ClusterSpec
 
 TASK = "keydeck.dev/task"
@@ -92,7 +98,16 @@ def start(objects: Objects, request: Mapping[str, Any], spec: ClusterSpec, task:
 def result(objects: Objects, request: Mapping[str, Any]) -> Manifest | None:
     """Return `result_of` the request's pod, or None if there is no pod."""
     found = objects.find(Pod, pod_name(request))
-    return None if found is None else result_of(found)
+    if found is None:
+        return None
+    if _task_end(found) and len(found.spec.containers) > 1 and found.status.phase == "Running":
+        # A sidecar would keep the volumes on this node. Unlike a deletion, this keeps the result.
+        objects.patch(Pod, pod_name(request), {"spec": {"activeDeadlineSeconds": 1}})
+    return result_of(found)
+
+
+def _task_end(pod: Any) -> Any | None:
+    return termination(pod, labels_of(pod).get(TASK, ""))
 
 
 def check_target(objects: Objects, target: Mapping[str, Any]) -> None:
@@ -110,23 +125,22 @@ def check_target(objects: Objects, target: Mapping[str, Any]) -> None:
 
 def result_of(pod: Any) -> Manifest:
     """Return the status fields that describe the backup. Raises `Unfinished` with the pod's own
-    reason unless the pod has succeeded."""
+    reason unless its script has succeeded."""
     name, phase = pod.metadata.name, pod.status.phase
-    for container in pod.status.containerStatuses or []:
-        ended = container.state.terminated
-        if phase == "Succeeded" and ended and ended.message:
-            status, _, report = ended.message.partition("\n")
-            found = json.loads(status)
-            return {
-                "revision": found["revision"],
-                "hash": f"{found['hash']:x}",
-                "keys": found["totalKey"],
-                "size": found["totalSize"],
-                **({"file": found["file"]} if "file" in found else {}),
-                **({"report": " ".join(report.split())} if report.strip() else {}),
-            }
+    ended = _task_end(pod)
+    if ended and ended.exitCode == 0 and ended.message:
+        status, _, report = ended.message.partition("\n")
+        found = json.loads(status)
+        return {
+            "revision": found["revision"],
+            "hash": f"{found['hash']:x}",
+            "keys": found["totalKey"],
+            "size": found["totalSize"],
+            **({"file": found["file"]} if "file" in found else {}),
+            **({"report": " ".join(report.split())} if report.strip() else {}),
+        }
     problem = pod_problem(pod, now=0.0)  # the time matters only for containers that restart
-    if phase in ("Succeeded", "Failed"):
+    if ended or phase in ("Succeeded", "Failed"):
         raise Unfinished(FAILED, f"Pod {name} ended without a result. {problem}".strip())
     if phase == "Running":
         raise Unfinished(RUNNING, f"Pod {name} is running")
@@ -156,9 +170,7 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
     rules that keep members apart, which could leave no node for it."""
     template = spec.pod_template
     metadata = owned_by(request, pod_name(request))
-    labels = template.get("labels", {})
-    passed = {key: labels[key] for key in labels if not key.startswith(f"{GROUP}/")}
-    metadata["labels"] = {**passed, **MANAGED, TASK: task.name}
+    metadata["labels"] = {**task_labels(spec), TASK: task.name}
     metadata["annotations"] = template.get("annotations", {})
     claim = task.target.get("persistentVolumeClaim")
     volumes: Manifest = {"/tmp": {"emptyDir": {}}, **task.volumes}

@@ -91,15 +91,31 @@ class FakeApi:
     def finish_pods(self, hash: int = 0xABC) -> None:
         """Let the pods of backups and restores succeed."""
         found = {"hash": hash, "revision": 9, "totalKey": 2, "totalSize": 4096}
-        container = {"name": "c", "image": "i", "imageID": "", "ready": False, "restartCount": 0}
+        container = {"image": "i", "imageID": "", "ready": False, "restartCount": 0}
         for name in self.names("Pod"):
             if name.startswith(("etcdbackup-", "etcdrestore-")):
                 file = {"file": "manual/b/snapshots/1.db"} if name.startswith("etcdbackup-") else {}
+                container["name"] = name.partition("-")[0].removeprefix("etcd")
                 state = {"terminated": {"exitCode": 0, "message": json.dumps(found | file)}}
                 status = {"phase": "Succeeded", "containerStatuses": [container | {"state": state}]}
                 self.stored["Pod", name]["status"] = status
 
+    def inject_sidecar(self, name: str, **ended: Any) -> Any:
+        """Change a pod as webhooks do, and return it. With `ended`, its own container has ended."""
+        pod = self.stored["Pod", name]
+        (own,) = pod["spec"]["containers"]
+        pod["spec"]["containers"] = [{"name": "proxy", "image": "p"}, own | {"image": "mirror/i"}]
+        running = {"running": {"startedAt": "2020-01-01T00:00:00Z"}}
+        states = {"proxy": running, own["name"]: {"terminated": ended} if ended else running}
+        common = {"image": "i", "imageID": "", "ready": False, "restartCount": 0}
+        statuses = [common | {"name": key, "state": state} for key, state in states.items()]
+        pod["status"] |= {"phase": "Running", "containerStatuses": statuses}
+        return pod
+
     # For the operator
+
+    def log(self, name: str, container: str = "", **_: Any) -> Any:
+        return ["etcd Version: 3.7.5"] if container == "etcd" else []
 
     def get(self, kind: Any, name: str, namespace: str = "") -> Any:
         return from_dict(deepcopy(self._find(kind, name)))

@@ -297,8 +297,21 @@ def test_continuous_backup_replaces_only_the_orphaned_pod_of_its_own_cluster() -
     api.reconcile_requests()
     own, other = api.names("Pod")
     for name in (own, other):
-        del api.stored["Pod", name]["metadata"]["ownerReferences"]
+        del api.inject_sidecar(name)["metadata"]["ownerReferences"]
     api.stored["EtcdCluster", "c"]["metadata"]["uid"] = "new"
     del api.stored["EtcdCluster", "d"]
     api.reconcile_requests()
     assert api.names("Pod") == ["etcdcluster-c-new", other]
+
+
+@pytest.mark.parametrize(("code", "phase"), [(0, "Completed"), (1, "Failed")])
+def test_backup_ends_with_its_container_and_stops_a_sidecar(code: int, phase: str) -> None:
+    api = with_target()
+    api.add_cluster("c", HEALTHY)
+    api.add("EtcdBackup", "b", spec={"cluster": "c", "target": TARGET})
+    api.reconcile_requests()
+    message = json.dumps({"hash": 1, "revision": 9, "totalKey": 2, "totalSize": 4096})
+    pod = api.inject_sidecar(api.names("Pod")[0], exitCode=code, message=message)
+    api.reconcile_requests()
+    assert api.status("EtcdBackup", "b")["phase"] == phase
+    assert pod["spec"]["activeDeadlineSeconds"] == 1

@@ -12,6 +12,7 @@ from cryptography import x509
 
 from kvserver.tls import TlsSettings
 from kvserver.tools.operator.manifests import CLUSTER
+from kvserver.tools.operator.spec import ClusterSpec
 from tests.tls.handshakes import handshake
 from tests.tools.operator.fake_api import FakeApi
 
@@ -99,3 +100,16 @@ def test_other_authorities_are_used_only_after_the_cluster_has_stopped() -> None
     del api.stored["Pod", member]
     api.reconcile_cluster("c")
     assert content(api, "c-client-tls", "ca.crt") != before
+
+
+def test_new_member_gets_no_certificate_of_other_authorities() -> None:
+    api, member = founded()
+    secret = api.stored["Secret", "c-ca"]
+    before, secret["data"] = secret["data"], founded()[0].stored["Secret", "c-ca"]["data"]
+    api.add_volume(ClusterSpec.parse(api.stored["EtcdCluster", "c"]), "c-new")
+    api.reconcile_cluster("c")
+    assert not {"c-new-tls", "c-new-peer-tls"} & {*api.names("Secret")}
+    secret["data"] = before
+    api.reconcile_cluster("c")
+    for kind in ("tls", "peer-tls"):
+        assert content(api, f"c-new-{kind}", "ca.crt") == content(api, f"{member}-{kind}", "ca.crt")

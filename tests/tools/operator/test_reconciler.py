@@ -9,18 +9,22 @@ from typing import Any
 import pytest
 from prometheus_client import REGISTRY
 
+from kvserver.admin.diagnosis import diagnose
 from kvserver.tools.operator.manifests import (
     CLUSTER,
     INITIAL_CLUSTER,
     INITIAL_STATE,
+    LAST_IMAGE,
     LAST_SETTINGS,
     PEER_URL,
     READY_REVISION,
+    RETIRED,
     VOTER,
 )
 from kvserver.tools.operator.observer import ClusterObserver
-from kvserver.tools.operator.state import Member
+from kvserver.tools.operator.state import SEVERAL_IMAGES, Member
 from tests.tools.operator.fake_api import FakeApi
+from tests.tools.operator.test_status import LEADING, SILENT
 
 
 def restarted(api: FakeApi, **changes: Any) -> Any:
@@ -151,3 +155,63 @@ def test_probe_alone_proves_neither_the_settings_nor_equal_data() -> None:
     assert READY_REVISION not in str(api.stored["PersistentVolumeClaim", "c-a"])
     labels = {"namespace": "n", "cluster": "c", "condition": "Split"}
     assert REGISTRY.get_sample_value("keydeck_operator_condition", labels) == -1
+
+
+def test_volume_records_the_requested_image_although_webhooks_change_the_pod() -> None:
+    api = with_outdated_pods(1)
+    noted = api.stored["PersistentVolumeClaim", "c-a"]["metadata"]["annotations"]
+    noted[LAST_IMAGE] = SEVERAL_IMAGES
+    api.inject_sidecar("c-a")
+    api.reconcile_cluster("c")
+    assert noted[LAST_IMAGE] == "i"
+
+
+def test_image_check_follows_the_template_and_does_not_wait_for_a_sidecar() -> None:
+    api = FakeApi()
+    restarted(api, image="new", podTemplate={"labels": {"a": "1"}, "annotations": {"b": "2"}})
+    meta = api.inject_sidecar("c-version", exitCode=0)["metadata"]
+    assert (meta["labels"]["a"], meta["annotations"].pop("b")) == ("1", "2")
+    api.stored["Pod", "c-a"]["status"] = {"phase": "Pending", "reason": "Failing"}
+    api.reconcile_cluster("c")
+    assert api.condition("c", "Progressing")["reason"] == "UpdatePod" and not api.names("Pod")
+
+
+@pytest.mark.parametrize(
+    ("phase", "labels", "size"),
+    [("Bound", {}, "1Gi"), ("Pending", {}, "200Mi"), ("Bound", {RETIRED: "true"}, "200Mi")],
+)
+def test_volume_in_use_grows_although_its_member_is_down(
+    phase: str, labels: Any, size: str
+) -> None:
+    api = FakeApi()
+    volume = api.add_member(api.add_cluster("c", storage={"size": "200Mi"}), "c-a")
+    volume["status"] = {"phase": phase}
+    volume["metadata"]["labels"] |= labels
+    api.stored["EtcdCluster", "c"]["spec"]["storage"]["size"] = "1Gi"
+    api.reconcile_cluster("c")
+    assert volume["spec"]["resources"]["requests"]["storage"] == size
+    assert api.condition("c", "SmallVolumes")["status"] == "True"
+
+
+@pytest.mark.parametrize(
+    ("quota", "size", "is_accepted"),
+    [("8M", 10**7, False), ("20M", 10**7, True), ("0", 2**32, True), ("3Gi", 2**32, True)],
+)
+def test_quota_is_not_lowered_below_the_database(quota: str, size: int, is_accepted: bool) -> None:
+    api = with_outdated_pods()
+    api.stored["EtcdCluster", "c"]["spec"]["options"] = {"quota-backend-bytes": quota}
+    members = tuple(replace(m, status=replace(LEADING, db_size_bytes=size)) for m in SILENT.members)
+    assert is_updated(api, health=diagnose(replace(SILENT, members=members))) == is_accepted
+    assert ("would stop all writes" in api.status("EtcdCluster", "c")["reason"]) != is_accepted
+
+
+def test_repair_does_not_wait_for_a_budget_that_a_lost_member_has_used_up() -> None:
+    api = with_outdated_pods()
+    listed = [{"name": name, "id": name[-1]} for name in api.names("Pod")]
+    api.stored["EtcdCluster", "c"]["status"] = {"members": listed}
+    api.allows_eviction = False
+    (ready,) = api.stored["Pod", "c-a"]["status"]["conditions"]
+    ready["lastTransitionTime"] = "2020-01-01T00:00:00Z"
+    del api.stored["Pod", "c-c"], api.stored["PersistentVolumeClaim", "c-c"]
+    api.reconcile_cluster("c")
+    assert api.names("Pod") == ["c-b"]
