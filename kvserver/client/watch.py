@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import weakref
 from typing import Self
 
@@ -9,11 +10,14 @@ from kvserver.client.errors import Compacted
 from kvserver.client.key_calls import KeyCalls
 from kvserver.client.key_ranges import Text, bounds
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
-from kvserver.client.waiting import deadline_in, run
+from kvserver.client.waiting import deadline_in, is_blocking, monotonic, run
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.proto.kv_pb2 import Event
+
+YIELD_SECONDS = 0.005
+"""How long a reader that is behind, and so never has to wait, may keep its event loop."""
 
 
 def watch_request(
@@ -44,6 +48,7 @@ class _Watch:
         """The revision up to which all events are in `_events`, or were returned."""
         self._error: Exception | None = None
         self._is_closed = False
+        self._yield_at = 0.0
 
     @property
     def revision(self) -> int:
@@ -87,6 +92,9 @@ class _Watch:
     ) -> tuple[list[Event], int]:
         """Return the next events, and the value of `_returned` after them."""
         deadline = deadline_in(timeout_seconds)
+        if not is_blocking.get() and monotonic() >= self._yield_at:
+            await asyncio.sleep(0)
+            self._yield_at = deadline_in(YIELD_SECONDS)
         while not self._is_closed:
             events, first = self._events, self._returned
             if first < len(events):

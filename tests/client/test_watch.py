@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
@@ -11,7 +13,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 
 from kvserver.admin.replay import Replay
-from kvserver.client import CallFailed, Client
+from kvserver.client import AsyncClient, CallFailed, Client
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.client.transport import Transport
 from kvserver.client.watch_stream import WatchStream
@@ -323,3 +325,13 @@ def test_watch_resumes_within_the_second_of_two_fragmented_revisions(monkeypatch
         if received.endswith(b"g"):
             break
     assert received == b"abcdefg"
+
+
+async def test_reader_that_never_has_to_wait_lets_other_tasks_run() -> None:
+    async with AsyncClient() as etcd:
+        watch = etcd.watch("k")
+        watch.close()
+        other, deadline = asyncio.create_task(asyncio.sleep(0)), time.monotonic() + SECONDS_MAX
+        while not other.done() and time.monotonic() < deadline:
+            await watch.get()
+        assert other.done()
