@@ -88,7 +88,7 @@ class SnapshotSender:
         self._failures: Counter[int] = Counter()
         """For each member, the number of transfers that have failed since the last success."""
         self._free_bytes_min = 0
-        """It never falls, because the database doesn't shrink after a transfer."""
+        """It holds until a success, because the database doesn't shrink after an attempt."""
 
     def send(self, peer: Peer, message: Message) -> None:
         if len(self._tasks) >= self._limits.transfers_max:
@@ -121,7 +121,7 @@ class SnapshotSender:
             self._raft.report_unreachable(peer.id)
             self._raft.report_snapshot(peer.id, False)
         else:
-            is_sent = True
+            is_sent, self._free_bytes_min = True, 0
             del self._failures[peer.id]
             hold_seconds = max(self._limits.log_hold_seconds, self._loop.time() - started)
             peer.up()

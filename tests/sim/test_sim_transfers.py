@@ -233,6 +233,9 @@ def test_repeated_transfers_without_a_temporary_file_leave_the_leader_some_space
     assert SNAPSHOT_DISK_RESERVE_BYTES // 4 < fs.capacity < SNAPSHOT_DISK_RESERVE_BYTES // 2
     fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
     wait_until_caught_up(scripted, process.name)
+    scripted.run(SECONDS)  # until the leader compacts its log again
+    fs.capacity //= 2
+    wait_until_caught_up(scripted, lag(scripted).name)
 
 
 @pytest.mark.parametrize("step", ["image", "flush"])
