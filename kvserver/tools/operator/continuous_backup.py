@@ -11,7 +11,7 @@ from lightkube.resources.core_v1 import Pod, Secret
 
 from kvserver.tools.operator import tasks
 from kvserver.tools.operator.backups import client_task
-from kvserver.tools.operator.manifests import CLIENT_PORT, MANAGED, Manifest, passwords_name
+from kvserver.tools.operator.manifests import CLIENT_PORT, MANAGED, TASK, Manifest, passwords_name
 from kvserver.tools.operator.objects import Objects, Refused
 from kvserver.tools.operator.pods import is_ready, pod_problem
 from kvserver.tools.operator.spec import ClusterSpec, ContinuousBackup
@@ -57,7 +57,7 @@ def follow_continuous_backup(
 
 def _delete_orphans(objects: Objects, spec: ClusterSpec) -> None:
     """Delete the pod that an earlier EtcdCluster of this name has left. It holds the directory."""
-    for pod in objects.list(Pod, {**MANAGED, tasks.TASK: "continuous-backup"}):
+    for pod in objects.list(Pod, {**MANAGED, TASK: "continuous-backup"}):
         values = [variable.value for each in pod.spec.containers for variable in each.env or ()]
         if not pod.metadata.ownerReferences and _endpoint(spec) in values:
             objects.delete(Pod, pod.metadata.name)

@@ -10,31 +10,39 @@ from lightkube.resources.core_v1 import Pod
 
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests
-from kvserver.tools.operator.objects import Objects, Refused
+from kvserver.tools.operator.objects import FORBIDDEN, INVALID, Objects, Refused
 from kvserver.tools.operator.pods import pod_problem, termination
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import Image
 
 _VERSION = re.compile(r"^etcd Version: 3\.(\d+)\.", re.MULTILINE)
 MINOR_MIN = 5
+RESOURCES = {
+    "limits": {"cpu": "1", "memory": "256Mi"},
+    "requests": {"cpu": "10m", "memory": "64Mi"},
+}
+"""Small, because nodes and quotas may have no room for another pod of a member's size."""
 
 
-def judge(name: str, output: str, cluster_version: str, announced: bool) -> Image:
+def judge(name: str, output: str, cluster_version: str) -> Image:
     """Describe the image `name`, whose `etcd --version` printed `output`. `cluster_version` is the
-    lowest version of the members, or "". `announced` says whether a downgrade is in progress."""
+    lowest version of the members, or ""."""
     found = _VERSION.search(output)
     if found is None or int(found[1]) < MINOR_MIN:
         return Image(name, problem=f"it contains neither Keydeck nor etcd 3.{MINOR_MIN} or later")
-    if "Keydeck Version:" in output:  # it can join a cluster of any version
+    if "Keydeck Version:" in output:  # it can take over a member of any version
         return Image(name, program="keydeck")
     target = int(found[1])
     current = int(cluster_version.split(".")[1]) if cluster_version else target
-    if abs(target - current) > 1:
-        between = current + (1 if target > current else -1)
-        problem = f"3.{current} can't change to 3.{target} directly. Use etcd 3.{between} first"
-        return Image(name, program="etcd", problem=problem)
-    is_downgrade = target < current and not announced
-    return Image(name, program="etcd", downgrade_to=f"3.{target}.0" if is_downgrade else "")
+    problem = ""
+    if target < current:
+        problem = (
+            f"the operator doesn't downgrade 3.{current} to 3.{target}. Instead, restore a backup"
+            f' of version 3.{target}; see "Change a cluster" in the Kubernetes guide'
+        )
+    elif target > current + 1:
+        problem = f"3.{current} can't change to 3.{target} directly. Use etcd 3.{current + 1} first"
+    return Image(name, program="etcd", problem=problem)
 
 
 class ImageCheck:
@@ -45,7 +53,7 @@ class ImageCheck:
         self._clock = clock
         self._outputs: dict[str, str] = {}
 
-    def check(self, spec: ClusterSpec, cluster_version: str, announced: bool) -> Image:
+    def check(self, spec: ClusterSpec, cluster_version: str) -> Image:
         """Advance the check of `spec.image`, and return what is known so far."""
         try:
             problem = "" if spec.image in self._outputs else self._advance(spec)
@@ -53,7 +61,7 @@ class ImageCheck:
             problem = str(error)
         if spec.image not in self._outputs:
             return Image(spec.image, problem=problem)
-        return judge(spec.image, self._outputs[spec.image], cluster_version, announced)
+        return judge(spec.image, self._outputs[spec.image], cluster_version)
 
     def cancel(self, spec: ClusterSpec) -> None:
         """Delete the pod of an unfinished check."""
@@ -65,7 +73,7 @@ class ImageCheck:
         """Create, read or delete the pod. Return why it doesn't run, or ""."""
         pod = self._objects.version_pod(spec)
         if pod is None:
-            self._objects.create(manifests.version_pod(spec))
+            self._start(spec)
             return ""
         is_current = pod.metadata.annotations.get(manifests.REVISION) == manifests.revision(spec)
         ended = termination(pod, manifests.SERVER)
@@ -75,3 +83,12 @@ class ImageCheck:
             return pod_problem(pod, self._clock.wall())
         self._objects.delete(Pod, pod.metadata.name)
         return ""
+
+    def _start(self, spec: ClusterSpec) -> None:
+        try:
+            self._objects.create(manifests.version_pod(spec, RESOURCES))
+        except ApiError as error:
+            if error.status.code not in (*INVALID, FORBIDDEN):
+                raise
+            # The namespace's LimitRange and policies admit the members' resources.
+            self._objects.create(manifests.version_pod(spec, spec.resources))

@@ -27,6 +27,8 @@ RECOVERING = "keydeck.dev/recovering"
 """The label for the volume from which a cluster is being recovered."""
 VOTER = "keydeck.dev/voter"
 """The label that marks the pods of healthy voting members. Only they receive client traffic."""
+TASK = "keydeck.dev/task"
+"""The label of the pods that aren't members; its value names their work, such as `backup`."""
 REVISION = "keydeck.dev/revision"
 """The pod annotation that holds the hash of the template the pod was created from."""
 IMAGE = "keydeck.dev/image"
@@ -53,7 +55,6 @@ FAULT_TOLERANT_MIN = 3
 SERVER = "etcd"
 """The name of the server's container. Admission webhooks can add others, also before it."""
 PLACEHOLDER = "member"
-VERSION_LIMITS = {"cpu": "1", "memory": "256Mi"}
 CONVERT_SCRIPT = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data-dir "$0"'
 
 
@@ -126,7 +127,7 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
         "metadata": metadata,
         "spec": {
             "affinity": _spread(spec),
-            **placement(spec),
+            **_placement(spec),
             "hostname": name,
             "subdomain": spec.name,
             "restartPolicy": "Always",
@@ -152,7 +153,7 @@ def version_pod_name(spec: ClusterSpec) -> str:
     return f"{spec.name}-version"
 
 
-def version_pod(spec: ClusterSpec) -> Manifest:
+def version_pod(spec: ClusterSpec, resources: Mapping[str, Any]) -> Manifest:
     """Return the manifest of a pod that prints the version of the server in `spec.image`. It lacks
     the cluster's label, which would make it a member's pod."""
     container = {
@@ -160,13 +161,13 @@ def version_pod(spec: ClusterSpec) -> Manifest:
         "image": spec.image,
         "imagePullPolicy": spec.image_pull_policy,
         "command": ["etcd", "--version"],
-        "resources": {"limits": VERSION_LIMITS, "requests": {"cpu": "10m", "memory": "64Mi"}},
+        "resources": resources,
         "securityContext": CONTAINER_SECURITY,
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }
     metadata = {
         **_meta(spec, version_pod_name(spec)),
-        "labels": task_labels(spec),
+        "labels": task_labels(spec, "version"),
         "annotations": {**spec.pod_template.get("annotations", {}), REVISION: revision(spec)},
     }
     return {
@@ -174,7 +175,7 @@ def version_pod(spec: ClusterSpec) -> Manifest:
         "kind": "Pod",
         "metadata": metadata,
         "spec": {
-            **{key: value for key, value in placement(spec).items() if key != "affinity"},
+            **task_placement(spec),
             "restartPolicy": "OnFailure",
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
@@ -183,17 +184,42 @@ def version_pod(spec: ClusterSpec) -> Manifest:
     }
 
 
-def task_labels(spec: ClusterSpec) -> dict[str, str]:
+def task_labels(spec: ClusterSpec, task: str) -> dict[str, str]:
     """Return the labels of a pod that isn't a member."""
     labels = spec.pod_template.get("labels", {})
-    return {key: labels[key] for key in labels if not key.startswith("keydeck.dev/")} | MANAGED
+    copied = {key: labels[key] for key in labels if not key.startswith("keydeck.dev/")}
+    return {**copied, **MANAGED, TASK: task}
 
 
-def placement(spec: ClusterSpec) -> Manifest:
-    """Return the fields of `podTemplate` that are copied into a pod's spec."""
+def task_placement(spec: ClusterSpec) -> Manifest:
+    """Return the fields of `podTemplate` for a pod that isn't a member: all but the rules that keep
+    members apart, which could leave no node for it."""
+    fields = _placement(spec)
+    fields.pop("topologySpreadConstraints", None)
+    return {**fields, "affinity": {"nodeAffinity": fields.get("affinity", {}).get("nodeAffinity")}}
+
+
+def _placement(spec: ClusterSpec) -> Manifest:
+    """Return the fields of `podTemplate` that are copied into a member's pod."""
     other = ("labels", "annotations", "resources")
     fields = {key: value for key, value in spec.pod_template.items() if key not in other}
-    return {"securityContext": POD_SECURITY, **fields}
+    return {"securityContext": POD_SECURITY, **_ignoring_tasks(fields)}
+
+
+def _ignoring_tasks(rules: Any) -> Any:
+    """Return a copy of scheduling rules that selects no task's pod. Those have the template's
+    labels too, and a member's anti-affinity also keeps the pods that it selects off its node."""
+    if isinstance(rules, list):
+        return [_ignoring_tasks(rule) for rule in rules]
+    if not isinstance(rules, dict):
+        return rules
+    copy = {key: _ignoring_tasks(value) for key, value in rules.items()}
+    selector = copy.get("labelSelector")  # the CRD doesn't check its form
+    if isinstance(selector, dict) and isinstance(
+        old := selector.get("matchExpressions") or [], list
+    ):
+        selector["matchExpressions"] = [*old, {"key": TASK, "operator": "DoesNotExist"}]
+    return copy
 
 
 POD_SECURITY: Manifest = {

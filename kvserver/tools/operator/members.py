@@ -33,10 +33,12 @@ class Report:
     def statuses(self) -> list[MemberStatus]:
         return [row.member.status for row in self.health.rows if row.member.status]
 
-    @property
-    def version(self) -> str:
-        """The lowest version among the running members, which determines the allowed upgrades."""
+    def version(self, last: str) -> str:
+        """Return the lowest version among the members, which determines the allowed images. A
+        member that doesn't respond may still have `last`, the previous result."""
         versions = [status.version for status in self.statuses]
+        if last and len(versions) < len(self.health.rows):
+            versions.append(last)
         return min(versions, key=lambda text: [int(part) for part in text.split(".")[:2]])
 
 
@@ -204,10 +206,6 @@ class Members:
     def move_leader(self, leader: str, target: int) -> None:
         """Transfer the leadership to `target`. `leader` is the name of the current leader."""
         self._client.with_options(endpoint=self._endpoints[leader]).move_leader(target)
-
-    def announce_downgrade(self, version: str) -> None:
-        with _ignoring("has a downgrade job in progress"):
-            self._client.downgrade("enable", version)
 
     def change_password(self, password: str) -> None:
         self._client.change_password("root", password)

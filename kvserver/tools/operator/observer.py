@@ -251,9 +251,8 @@ class ClusterObserver:
         if not is_new:
             self._image_check.cancel(spec)
             return Image(spec.image, is_new)
-        version = report.version if report else last.get("version", "")
-        announced = report is not None and any(s.downgrade_target for s in report.statuses)
-        return self._image_check.check(spec, version, announced)
+        version = last.get("version", "")
+        return self._image_check.check(spec, report.version(version) if report else version)
 
     def _is_stranded(self, pod: Pod, volume: Any) -> bool:
         """Whether a pod can't run because its volume is on a deleted node (spec/operator.md R6)."""

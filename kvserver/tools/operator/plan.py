@@ -15,7 +15,6 @@ from kvserver.tools.operator.manifests import RETIRED
 from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState, Instance, Member, Pod
 from kvserver.tools.operator.steps import (
     AddLearner,
-    AnnounceDowngrade,
     BeginRecovery,
     CancelRecovery,
     ChangePassword,
@@ -500,12 +499,6 @@ def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     return RemoveMember(member.name, member.id, reason)
 
 
-def _announce_downgrade(state: ClusterState) -> Step | None:
-    is_possible = all(member.is_healthy for member in state.voters)
-    version = state.image.downgrade_to
-    return AnnounceDowngrade(version) if version and is_possible else None
-
-
 def _replace_pods(state: ClusterState) -> Step | None:
     """Return a step that replaces one pod whose settings are outdated. The leader's pod is replaced
     last (spec/operator.md R8)."""
@@ -565,7 +558,6 @@ RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
     _replace_lost,
     _join,
     _scale,
-    _announce_downgrade,
     _replace_pods,
     _report_unhealthy,
     _cancel_removal,

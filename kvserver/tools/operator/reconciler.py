@@ -260,8 +260,6 @@ class Reconciler:
                 members.disarm_alarms(member_id)
             case steps.MoveLeader(member_id):
                 members.move_leader(leader, member_id)
-            case steps.AnnounceDowngrade(version):
-                members.announce_downgrade(version)
             case steps.EnableAuth():
                 self._record_passwords(spec, observed)
                 members.enable_auth(password)

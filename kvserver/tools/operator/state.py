@@ -53,12 +53,10 @@ class Image:
     """The server in the image: "keydeck", "etcd", or "" if that is unknown."""
     problem: str = ""
     """Why the cluster can't change to the image."""
-    downgrade_to: str = ""
-    """The version to enable with etcd's Downgrade call before a pod gets the image."""
 
     @property
     def is_usable(self) -> bool:
-        return not self.is_new or (bool(self.program) and not (self.problem or self.downgrade_to))
+        return not self.is_new or (bool(self.program) and not self.problem)
 
 
 @dataclass(frozen=True, slots=True)

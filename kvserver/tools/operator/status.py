@@ -156,6 +156,7 @@ def new_status(
     if backup_problem is not None:
         reason = "Old" if backup_problem else "Fresh"
         conditions.set("BackupFresh", not backup_problem, reason, backup_problem)
+    version = last.get("version", "")
     sizes = [member["dbSize"] for member in members if "dbSize" in member]
     return {
         "observedGeneration": generation,
@@ -163,7 +164,7 @@ def new_status(
         "clusterID": f"{report.cluster_id:x}"
         if report and not split
         else last.get("clusterID", ""),
-        "version": report.version if report else last.get("version", ""),
+        "version": report.version(version) if report else version,
         "leader": health.leader.name if health.leader else "",
         "replicas": len(members),
         "readyReplicas": healthy,

@@ -201,10 +201,3 @@ class EnableAuth(Step):
 @dataclass(frozen=True, slots=True)
 class ChangePassword(Step):
     EVENT = "Changed the password of user root"
-
-
-@dataclass(frozen=True, slots=True)
-class AnnounceDowngrade(Step):
-    version: str
-
-    EVENT = "Announced the downgrade to {version}"

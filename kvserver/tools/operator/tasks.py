@@ -18,16 +18,15 @@ from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod, Secret
 from kvserver.tools.operator.manifests import (
     CONTAINER_SECURITY,
     MANAGED,
-    POD_SECURITY,
+    TASK,
     Manifest,
     task_labels,
+    task_placement,
 )
 from kvserver.tools.operator.objects import Objects, Refused, labels_of
 from kvserver.tools.operator.pods import pod_problem, termination
 from kvserver.tools.operator.spec import ClusterSpec
 
-TASK = "keydeck.dev/task"
-"""The label of these pods; its value is `backup` or `restore`."""
 FOR_BACKUPS = "keydeck.dev/backups"
 """The label with which users release a PersistentVolumeClaim or an S3 Secret for backups."""
 PENDING, RUNNING, COMPLETED, FAILED = "Pending", "Running", "Completed", "Failed"
@@ -45,14 +44,6 @@ S3_KEYS = (
     ("S3_CA", "ca.crt"),
 )
 RESOURCES = {"requests": {"cpu": "100m", "memory": "128Mi"}}
-TEMPLATE_FIELDS = (
-    "imagePullSecrets",
-    "nodeSelector",
-    "priorityClassName",
-    "securityContext",
-    "serviceAccountName",
-    "tolerations",
-)
 
 
 class Unfinished(Exception):
@@ -166,11 +157,10 @@ def owned_by(request: Mapping[str, Any], name: str) -> Manifest:
 
 
 def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manifest:
-    """Return the manifest of a task's pod. It follows the cluster's `podTemplate`, except for the
-    rules that keep members apart, which could leave no node for it."""
+    """Return the manifest of a task's pod."""
     template = spec.pod_template
     metadata = owned_by(request, pod_name(request))
-    metadata["labels"] = {**task_labels(spec), TASK: task.name}
+    metadata["labels"] = task_labels(spec, task.name)
     metadata["annotations"] = template.get("annotations", {})
     claim = task.target.get("persistentVolumeClaim")
     volumes: Manifest = {"/tmp": {"emptyDir": {}}, **task.volumes}
@@ -193,9 +183,7 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
         "kind": "Pod",
         "metadata": metadata,
         "spec": {
-            "securityContext": POD_SECURITY,
-            **{key: template[key] for key in TEMPLATE_FIELDS if key in template},
-            "affinity": {"nodeAffinity": template.get("affinity", {}).get("nodeAffinity")},
+            **task_placement(spec),
             "restartPolicy": "Never",
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,

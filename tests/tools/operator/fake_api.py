@@ -40,6 +40,8 @@ class FakeApi:
         """The number of changes that succeed before one fails; negative for no failure."""
         self.rejected: dict[str, int] = {}
         """The HTTP status with which to reject new objects, by the beginning of their name."""
+        self.rejected_cpu = ""
+        """A request of CPU that a LimitRange forbids."""
         self.allows_eviction = True
         self.objects = Objects(self._client, "n", SystemClock())
 
@@ -140,6 +142,8 @@ class FakeApi:
         if key in self.stored:
             raise _error(409, "already exists")
         if key[0] == "Pod":
+            if f'"cpu": "{self.rejected_cpu}"' in json.dumps(new):
+                raise _error(403, "below the minimum cpu usage")
             new.setdefault("status", {"phase": "Pending"})
         if not dry_run:
             self.stored[key] = new

@@ -9,8 +9,9 @@ from math import inf
 import pytest
 
 from kvserver.tools.operator import steps
+from kvserver.tools.operator.images import judge
 from kvserver.tools.operator.plan import disagreement, plan, recovery_refusal, serving
-from kvserver.tools.operator.state import Image, Pod, Recovery
+from kvserver.tools.operator.state import Pod, Recovery
 from kvserver.tools.operator.steps import Step, Wait
 from tests.tools.operator.histories import settle
 from tests.tools.operator.world import (
@@ -277,11 +278,13 @@ def test_data_is_converted_only_for_etcd(image: str, conversions: int) -> None:
     assert len(starts) == 3 and sum(step.converts_to_etcd for step in starts) == conversions
 
 
-def test_downgrade_is_announced_before_a_pod_gets_the_older_image() -> None:
-    world = settled()
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_image_of_a_lower_minor_version_changes_no_pod(replicas: int) -> None:
+    world = settled(replicas)
     world.image = ETCD
-    older = Image(ETCD, program="etcd", downgrade_to="3.6.0")
-    assert plan(replace(world.observe(), image=older)) == steps.AnnounceDowngrade("3.6.0")
+    older = judge(ETCD, "etcd Version: 3.6.1", "3.7.5")
+    step = plan(replace(world.observe(), image=older))
+    assert isinstance(step, Wait) and step.is_problem
     name = next(iter(world.pods))
     del world.pods[name]
     assert plan(replace(world.observe(), image=older)) == steps.StartPod(name, KEYDECK)

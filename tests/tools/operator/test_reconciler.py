@@ -10,6 +10,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from kvserver.admin.diagnosis import diagnose
+from kvserver.platform.clock import SystemClock
 from kvserver.tools.operator.manifests import (
     CLUSTER,
     INITIAL_CLUSTER,
@@ -19,9 +20,12 @@ from kvserver.tools.operator.manifests import (
     PEER_URL,
     READY_REVISION,
     RETIRED,
+    TASK,
     VOTER,
 )
+from kvserver.tools.operator.members import Report
 from kvserver.tools.operator.observer import ClusterObserver
+from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import SEVERAL_IMAGES, Member
 from tests.tools.operator.fake_api import FakeApi
 from tests.tools.operator.test_status import LEADING, SILENT
@@ -215,3 +219,64 @@ def test_repair_does_not_wait_for_a_budget_that_a_lost_member_has_used_up() -> N
     del api.stored["Pod", "c-c"], api.stored["PersistentVolumeClaim", "c-c"]
     api.reconcile_cluster("c")
     assert api.names("Pod") == ["c-b"]
+
+
+@pytest.mark.parametrize(
+    ("last", "running", "problem"),
+    [
+        ("3.8.0", ["3.8.0"] * 3, "restore a backup"),
+        ("3.5.0", ["3.6.0", "3.6.0", ""], "Use etcd 3.6 first"),
+        ("3.5.0", ["3.6.0"] * 3, ""),
+        ("3.7.0", ["3.8.0", "3.8.0", ""], ""),
+    ],
+)
+def test_image_of_3_7_is_judged_by_the_oldest_member_even_if_that_is_down(
+    last: str, running: list[str], problem: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api = FakeApi()
+    restarted(api, image="new")
+    api.inject_sidecar("c-version", exitCode=0)
+    members = tuple(
+        replace(member, status=replace(LEADING, version=version) if version else None)
+        for member, version in zip(SILENT.members, running, strict=True)
+    )
+    health = diagnose(replace(SILENT, members=members))
+    diagnosis = health, Report(health, 1, has_auth=False), ""
+    monkeypatch.setattr(ClusterObserver, "_diagnose", lambda *_: diagnosis)
+    monkeypatch.setattr(ClusterObserver, "_hashes", lambda *_: {})
+    spec = ClusterSpec.parse(api.stored["EtcdCluster", "c"], "tools")
+    image = ClusterObserver(api.objects, SystemClock()).observe(spec, {"version": last}).state.image
+    assert problem in image.problem and image.is_usable == (not problem)
+
+
+@pytest.mark.parametrize(("rejected", "expected"), [("", "10m"), ("10m", "8")])
+def test_image_check_has_the_resources_of_a_member_only_if_less_is_forbidden(
+    rejected: str, expected: str
+) -> None:
+    api = FakeApi()
+    api.rejected_cpu = rejected
+    restarted(api, image="new", podTemplate={"resources": {"requests": {"cpu": "8"}}})
+    (container,) = api.stored["Pod", "c-version"]["spec"]["containers"]
+    assert container["resources"]["requests"]["cpu"] == expected
+
+
+def test_rules_that_keep_members_apart_ignore_the_other_pods_of_the_operator() -> None:
+    required, labels = "requiredDuringSchedulingIgnoredDuringExecution", {"app": "db"}
+    term = {"topologyKey": "node", "labelSelector": {"matchLabels": labels}}
+    nodes: Any = {"nodeAffinity": {required: {"nodeSelectorTerms": [{"matchFields": []}]}}}
+    template = {
+        "labels": labels,
+        "affinity": {**nodes, "podAntiAffinity": {required: [term]}},
+        "topologySpreadConstraints": [{**term, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}],
+    }
+    api = FakeApi()
+    api.add_member(api.add_cluster("c", podTemplate=template), "c-a")
+    api.stored["EtcdCluster", "c"]["spec"]["image"] = "new"
+    api.reconcile_cluster("c")
+    member, check = api.stored["Pod", "c-a"]["spec"], api.stored["Pod", "c-version"]
+    no_task = [{"key": TASK, "operator": "DoesNotExist"}]
+    rules = member["affinity"]["podAntiAffinity"][required] + member["topologySpreadConstraints"]
+    for rule in rules:
+        assert rule["labelSelector"] == {"matchLabels": labels, "matchExpressions": no_task}
+    assert {TASK, "app"} <= set(check["metadata"]["labels"])
+    assert check["spec"]["affinity"] == nodes and "topologySpreadConstraints" not in check["spec"]

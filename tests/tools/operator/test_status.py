@@ -274,19 +274,19 @@ def test_outage_gets_an_id_after_30_seconds_of_uninterrupted_evidence() -> None:
     [
         ("etcd Version: 3.7.5\nKeydeck Version: 0.1.0", "3.5.16", Image("i", program="keydeck")),
         ("etcd Version: 3.6.1", "3.5.16", Image("i", program="etcd")),
-        ("etcd Version: 3.6.1", "3.7.5", Image("i", program="etcd", downgrade_to="3.6.0")),
+        ("etcd Version: 3.6.1", "3.6.9", Image("i", program="etcd")),
     ],
 )
 def test_image_is_identified_by_its_output(output: str, running: str, expected: Image) -> None:
-    assert judge("i", output, running, announced=False) == expected
+    assert judge("i", output, running) == expected
 
 
 @pytest.mark.parametrize(
     ("output", "problem"),
-    [("etcd Version: 3.5.1", "Use etcd 3.6 first"), ("etcd Version: 3.4.1", "3.5 or"), ("", "nor")],
+    [("etcd Version: 3.5.1", "restore a backup"), ("etcd Version: 3.4.1", "3.5 or"), ("", "nor")],
 )
 def test_unsuitable_image_is_refused(output: str, problem: str) -> None:
-    image = judge("i", output, "3.7.5", announced=False)
+    image = judge("i", output, "3.7.5")
     assert problem in image.problem and not image.is_usable
 
 

@@ -345,7 +345,7 @@ class World:
         if self.checked_image != self.image:
             self.checked_image = self.image
             return Image(self.image)
-        return judge(self.image, OUTPUTS[PROGRAMS[self.image]], "3.7.5", announced=False)
+        return judge(self.image, OUTPUTS[PROGRAMS[self.image]], "3.7.5")
 
     def _members(self, running: dict[str, Cluster]) -> tuple[Member, ...]:
         entries, corrupt, status = self.observed.members, self.observed.corrupt, self.status
