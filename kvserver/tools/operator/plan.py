@@ -440,7 +440,10 @@ def _join(state: ClusterState) -> Step | None:
         if learner.is_healthy and learner.has_caught_up:
             return Promote(learner.name, learner.id)
         instance = state.instance(learner.name)
-        if step := _restart(state, instance):
+        if instance and (step := _restart(state, instance)):
+            if isinstance(step, UpdatePod) and instance.had_other_image(state.image.name):
+                # A failed join can leave files with which another server doesn't start.
+                return RemoveMember(learner.name, learner.id, "the image has changed")
             return step
         pod = instance.pod if instance else None
         if pod and pod.problem and not (pod.may_start_empty or pod.is_terminating):

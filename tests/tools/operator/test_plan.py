@@ -290,6 +290,18 @@ def test_image_of_a_lower_minor_version_changes_no_pod(replicas: int) -> None:
     assert plan(replace(world.observe(), image=older)) == steps.StartPod(name, KEYDECK)
 
 
+def test_learner_that_failed_to_join_gets_another_image_on_a_new_volume() -> None:
+    world = settled(1)
+    world.replicas = 2
+    while not isinstance(step := world.tick(), steps.StartPod):
+        pass
+    world.kill_container(step.name, inf)
+    world.pods[step.name].is_crashing = True
+    world.image = ETCD
+    settle(world)
+    assert step.name not in world.cluster.members
+
+
 def test_recovery_runs_once_although_the_request_stays() -> None:
     world, kept = without_quorum()
     world.request_recovery(kept)
