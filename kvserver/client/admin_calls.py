@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from inspect import iscoroutinefunction
 from typing import Any, BinaryIO
 
 from kvserver.client.calls import Calls
@@ -82,6 +83,8 @@ class ClusterCalls(Calls):
     async def snapshot(self, file: BinaryIO, *, timeout_seconds: float = 3600.0) -> None:
         """Write a backup of one member's database to `file`, and verify its digest. After an
         exception the file is incomplete."""
+        if iscoroutinefunction(file.writelines):
+            raise TypeError("snapshot needs an ordinary file, which it writes in a thread")
         deadline = deadline_in(min(self._seconds, SECONDS_MAX))
         await self.status()  # waits for a reachable member
         endpoint = self._endpoint or await self.transport.reachable((), deadline)

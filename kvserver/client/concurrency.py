@@ -58,6 +58,9 @@ all other clients from it."""
 CLIENT_PLACES = 128
 """The places that are divided among a client's locks with several waiters; each gets at least one.
 The renewals of thousands would delay those of held locks."""
+RUNS_LATER = "a coroutine or generator would run after the release: use `with` in it"
+GENERATOR_BLOCKS = "_GeneratorContextManager", "_AsyncGeneratorContextManager"
+"""The classes that functions with `contextmanager` or `asynccontextmanager` return."""
 
 _entered = ContextVar[tuple["_Use", ...]]("entered", default=())
 """The `with` blocks of the current context. A pool's thread can serve another request while a
@@ -423,14 +426,17 @@ class Lease(_Holder):
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
         kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
         if any(is_kind(function) for is_kind in kinds):
-            raise TypeError(
-                "a coroutine or generator would run after the release: use `with` in it"
-            )
+            raise TypeError(RUNS_LATER)
 
         @wraps(function)
         def call(*arguments: P.args, **options: P.kwargs) -> T:
             with self:
-                return function(*arguments, **options)
+                result = function(*arguments, **options)
+            if inspect.iscoroutine(result):  # another decorator has hidden the function's kind
+                result.close()
+            elif type(result).__name__ not in GENERATOR_BLOCKS:
+                return result
+            raise TypeError(RUNS_LATER)
 
         return call
 

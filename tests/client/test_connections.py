@@ -136,6 +136,13 @@ async def test_late_response_doesnt_undo_the_move_to_another_member(
         assert etcd.transport._in_order(())[0] == faster
 
 
+async def test_snapshot_refuses_a_file_whose_writes_must_be_awaited(tmp_path) -> None:
+    file = await anyio.open_file(tmp_path / "backup.db", "wb")
+    async with file, AsyncClient("127.0.0.1:1", timeout_seconds=0.1) as etcd:
+        with pytest.raises(TypeError, match="ordinary file"):
+            await etcd.snapshot(file)
+
+
 async def test_timeout_of_anyio_ends_a_call_with_its_own_error(member: Member) -> None:
     async with AsyncClient(member.address) as etcd:
         await etcd.get("k")

@@ -11,7 +11,7 @@ import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from types import SimpleNamespace
@@ -241,6 +241,9 @@ async def test_decorator_needs_the_matching_kind_of_function(member, other, name
         ]:
             with pytest.raises(TypeError):
                 lock(function)
+    for wrapper in (lambda: count(), contextmanager(lambda: (yield))):
+        with pytest.raises(TypeError, match="after the release"):
+            other.lock(name)(wrapper)()
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
