@@ -488,6 +488,10 @@ def _scale(state: ClusterState) -> Step | None:
         return member.is_healthy, not loss(state, member), works, member.id == state.leader, age
 
     member = min(state.voters, key=order)
+    updated = {i.name for i in state.instances if i.pod and i.pod.revision == state.revision}
+    is_trial = member.name in updated and not state.has_worked(state.revision)
+    if is_trial and not (state.works(member.name) or loss(state, member)):
+        return None  # without this member, the next one would get the settings that fail
     return _remove(state, member, loss(state, member) or "the cluster was made smaller")
 
 

@@ -407,7 +407,8 @@ def _check_quota(spec: ClusterSpec, observed: ObservedCluster) -> None:
     statuses = (row.member.status for row in observed.health.rows)
     size = max((status.db_size_bytes for status in statuses if status), default=0)
     used = (spec.with_settings(i.settings) for i in observed.state.instances if not i.is_retired)
-    if 0 < spec.quota_bytes <= size and any(old.quota_bytes > spec.quota_bytes for old in used):
+    is_lower = any(old.quota_bytes < 0 or old.quota_bytes > spec.quota_bytes for old in used)
+    if is_lower and 0 < spec.quota_bytes <= size:  # a negative quota means none
         raise Refused(
             f"A quota of {spec.quota_bytes:,} bytes would stop all writes, because the database has"
             f" {size:,}. Raise the option quota-backend-bytes, or compact and defragment first"

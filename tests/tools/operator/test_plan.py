@@ -250,6 +250,16 @@ def test_bad_settings_stay_on_one_member_although_another_is_down_for_long(
     settle(world)
 
 
+def test_bad_settings_stay_on_one_member_although_the_cluster_is_made_smaller() -> None:
+    world = settled()
+    world.settings = BAD_SETTINGS
+    actions(world)
+    world.replicas = 2
+    assert not actions(world) and world.has_quorum()
+    world.settings = "s1"
+    settle(world)
+
+
 def test_new_settings_reach_all_members_of_a_cluster_that_is_down() -> None:
     """For example a higher memory limit, with which one member alone still isn't ready."""
     world = settled()

@@ -106,9 +106,9 @@ def test_member_whose_volume_was_made_for_another_address_does_not_run(origin: A
     assert not api.names("Pod") and url in api.status("EtcdCluster", "c")["reason"]
 
 
-def with_outdated_pods(replicas: int = 3) -> FakeApi:
+def with_outdated_pods(replicas: int = 3, **fields: Any) -> FakeApi:
     api = FakeApi()
-    spec = api.add_cluster("c", replicas=replicas)
+    spec = api.add_cluster("c", replicas=replicas, **fields)
     for name in ("c-a", "c-b", "c-c")[:replicas]:
         api.add_member(spec, name)
         api.reconcile_cluster("c")
@@ -207,6 +207,14 @@ def test_quota_is_not_lowered_below_the_database(quota: str, size: int, is_accep
     members = tuple(replace(m, status=replace(LEADING, db_size_bytes=size)) for m in SILENT.members)
     assert is_updated(api, health=diagnose(replace(SILENT, members=members))) == is_accepted
     assert ("would stop all writes" in api.status("EtcdCluster", "c")["reason"]) != is_accepted
+
+
+def test_cluster_without_a_quota_gets_none_below_the_database() -> None:
+    api = with_outdated_pods(options={"quota-backend-bytes": "-1"})
+    members = tuple(
+        replace(m, status=replace(LEADING, db_size_bytes=2**32)) for m in SILENT.members
+    )
+    assert not is_updated(api, health=diagnose(replace(SILENT, members=members)))
 
 
 def test_repair_does_not_wait_for_a_budget_that_a_lost_member_has_used_up() -> None:
