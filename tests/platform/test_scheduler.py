@@ -150,6 +150,7 @@ def test_no_module_bypasses_the_scheduler_to_run_work_in_steps() -> None:
         f"{path.relative_to(package)}: {match[0]}"
         for path in package.rglob("*.py")
         if path != package / "platform" / "scheduler.py"
+        if path.parent != package / "client"  # it runs on an application's loop, without one
         for match in OWN_SCHEDULING.finditer(path.read_text())
     ]
     assert found == []

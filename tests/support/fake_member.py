@@ -127,8 +127,8 @@ class FakeMember:
 
 
 @asynccontextmanager
-async def serving(methods: Iterable[Method]) -> AsyncIterator[grpc.aio.Channel]:
-    """Serve the methods on a port; returns a client's channel to it."""
+async def serving(methods: Iterable[Method], *options: Any) -> AsyncIterator[grpc.aio.Channel]:
+    """Serve the methods on a port; returns a client's channel to it, with gRPC's `options`."""
     problems: list[Any] = []
 
     def handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -140,7 +140,7 @@ async def serving(methods: Iterable[Method]) -> AsyncIterator[grpc.aio.Channel]:
     server = Server(methods, error_status=error_status)
     _, port = await server.listen_tcp("127.0.0.1", 0)
     try:
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) as channel:
             yield channel
     finally:
         await server.drain(0)

@@ -60,7 +60,8 @@ class Served:
     @asynccontextmanager
     async def stub(self) -> AsyncIterator[Stub]:
         try:
-            async with serving(self.service.methods(1000)) as channel:
+            # A growing window would hide a stalled reader.
+            async with serving(self.service.methods(1000), ("grpc.http2.bdp_probe", 0)) as channel:
                 yield Stub(channel)
         finally:
             self.service.stop()

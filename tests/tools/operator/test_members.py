@@ -12,7 +12,7 @@ from kvserver.client import Client, Endpoint
 from kvserver.testing import running_cluster
 from kvserver.tools.operator.members import Members, diagnose_pods
 from kvserver.tools.operator.status import known_members
-from tests.tools.operator.test_status import SPEC
+from tests.tools.operator.samples import SPEC
 
 PLAIN = replace(SPEC, has_tls=False)
 KNOWN = known_members(PLAIN, {}, ("m0", "m1", "m2"))

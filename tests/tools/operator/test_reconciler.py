@@ -28,7 +28,7 @@ from kvserver.tools.operator.observer import ClusterObserver
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import SEVERAL_IMAGES, Member
 from tests.tools.operator.fake_api import FakeApi
-from tests.tools.operator.test_status import LEADING, SILENT
+from tests.tools.operator.samples import LEADING, SILENT
 
 
 def restarted(api: FakeApi, **changes: Any) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod
 
-from kvserver.admin.observation import Cause, MemberStatus, Observation
+from kvserver.admin.observation import Cause, Observation
 from kvserver.rafthttp.joining import NOT_FETCHED
 from kvserver.tools.operator.images import judge
 from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE
@@ -16,32 +16,17 @@ from kvserver.tools.operator.members import diagnose_pods
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
 from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready, pod_state
-from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Member, Recovery
 from kvserver.tools.operator.status import (
     condition_message,
     failure_status,
-    known_members,
     new_status,
     problem_text,
     timestamp,
 )
 from kvserver.tools.operator.steps import StopPod
+from tests.tools.operator.samples import LEADING, LISTED, NAMES, SILENT, SPEC
 
-SPEC = ClusterSpec.parse(
-    {
-        "apiVersion": "v1",
-        "kind": "EtcdCluster",
-        "metadata": {"name": "c", "namespace": "n", "uid": "u"},
-        "spec": {"image": "keydeck"},
-    }
-)
-NAMES = ("c-a", "c-b", "c-c")
-LISTED = {
-    "members": [{"name": name, "id": str(i), "learner": False} for i, name in enumerate(NAMES, 1)]
-}
-SILENT = Observation(known_members(SPEC, LISTED, ()))
-LEADING = MemberStatus("3.7.5", 1, 1, 0, 1, 2, 9, 9, 1, False, ())
 READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
 UNREADY = {"phase": "Running"}
 
