@@ -231,6 +231,7 @@ class MemberServer:
                 "authentication on the peer port; use a separate CA or --peer-cert-allowed-cn"
             )
         await self._listeners.listen_to_clients(services.clients)
+        services.monitoring_app.are_client_ports_open = True
         if is_repairing:
             await self._listeners.listen_to_monitoring(services.monitoring)
         self._log.info("ready to serve client requests")

@@ -156,7 +156,7 @@ class Services:
         pprof = Pprof(clock) if is_profiled else None
         if pprof is not None:
             log.info("pprof is enabled", path=PPROF_ROOT)
-        app = MonitoringApp(member, log, core.cluster.published, pprof)
+        app = self.monitoring_app = MonitoringApp(member, log, pprof)
         shares = self._shares = connections_max(raise_limit())
         memory_bytes = available_memory_bytes()
         limits = TransportLimits(

@@ -60,19 +60,13 @@ class ScrapeCounters:
 
 
 class MonitoringApp:
-    def __init__(
-        self,
-        member: MemberLoop,
-        log: Logger,
-        published: asyncio.Future[None],
-        pprof: Pprof | None = None,
-    ) -> None:
+    def __init__(self, member: MemberLoop, log: Logger, pprof: Pprof | None = None) -> None:
+        self.are_client_ports_open = False
         self.registry = Registry()
         self.health = HealthCounters()
         self.scrapes = ScrapeCounters()
         self._member = member
         self._log = log
-        self._published = published
         self._routes = {
             "/version": self._version,
             "/health": self._health,
@@ -253,7 +247,7 @@ class MonitoringApp:
         read_range(self._member.store, rpc_pb2.RangeRequest(key=b"\0", limit=1, keys_only=True))
 
     async def _check_linearizable(self) -> None:
-        if not self._published.done():  # the client port is still closed
+        if not self.are_client_ports_open:
             raise errors.RequestError("the member is waiting for a quorum to start")
         await self._member.responsive()
 

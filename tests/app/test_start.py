@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.app.listeners import Listeners
 from kvserver.app.new_cluster import refuse_contradictions
 from kvserver.app.server import MemberServer
 from kvserver.errors import DamagedLog, FatalError
@@ -64,6 +65,25 @@ async def test_member_that_starts_without_a_quorum_is_live_but_not_ready(tmp_pat
     finally:
         starting.cancel()
         await server.stop()
+
+
+async def test_member_is_not_ready_before_its_client_port_is_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def listen_later(*arguments) -> None:
+        member = Member(server, log)
+        await member.channel.close()
+        statuses.extend([(await member.get(path))[0] for path in ("/readyz", "/health")])
+        await listen(*arguments)
+
+    statuses: list[int] = []
+    listen, log = Listeners.listen_to_clients, Lines()
+    monkeypatch.setattr(Listeners, "listen_to_clients", listen_later)
+    settings = config(tmp_path, listen_metrics_urls=("http://127.0.0.1:0",))
+    server = MemberServer(settings, Logger((log,), Level.INFO), asyncio.get_running_loop())
+    await server.start()
+    await server.stop()
+    assert statuses == [503, 503]
 
 
 async def test_member_with_authentication_warns_if_both_ports_trust_one_authority(
