@@ -155,7 +155,8 @@ class Client:
         timeout_seconds: float | None = None,
         endpoint: str | Endpoint | None = None,
     ) -> Self:
-        """Return a client that shares this one's connections and has other options.
+        """Return a client that shares this one's connections and has other options. Closing either
+        one closes both.
 
         With `endpoint`, requests go to that member only; watches still use any."""
         changed = copy(self)

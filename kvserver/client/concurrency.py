@@ -454,6 +454,7 @@ class AsyncLease(_Holder):
 
     async def wait_lost(self, timeout_seconds: float | None = None) -> bool:
         """Wait until `is_lost` is true or the time is up, and return `is_lost`."""
+        await asyncio.sleep(0)  # a loop that polls must let other tasks run
         return await self._wait_lost(timeout_seconds)
 
     async def __aenter__(self) -> Self:

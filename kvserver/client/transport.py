@@ -63,6 +63,7 @@ from kvserver.client.stubs import (
     renewal,
     renewal_at_proxy,
 )
+from kvserver.client.thread_stacks import DURING_FORKS, IN_CHILD, IN_PARENT, scale_new_stacks
 from kvserver.client.tls import CLIENT_REJECTED, explained, may_be_tls
 from kvserver.client.waiting import (
     FORK_SECONDS_MAX,
@@ -827,12 +828,20 @@ def _before_fork() -> None:
         forks[forking] = True
         threading.Event().wait(0.002)
     forks[forking] = True
+    scale_new_stacks(next(DURING_FORKS))
+
+
+def _after_fork_in_parent() -> None:
+    if forks.pop(threading.get_ident(), False) and not any([*forks.values()]):
+        scale_new_stacks(IN_PARENT)
 
 
 def _after_fork() -> None:
     """Give a child process new connections. Inherited ones are kept: closing them hangs."""
     global _is_unusable
     _is_unusable = forks.get(threading.get_ident(), True)
+    if any(forks.values()):
+        scale_new_stacks(IN_CHILD)
     forks.clear()
     callers.clear()
     for transport in _transports:
@@ -843,6 +852,6 @@ def _after_fork() -> None:
 if hasattr(os, "register_at_fork"):  # Windows has no fork
     os.register_at_fork(
         before=_before_fork,
-        after_in_parent=lambda: forks.pop(threading.get_ident(), None),
+        after_in_parent=_after_fork_in_parent,
         after_in_child=_after_fork,
     )

@@ -437,6 +437,23 @@ with etcd.lock({key!r}, ttl_seconds=60) as lock:
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 
 
+def test_children_survive_although_several_threads_wait_in_grpc(server, key: str) -> None:
+    program = f"""
+import asyncio, os, time
+from kvserver.client import AsyncClient, Client
+watches = [Client({server.client_url!r}, timeout_seconds=60).watch({key!r}) for _ in range(6)]
+asyncio.run((etcd := AsyncClient({server.client_url!r}, timeout_seconds=60)).put({key!r}, ""))
+assert all(watch.get() for watch in watches)
+for _ in range(20):
+    if os.fork() == 0:
+        time.sleep(0.02)
+        os._exit(0)
+    assert os.wait()[1] == 0
+os._exit(0)
+"""
+    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
+
+
 def test_fork_waits_for_calls_of_other_threads(server, key: str) -> None:
     """The call ends only once the fork has begun, and the next one begins only after it."""
     program = f"""
@@ -482,3 +499,9 @@ def test_error_has_the_servers_code_and_text(etcd: Client, key: str) -> None:
         etcd.put(key, "v", lease=77)
     assert (type(caught.value), caught.value.code) == (CallFailed, Code.NOT_FOUND)
     assert caught.value.message == "etcdserver: requested lease not found"
+
+
+async def test_polling_a_lease_lets_other_tasks_run(server) -> None:
+    async with AsyncClient(server.client_url) as etcd, etcd.lease(600) as lease:
+        asyncio.get_running_loop().call_soon((has_run := asyncio.Event()).set)
+        assert not await lease.wait_lost(0) and has_run.is_set()
