@@ -10,9 +10,9 @@ from __future__ import annotations
 from contextlib import suppress
 from itertools import cycle
 
-DURING_FORKS = cycle(parts / 2048 for parts in range(256, 500))
-"""Threads of the parent that start during a fork get such a stack too. It fits neither the parent's
-later threads nor those of the next children."""
+DURING_FORKS = cycle(4.25 + step / 2048 for step in range(1024))
+"""Threads of the parent that start during a fork get such a stack too, so it must not be small. It
+fits neither the parent's later threads nor those of the next children."""
 IN_PARENT = 1.0
 IN_CHILD = 1.125
 

@@ -454,6 +454,26 @@ os._exit(0)
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 
 
+def test_thread_that_starts_during_a_fork_has_a_full_stack(server, key: str) -> None:
+    program = f"""
+import ctypes, os
+libc, attributes, size, sizes = ctypes.CDLL(None), (ctypes.c_uint64 * 16)(), ctypes.c_size_t(), []
+def measure():
+    libc.pthread_getattr_default_np(attributes)
+    libc.pthread_attr_getstacksize(attributes, ctypes.byref(size))
+    sizes.append(size.value)
+os.register_at_fork(before=measure)
+from kvserver.client import Client
+with Client({server.client_url!r}, timeout_seconds=60) as etcd, etcd.watch({key!r}):
+    measure()
+    if os.fork() == 0:
+        os._exit(0)
+    measure()
+assert sizes[0] == sizes[2] <= sizes[1]
+"""
+    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
+
+
 def test_fork_waits_for_calls_of_other_threads(server, key: str) -> None:
     """The call ends only once the fork has begun, and the next one begins only after it."""
     program = f"""
