@@ -178,9 +178,11 @@ def _fill_backend(
         for member in members:
             backend.put(MEMBERS, format_id(member.id).encode(), encode_member(member))
         backend.set_applied_position(index, FIRST_TERM, encode_conf_state(conf_state))
-        importer.flush()
         membership = Membership(backend)
         membership.restore()
+        if membership.downgrade_target:  # no member could join the new cluster
+            membership.set_downgrade("")
+        importer.flush()
         return RaftSnapshot(index, FIRST_TERM, conf_state, encode_legacy_image(membership))
 
 

@@ -366,6 +366,14 @@ def test_restore_accepts_unusual_but_harmless_contents(workdir: Path) -> None:
     assert (found["key"], found["cluster"]) == (records, [])
 
 
+def test_restore_ends_a_downgrade(workdir: Path) -> None:
+    file = saved(
+        workdir, {"cluster": [(b"downgrade", b'{"target-version":"3.6.0","enabled":true}')]}
+    )
+    assert run(["snapshot", "restore", file, "--data-dir", "d"]) == 0
+    assert dict(restored_tables("d")["cluster"])[b"downgrade"] == b'{"enabled":false}'
+
+
 def test_restore_with_bump_revision_raises_the_revision_and_schedules_a_compaction(
     workdir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
