@@ -37,6 +37,7 @@ RESTART_SECONDS_MAX = 120.0
 """How long a pod may be unready because it or another member restarts."""
 NO_DATA = "cannot fetch cluster info from peer urls"
 """The error of Keydeck and etcd if they start without data and can't join a cluster."""
+EMPTY_VOLUME = "Its volume has no data. To replace the member, delete its volume and its pod"
 RELEASE_SECONDS_MAX = 30.0
 """How long a pod may exist after its deadline. The kubelet kills it only then, and moves the
 deadline of one that has ended into the past shortly before it disappears."""
@@ -86,7 +87,7 @@ def pod_state(pod: Any, now: float) -> Pod:
     peers, state = annotations.get(INITIAL_CLUSTER, ""), annotations.get(INITIAL_STATE)
     may_start_empty = state == "new" or "," in peers
     if NO_DATA in problem and not may_start_empty:
-        problem = "Its volume has no data. To replace the member, delete its volume and its pod"
+        problem = EMPTY_VOLUME
     unready = _condition(pod, "Ready", "False")
     since = (unready and unready.lastTransitionTime) or pod.metadata.creationTimestamp
     is_late = since is not None and now - since.timestamp() > RESTART_SECONDS_MAX

@@ -19,6 +19,7 @@ from kvserver.tools.operator.plan import (
     serving,
     uncompared,
 )
+from kvserver.tools.operator.pods import EMPTY_VOLUME
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState
 from kvserver.tools.operator.steps import NoteFormed, NoteRecovered, Promote, Step, Wait
@@ -231,12 +232,15 @@ def _set_recovery(conditions: _Conditions, state: ClusterState, recovered_outage
 def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
     """Yield what needs the user's attention. Causes come before their effects."""
     yield state.missing
+    if any(row.member.status and row.member.status.downgrade_target for row in health.rows):
+        yield "No member can join while a downgrade is enabled. Run `etcdctl downgrade cancel`"
     if state.image.problem:
         yield f"Image {state.image.name} is not used: {state.image.problem}"
     for instance in state.instances:
-        if instance.pod and instance.pod.problem and not instance.is_retired:
-            yield f"{instance.name}: {instance.pod.problem}"
         pod = instance.pod
+        if pod and pod.problem and not instance.is_retired:
+            is_outdated = EMPTY_VOLUME in pod.problem and state.is_healthy(instance.name)
+            yield "" if is_outdated else f"{instance.name}: {pod.problem}"
         if (
             pod
             and is_failing(state, instance)

@@ -289,3 +289,20 @@ def test_pod_that_the_kubelet_is_just_ending_is_not_overdue(
 def test_old_pod_that_has_just_been_deleted_needs_no_attention() -> None:
     deleted = pod(READY, creationTimestamp=timestamp(0), deletionTimestamp=timestamp(1020))
     assert not status_with_third_pod(deleted)["reason"]
+
+
+def status_of_healthy_members(third: Pod, **status: Any) -> dict[str, Any]:
+    seen = tuple(replace(member, status=replace(LEADING, **status)) for member in SILENT.members)
+    members = tuple(Member(member.id, member.name, is_healthy=True) for member in seen)
+    pods = [pod(READY), pod(READY), third]
+    return status_of(Observation(seen, has_quorum=True), pods, members=members)
+
+
+def test_enabled_downgrade_is_a_problem() -> None:
+    status = status_of_healthy_members(pod(READY), downgrade_target="3.6.0")
+    assert status["Degraded"]["status"] == "True" and "downgrade cancel" in status["reason"]
+
+
+def test_earlier_exit_of_a_healthy_member_is_no_advice_to_delete_its_volume() -> None:
+    status = status_of_healthy_members(POD_PROBLEMS["Its volume has no data"])
+    assert "has no data" not in status["reason"]
