@@ -16,6 +16,8 @@ BATCH_EVENTS_MAX: Final = 10_000
 """The maximum number of past events that are loaded together for watchers that are catching up."""
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
 """The maximum total size of the past watch events that are loaded into memory together."""
+RESPONSE_BYTES_MAX: Final = 4_000_000
+"""The maximum size of a response with several revisions. Most gRPC clients accept only 4 MiB."""
 REVISION_EVENTS_MAX = 500  # not Final: the simulator changes it
 """Maximum number of events that one revision may have in a `HistoryBatch`. A larger revision ends
 the batch, and `LongRevision` encodes it in steps."""
@@ -110,28 +112,28 @@ class HistoryBatch:
                     if count > WATCH_CATCH_UP_REVISIONS_MAX:
                         stop, next_revision, is_full = index, main, True
                         break
-        if watcher.options & PREV_KV:
-            response = self._with_previous(found[begin:stop], watcher.options, next_revision)
+        if watcher.options & PREV_KV or self._bytes > RESPONSE_BYTES_MAX // 2:
+            response = self._limited(found[begin:stop], watcher.options, next_revision)
         else:
             entries = self._encoded.select(found[begin:stop], watcher.options)
             response = CachedResponse(entries, next_revision)
-        response.is_full = is_full
+        response.is_full = is_full and response.next_revision == next_revision
         return response
 
-    def _with_previous(self, positions: list[int], options: int, end: int) -> CachedResponse:
-        """Like `response`, for events with previous values, which the size of the batch doesn't
-        include. The response ends early if they are large."""
+    def _limited(self, positions: list[int], options: int, end: int) -> CachedResponse:
+        """Like `response`, but end before the revision that would make the response too large."""
         if self._encoded.previous_bytes > 2 * BATCH_BYTES_MAX:
             self._encoded = EncodedEvents(self._events, self._history)
         entries: list[bytes] = []
-        size = revision = 0
+        size = revision = earlier = 0
         for position in positions:
-            if self._revisions[position] != revision and size >= BATCH_BYTES_MAX:
-                return CachedResponse(entries, self._revisions[position])
-            revision = self._revisions[position]
+            if self._revisions[position] != revision:
+                revision, earlier = self._revisions[position], len(entries)
             for entry in self._encoded.select((position,), options):
                 entries.append(entry)
                 size += len(entry)
+            if earlier and size > RESPONSE_BYTES_MAX:
+                return CachedResponse(entries[:earlier], revision)
         return CachedResponse(entries, end)
 
     def _positions_of(self, key: bytes, end: bytes) -> list[int]:

@@ -186,8 +186,8 @@ def test_large_history_records_are_read_a_few_at_a_time(harness: HubHarness) -> 
     for _ in range(60):
         harness.put(b"a", value=b"x" * 100_000)
     harness.create(b"a", start_revision=1)
-    _, replay = harness.take()
-    assert len(replay.events) == 60, "read in parts, sent as one"
+    _, *replay = harness.take()
+    assert [len(r.events) for r in replay] == [39, 21], "within the 4 MiB that clients accept"
     assert max(harness.history.read_limits[1:]) <= 8
     assert harness.history.read_limits[-1] == 1
 
@@ -491,7 +491,7 @@ def test_response_with_large_previous_values_ends_early_between_revisions(
 ) -> None:
     keys = [b"%02d" % number for number in range(12)]
     for key in keys:
-        harness.put(key, value=bytes(1_000_000))
+        harness.put(key, value=bytes(350_000))
     for first in range(0, 12, 2):
         harness.commit(*((key, None) for key in keys[first : first + 2]))
     harness.create(b"0", b"9", start_revision=14, prev_kv=True)
