@@ -148,6 +148,8 @@ class PeriodicTasks:
                 self._expired.clear()
                 return
             lease_id = self._expired.pop()
+            if not member.lessor.is_expired(lease_id, self._clock.monotonic()):
+                continue  # a new term has extended it, or its ID was granted again
             request = rpc_pb2.LeaseRevokeRequest(ID=lease_id)
             self._revokes_in_flight += 1
             try:

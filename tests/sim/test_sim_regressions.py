@@ -12,6 +12,7 @@ import pytest
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.auth.identity import NOBODY
+from kvserver.limits import LEASE_REVOKES_IN_FLIGHT_MAX
 from kvserver.member.proposals import CallbackWaiter
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Message, MessageType
@@ -100,6 +101,38 @@ def test_lease_request_sees_a_grant_or_revoke_that_a_follower_committed_before_t
     else:
         left = scripted.ask(receiver.name, rpc.LeaseTimeToLiveRequest(ID=lease_id))
         assert (left.TTL == -1) is is_revoked
+
+
+@pytest.mark.parametrize("write", [put(b"v"), rpc.LeaseRevokeRequest(ID=2)], ids=["put", "revoke"])
+def test_renewal_does_not_wait_for_the_commit_of_an_unrelated_write(make: Make, write: Any) -> None:
+    scripted = make()
+    leader = scripted.leader
+    for lease_id in (1, 2):
+        scripted.ask(leader.name, rpc.LeaseGrantRequest(ID=lease_id, TTL=60))
+    scripted.run(1.0)
+    ask_with_only_an_early_commit_hint(scripted, scripted.followers[0], write)
+    answers, node = scripted.renew(leader.name, 1), leader.core.member.node
+    scripted.until(lambda: bool(answers))
+    assert answers == [60] and node.committed < node.observable_commit_index
+
+
+def test_reelected_leader_forgets_the_leases_that_expired_in_its_last_term(make: Make) -> None:
+    scripted = make()
+    leader, count = scripted.leader, 10 * LEASE_REVOKES_IN_FLIGHT_MAX
+    member = leader.core.member
+    for _ in range(count):
+        scripted.begin(leader.name, rpc.LeaseGrantRequest(TTL=5))
+    scripted.run(4.9)
+    for follower in scripted.followers:
+        follower.loop.pause()
+    scripted.isolate(leader.name)
+    scripted.until(lambda: not member.is_leader)
+    scripted.heal()
+    next(p for p in scripted.cluster.processes() if p is not leader).loop.resume()
+    scripted.until(lambda: member.lessor.is_primary)
+    extended = len(member.lessor)
+    scripted.run(2.0)
+    assert count > len(member.lessor) == extended > 0
 
 
 @pytest.mark.parametrize("is_reached", [True, False])
