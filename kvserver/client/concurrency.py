@@ -427,12 +427,14 @@ class Lease(_Holder):
         kinds = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
         if any(is_kind(function) for is_kind in kinds):
             raise TypeError(RUNS_LATER)
+        wraps_generator = inspect.isgeneratorfunction(inspect.unwrap(function))
 
         @wraps(function)
         def call(*arguments: P.args, **options: P.kwargs) -> T:
             with self:
                 result = function(*arguments, **options)
-            if inspect.iscoroutine(result):  # another decorator has hidden the function's kind
+            # Another decorator may have hidden the function's kind.
+            if inspect.iscoroutine(result) or (inspect.isgenerator(result) and wraps_generator):
                 result.close()
             elif type(result).__name__ not in GENERATOR_BLOCKS:
                 return result

@@ -24,7 +24,14 @@ from kvserver.client.key_calls import KeyCalls
 from kvserver.client.resumable_watch import ResumableWatch
 from kvserver.client.transport import Transport
 from kvserver.client.txn import Compare, Get
-from kvserver.client.waiting import Background, Inbox, log, monotonic, sleep
+from kvserver.client.waiting import (
+    Background,
+    Inbox,
+    log,
+    monotonic,
+    refuse_before_silent_fork,
+    sleep,
+)
 from kvserver.errors import Code, NoSpace
 from kvserver.proto import rpc_pb2
 
@@ -88,6 +95,7 @@ class Session:
     attempt during an outage would leave a revocation to repeat."""
 
     def __init__(self, client: KeyCalls, ttl_seconds: int) -> None:
+        refuse_before_silent_fork()
         self.id = secrets.randbelow(2**63 - 1) + 1
         self.ttl_seconds = ttl_seconds
         self.key = b""

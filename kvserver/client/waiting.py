@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
 import threading
 import traceback
 import types
@@ -247,6 +248,19 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     finally:
         callers.discard(thread)
     raise AssertionError("a coroutine of the client waited for something other than an Inbox")
+
+
+def refuse_before_silent_fork() -> None:
+    """Raise RuntimeError if uWSGI will fork this process without calling Python's hooks. Its
+    workers would rely on threads that they don't have."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    if not hasattr(uwsgi, "worker_id") or uwsgi.opt.get("py-call-uwsgi-fork-hooks"):
+        return
+    if not (uwsgi.worker_id() or uwsgi.mule_id() or uwsgi.i_am_the_spooler()):
+        raise RuntimeError(
+            "a lease, lock or watch in uWSGI's master would break those of its workers: "
+            "start uWSGI with --lazy-apps or --py-call-uwsgi-fork-hooks"
+        )
 
 
 def _wait_for_forks(thread: int) -> None:

@@ -10,7 +10,13 @@ from kvserver.client.errors import Compacted
 from kvserver.client.key_calls import KeyCalls
 from kvserver.client.key_ranges import Text, bounds
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
-from kvserver.client.waiting import deadline_in, is_blocking, monotonic, run
+from kvserver.client.waiting import (
+    deadline_in,
+    is_blocking,
+    monotonic,
+    refuse_before_silent_fork,
+    run,
+)
 from kvserver.client.watch_stream import COMPACTED
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -74,6 +80,7 @@ class _Watch:
 
     async def _start(self) -> ResumableWatch:
         if self._updates is None:
+            refuse_before_silent_fork()
             # This read also reports a cluster that is unreachable or denies access.
             now = await self._client.revision(self._request.key)
             if not self._request.start_revision:

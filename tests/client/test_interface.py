@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 
@@ -472,6 +473,18 @@ with Client({server.client_url!r}, timeout_seconds=60) as etcd, etcd.watch({key!
 assert sizes[0] == sizes[2] <= sizes[1]
 """
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
+
+
+def test_master_of_uwsgi_gets_no_lock_lease_or_watch(server, key: str, monkeypatch) -> None:
+    uwsgi = SimpleNamespace(opt={}, worker_id=int, mule_id=int, i_am_the_spooler=bool)
+    monkeypatch.setitem(sys.modules, "uwsgi", uwsgi)
+    with Client(server.client_url) as etcd:
+        uses = etcd.lock(key).acquire, etcd.lease().acquire, lambda: etcd.watch(key)
+        for use in uses:
+            with pytest.raises(RuntimeError, match="--lazy-apps"):
+                use()
+        uwsgi.worker_id = lambda: 1
+        assert all(use() for use in uses)
 
 
 def test_fork_waits_for_calls_of_other_threads(server, key: str) -> None:

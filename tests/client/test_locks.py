@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import Context, copy_context
-from functools import partial
+from functools import cache, partial
 from types import SimpleNamespace
 
 import grpc
@@ -241,7 +241,8 @@ async def test_decorator_needs_the_matching_kind_of_function(member, other, name
         ]:
             with pytest.raises(TypeError):
                 lock(function)
-    for wrapper in (lambda: count(), contextmanager(lambda: (yield))):
+    hidden = cache(lambda: (yield))
+    for wrapper in (lambda: count(), hidden, contextmanager(lambda: (yield))):
         with pytest.raises(TypeError, match="after the release"):
             other.lock(name)(wrapper)()
 
