@@ -128,9 +128,6 @@ class PeerApp:
             lease_id = rpc_pb2.LeaseKeepAliveRequest.FromString(request.body).ID
         except DecodeError:
             return text_response(400, "error unmarshalling request")
-        refusal = await self._wait_applied()
-        if refusal is not None:
-            return refusal
         await failpoints.wait("beforeServeHTTPLeaseRenew")
         try:
             ttl = await self._leases.renew_here(lease_id)

@@ -13,7 +13,6 @@ from kvserver.auth.identity import NOBODY
 from kvserver.limits import (
     CHECKPOINTS_PER_ENTRY_MAX,
     LEASE_EXPIRY_INTERVAL_SECONDS,
-    LEASE_REVOKES_IN_FLIGHT_MAX,
     LEASE_REVOKES_PER_ROUND_MAX,
     PURGE_INTERVAL_SECONDS,
 )
@@ -98,7 +97,6 @@ class PeriodicTasks:
         self._compactor = make_compactor(runtime.config, runtime.clock.monotonic())
         self._heartbeat_seconds = runtime.config.heartbeat_seconds
         self._handles: dict[Callable[[], None], asyncio.TimerHandle] = {}
-        self._expired: list[int] = []
         self._revokes_in_flight = 0
 
     def start(self) -> None:
@@ -133,23 +131,11 @@ class PeriodicTasks:
 
     def _collect_expired(self) -> None:
         member = self._member
-        if not member.is_leader or self._expired:
+        if not member.is_leader or member.is_stopped:
             return
-        self._expired = list(
-            member.lessor.due(self._clock.monotonic(), LEASE_REVOKES_PER_ROUND_MAX)
-        )
-        self._expired.reverse()
-        self._revoke_some()
-
-    def _revoke_some(self) -> None:
-        member = self._member
-        while self._expired and self._revokes_in_flight < LEASE_REVOKES_IN_FLIGHT_MAX:
-            if not member.is_leader or member.is_stopped:
-                self._expired.clear()
-                return
-            lease_id = self._expired.pop()
-            if not member.lessor.is_expired(lease_id, self._clock.monotonic()):
-                continue  # a new term has extended it, or its ID was granted again
+        # None is kept for later, when a new term may have extended it.
+        count_max = LEASE_REVOKES_PER_ROUND_MAX - self._revokes_in_flight
+        for lease_id in member.lessor.due(self._clock.monotonic(), count_max):
             request = rpc_pb2.LeaseRevokeRequest(ID=lease_id)
             self._revokes_in_flight += 1
             try:
@@ -161,13 +147,12 @@ class PeriodicTasks:
                 )
             except errors.RequestError:
                 self._revokes_in_flight -= 1
-                self._expired.clear()
+                return
 
     def _revoked(self, error: errors.RequestError | None) -> None:
         self._revokes_in_flight -= 1
         if error is None:
             self._member.counters.leases_expired += 1
-        self._revoke_some()
 
     def _checkpoint_leases(self) -> None:
         """Write the remaining TTLs of leases to the raft log, so that a new leader doesn't reset

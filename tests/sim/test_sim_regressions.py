@@ -12,7 +12,7 @@ import pytest
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.auth.identity import NOBODY
-from kvserver.limits import LEASE_REVOKES_IN_FLIGHT_MAX
+from kvserver.limits import LEASE_REVOKES_PER_ROUND_MAX
 from kvserver.member.proposals import CallbackWaiter
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Message, MessageType
@@ -104,21 +104,38 @@ def test_lease_request_sees_a_grant_or_revoke_that_a_follower_committed_before_t
 
 
 @pytest.mark.parametrize("write", [put(b"v"), rpc.LeaseRevokeRequest(ID=2)], ids=["put", "revoke"])
-def test_renewal_does_not_wait_for_the_commit_of_an_unrelated_write(make: Make, write: Any) -> None:
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_renewal_does_not_wait_for_the_commit_of_an_unrelated_write(
+    make: Make, write: Any, is_forwarded: bool
+) -> None:
     scripted = make()
     leader = scripted.leader
     for lease_id in (1, 2):
         scripted.ask(leader.name, rpc.LeaseGrantRequest(ID=lease_id, TTL=60))
     scripted.run(1.0)
     ask_with_only_an_early_commit_hint(scripted, scripted.followers[0], write)
-    answers, node = scripted.renew(leader.name, 1), leader.core.member.node
+    receiver = scripted.followers[1] if is_forwarded else leader
+    answers, node = scripted.renew(receiver.name, 1), leader.core.member.node
     scripted.until(lambda: bool(answers))
     assert answers == [60] and node.committed < node.observable_commit_index
 
 
+def test_follower_next_to_an_old_etcd_accepts_a_revision_that_it_has_not_applied(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scripted = make()
+    leader, slow = scripted.leader, scripted.followers[0]
+    monkeypatch.setattr(type(slow.core.member.membership), "rules_version", lambda _: (3, 6))
+    scripted.fabric.slow[leader.name, slow.name] = 0.2
+    read = rpc.RangeRequest(key=b"k", revision=scripted.ask(leader.name, put(b"1")).header.revision)
+    operations = rpc.RequestOp(request_put=put(b"2")), rpc.RequestOp(request_range=read)
+    answer = scripted.ask(slow.name, rpc.TxnRequest(success=operations))
+    assert answer.responses[1].response_range.kvs[0].value == b"1"
+
+
 def test_reelected_leader_forgets_the_leases_that_expired_in_its_last_term(make: Make) -> None:
     scripted = make()
-    leader, count = scripted.leader, 10 * LEASE_REVOKES_IN_FLIGHT_MAX
+    leader, count = scripted.leader, LEASE_REVOKES_PER_ROUND_MAX + 10
     member = leader.core.member
     for _ in range(count):
         scripted.begin(leader.name, rpc.LeaseGrantRequest(TTL=5))

@@ -133,6 +133,14 @@ class KVService:
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
             return self._read(call, lambda: self._read_txn(call, request, arrived))
+        if self._member.membership.rules_version() < (3, 7) and any(
+            op.request_range.revision > 0 for op in (*request.success, *request.failure)
+        ):  # `_check_ranges` needs the current revisions
+            return self._read(call, lambda: self._propose_txn(call, request))
+        self._propose_txn(call, request)
+        return None
+
+    def _propose_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest) -> None:
         self._check_ranges(call, request)
         identity = self._access.identity(call)
         if identity is not NOBODY or not self._auth.is_enabled:  # or it is refused when applied
@@ -142,7 +150,6 @@ class KVService:
                 self._access.permit(call, request)  # the error reveals something about the keys
                 raise
         self._proposals.propose(Kind.TXN, request, call, identity)
-        return None
 
     def _check_ranges(self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn) -> None:
         """If the cluster may have etcd members before 3.7, check the permissions and revisions of a
