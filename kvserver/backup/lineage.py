@@ -24,12 +24,13 @@ from kvserver.backup.catalog import Catalog, Period, Series
 from kvserver.backup.errors import Damaged, ForeignBackup
 from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.recording import CLOCK_STEP_SECONDS_MAX, Sample
-from kvserver.backup.restore import hash_kv, read_records
+from kvserver.backup.restore import hash_kv, open_state
 from kvserver.client import CallFailed, Client
 from kvserver.errors import BackupError
 from kvserver.proto import kv_pb2
-from kvserver.storage.backend.tables import KEY, LEASE
+from kvserver.storage.backend.tables import CONSISTENT_INDEX, KEY, LEASE, META
 from kvserver.storage.bbolt.digest import SnapshotFile
+from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
 
 HASH_SECONDS = 120.0
@@ -171,6 +172,9 @@ class Comparison(NamedTuple):
     """The cluster has a record that the backup has too, and no older one that it lacks."""
     differs: bool = False
     """The cluster never had the backup's state."""
+    has_new_log: bool = False
+    """The cluster has gained more revisions than Raft entries since the backup's snapshot, so it
+    was restored. Keys may not show that: after a compaction, lost ones look deleted."""
 
 
 def compare(
@@ -181,7 +185,8 @@ def compare(
     `every` is compared, and held in memory."""
     is_readable = snapshot.compact_revision <= last <= snapshot.revision
     live, stored, shared = {}, {}, set()
-    for pairs in dict(SnapshotFile("", file.fileno()).image.tables())[KEY.encode()]:
+    image = SnapshotFile("", file.fileno()).image
+    for pairs in dict(image.tables())[KEY.encode()]:
         for position, record in pairs:
             if not is_readable or main_of(position) <= last:
                 kv = kv_pb2.KeyValue.FromString(record)
@@ -191,14 +196,16 @@ def compare(
                 if is_tombstone(position) or not kv.key or kv.create_revision > last:
                     del live[kv.key]
     try:
-        for position, kv in read_records(period.at_revision(last)):
-            if hash(kv.key) % every:
-                continue
-            stored[kv.key] = summary = _summary(kv)
-            if live.get(kv.key) == summary:
-                shared.add(kv.key)
-            if is_tombstone(position) or not kv.key:
-                del stored[kv.key]
+        with open_state(moment := period.at_revision(last)) as state:
+            entries = _raft_index(image) - _raft_index(state.image)
+            for position, kv in state.history():
+                if hash(kv.key) % every:
+                    continue
+                stored[kv.key] = summary = _summary(kv)
+                if live.get(kv.key) == summary:
+                    shared.add(kv.key)
+                if is_tombstone(position) or not kv.key:
+                    del stored[kv.key]
     except Damaged:
         return Comparison(is_damaged=True, differs=snapshot.revision < last)
 
@@ -210,7 +217,17 @@ def compare(
     compacted = period.snapshots[-1].compact_revision
     comparable = (key for key in live if key in shared or live[key][1] > compacted)
     oldest = min(comparable, key=lambda key: live[key][1], default=None)
-    return Comparison(False, oldest in shared or last == 1, differs or snapshot.revision < last)
+    revisions = snapshot.revision - moment.snapshot.revision
+    return Comparison(
+        shares_past=oldest in shared or last == 1,
+        differs=differs or snapshot.revision < last,
+        has_new_log=revisions > max(entries, 0),  # with equal revisions, a member may just lag
+    )
+
+
+def _raft_index(image: Image) -> int:
+    buckets = {bucket.name: bucket for bucket in image.buckets()}
+    return int.from_bytes(buckets[META.encode()].get(CONSISTENT_INDEX) or b"")
 
 
 def _summary(kv: kv_pb2.KeyValue) -> tuple[int, int, int]:

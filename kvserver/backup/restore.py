@@ -63,7 +63,7 @@ def write_snapshot(moment: Moment, file: BinaryIO, *, drops_history: bool = Fals
     """Write the state of a moment in etcd's snapshot format. `file` is empty, and open for reading
     and writing. After an error its content is useless."""
     writer = ImageWriter()
-    with _open(moment) as state:
+    with open_state(moment) as state:
         for name, slices in state.tables(drops_history=drops_history):
             writer.begin(name)
             for pairs in slices:
@@ -106,16 +106,14 @@ def read_keys(moment: Moment, keys: KeyRange) -> list[kv_pb2.KeyValue]:
 
 def read_records(moment: Moment) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
     """Yield (revision key, record) for the whole history of a moment, oldest first."""
-    with _open(moment) as state:
-        for pairs in state.records(moment.changes, moment.revision):
-            for position, record in pairs:
-                yield position, kv_pb2.KeyValue.FromString(record)
+    with open_state(moment) as state:
+        yield from state.history()
 
 
 def hash_kv(moment: Moment, compact_revision: int) -> int:
     """Return the HashKV of a moment with keys, in a cluster that is compacted to a revision."""
     value: int = SEED
-    with _open(moment) as state:
+    with open_state(moment) as state:
         for pairs in state.compacted(compact_revision, moment.revision):
             for position, record in pairs:
                 if main_of(position) > compact_revision or not is_tombstone(position):
@@ -124,13 +122,13 @@ def hash_kv(moment: Moment, compact_revision: int) -> int:
 
 
 @contextmanager
-def _open(moment: Moment) -> Iterator[_State]:
+def open_state(moment: Moment) -> Iterator[State]:
     snapshot = moment.snapshot
     with temporary_file() as file:
         moment.target.read(snapshot.name, file)
         file.flush()
         try:
-            yield _State(moment, _verified(file, snapshot.digest))
+            yield State(moment, _verified(file, snapshot.digest))
         except (ImageError, DecodeError) as error:
             where = f"{snapshot.name} in {moment.target.url}"
             raise Damaged(f"{where} is damaged: {error}") from None
@@ -148,7 +146,7 @@ def _verified(file: BinaryIO, digest: str) -> Image:
     return opened.image
 
 
-class _State:
+class State:
     """The tables of a snapshot, moved forwards or backwards to a moment."""
 
     def __init__(self, moment: Moment, image: Image) -> None:
@@ -156,7 +154,7 @@ class _State:
         self.lease_of: dict[bytes, int] = {}
         """The lease of each key that exists, or 0."""
         self._moment = moment
-        self._image = image
+        self.image = image
         self._ttls: dict[int, set[int]] = {}
         """The TTLs in seconds that were recorded for each lease ID."""
 
@@ -164,7 +162,7 @@ class _State:
         """Yield the buckets in the order of their names, so the keys come before the leases."""
         moment, users = self._moment, self._users()
         compacted = moment.revision if drops_history else moment.compact_revision()
-        for name, slices in self._image.tables():
+        for name, slices in self.image.tables():
             table = name.decode(errors="replace")
             if table == tables.KEY:
                 yield name, map(self._note_keys, self.compacted(compacted, compacted))
@@ -181,10 +179,15 @@ class _State:
 
     # Keys
 
+    def history(self) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
+        for pairs in self.records(self._moment.changes, self._moment.revision):
+            for position, record in pairs:
+                yield position, kv_pb2.KeyValue.FromString(record)
+
     def records(self, files: Sequence[ChangesFile], last: int) -> Iterator[list[Pair]]:
         """Yield the records of the snapshot and of `files`, up to the revision `last`."""
         end = bound_after(last)
-        for pairs in dict(self._image.tables()).get(tables.KEY.encode(), ()):
+        for pairs in dict(self.image.tables()).get(tables.KEY.encode(), ()):
             yield [pair for pair in pairs if pair[0] < end]
         reached = self._moment.snapshot.revision
         for file, changes in zip(files, self._changes(files), strict=True):
@@ -272,7 +275,7 @@ class _State:
         return {}
 
     def _users(self) -> Users:
-        moment, stored = self._moment, users_in(self._image)
+        moment, stored = self._moment, users_in(self.image)
         try:
             changes, files = moment.users_files()
             found = copies_around(changes, files)

@@ -116,6 +116,7 @@ def restore_over(
     *,
     name: str = "",
     peer_url: str = "",
+    bump: int = 0,
 ) -> None:
     """Replace a stopped member's data. The cluster keeps its ID, or gets that of the member with
     `name` and `peer_url`."""
@@ -124,6 +125,7 @@ def restore_over(
     with tempfile.NamedTemporaryFile() as file:
         write_snapshot(moment, file)
         words = ["snapshot", "restore", file.name, f"--data-dir={member.data_dir}"]
+        words += [f"--bump-revision={bump}", "--mark-compacted"] if bump else []
         name, peer_url = name or member.name, peer_url or member.peer_url
         words += [f"--name={name}", f"--initial-cluster={name}={peer_url}"]
         words += [f"--initial-advertise-peer-urls={peer_url}"]
@@ -750,6 +752,28 @@ def test_restored_cluster_whose_keys_were_all_rewritten_begins_a_history(target,
         client.compact(client.put("k", "new").header.revision, physical=True)
         save_snapshot(client, target)
     assert [period.history for period in read_catalog(target).periods] == [1, 1, 3]
+
+
+@pytest.mark.parametrize("bump", [0, 10**9])
+def test_last_snapshot_before_a_restore_is_kept_if_lost_keys_look_deleted(target, tmp_path, bump):
+    def save_after_compaction() -> int:
+        for _ in range(20):
+            client.put("heartbeat", "v")
+        client.compact(client.revision(), physical=True)
+        return save_snapshot(client, target).revision
+
+    with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
+        early = save_after_compaction()
+        client.put("order", "v")
+        last = save_snapshot(client, target).revision
+        member.kill()
+        restore_over(member, read_catalog(target).find(revision=early), bump=bump)
+        member.start()
+        wait_until(lambda: _answers(client), SECONDS_MAX, "the member is back", 0.1)
+        save_after_compaction()
+        newest = save_after_compaction()
+    apply_retention(target, Retention(snapshots=1), time.time())
+    assert [snapshot.revision for snapshot in read_catalog(target).snapshots] == [last, newest]
 
 
 def test_restored_cluster_with_equal_keys_gets_its_own_passwords(target, tmp_path) -> None:
