@@ -22,6 +22,7 @@ from typing import BinaryIO
 from google.protobuf.message import DecodeError
 from google_crc32c import extend as extend_crc
 
+from kvserver.admin.locks import lock_name
 from kvserver.backup import format
 from kvserver.backup.catalog import PARALLEL_READS, Moment
 from kvserver.backup.errors import Damaged
@@ -46,6 +47,8 @@ from kvserver.storage.mvcc.revision import (
 )
 
 UNKNOWN_TTL_SECONDS = 365 * 86400
+UNKNOWN_LOCK_TTL_SECONDS = 60
+"""The default of etcd's sessions. A lock that outlives its holder blocks all other clients."""
 NAMED_MAX = 10
 
 
@@ -240,12 +243,16 @@ class State:
         leases = {one.ID: one.TTL for one in map(lease_pb2.Lease.FromString, stored.values())}
         used = set(self.lease_of.values()) - {0}
         unused = leases.keys() - used
-        unknown, reused = [], []
+        sessions = {lease for key, lease in self.lease_of.items() if lock_name(key, lease)}
+        unknown, locks, reused = [], [], []
         for lease in sorted(used):
             ttls = {*self._ttls.get(lease, ()), leases.get(lease, 0)} - {0}
             if ttls:
                 leases[lease] = max(ttls)
                 reused += [lease] if len(ttls) > 1 else []
+            elif lease in sessions:
+                leases[lease] = UNKNOWN_LOCK_TTL_SECONDS
+                locks.append(lease)
             else:
                 leases[lease] = UNKNOWN_TTL_SECONDS
                 unknown.append(lease)
@@ -253,6 +260,7 @@ class State:
             taken = time_text(self._moment.snapshot.time)
             self.notes.append(f"Leases without keys are those of {taken}: {len(unused)}.")
         self._note_leases(unknown, "have an unknown TTL, and last a year unless you revoke them")
+        self._note_leases(locks, "have an unknown TTL, and last a minute unless they are renewed")
         self._note_leases(reused, "were granted with several TTLs, and get the longest")
         return {
             lease.to_bytes(8, signed=True): lease_pb2.Lease(ID=lease, TTL=ttl).SerializeToString()

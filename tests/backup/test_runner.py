@@ -384,6 +384,19 @@ def test_ttls_that_are_unreadable_keep_their_keys_and_are_stored_later(client, t
     assert [ttls[lease] for lease in leases] == list(range(3000, 3100)) and "TTL" not in notes
 
 
+def test_lock_with_an_unknown_ttl_lasts_a_minute(client, target, monkeypatch) -> None:
+    monkeypatch.setattr(LeaseReader, "read_some", lambda reader, _: reader.give_up())
+    with backing_up(client, target):
+        lock, session, data = (client.grant_lease(3000).ID for _ in range(3))
+        client.put(f"lock/{lock:x}", "", lease=lock)
+        client.put(f"lock/{session:x}", "", lease=session)
+        client.put("worker", "", lease=session)
+        client.put(f"data/{lock:x}", "", lease=data)
+    ttls, notes = restored_ttls(read_catalog(target).find())
+    assert [ttls[lock], ttls[session], ttls[data]] == [60, 60, UNKNOWN_TTL_SECONDS]
+    assert f"last a minute unless they are renewed: {lock:x} of" in notes
+
+
 def test_restarted_runner_reads_the_ttls_that_were_left_unread(client, target, monkeypatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(LeaseReader, "read_some", lambda *_: False)
