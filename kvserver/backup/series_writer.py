@@ -517,6 +517,8 @@ class SeriesWriter:
             self._upload()
         if (stored := recording.head().revision) < last:
             log.warning("the backup ends at revision %d, but the cluster has %d", stored, last)
+        if not (self._has_snapshot or self._origin.parent):
+            log.warning("the backup is stopped before its first snapshot is stored")
         format.write_head(self._target, self._origin, replace(self._head, is_stopped=True))
 
     def _upload(self) -> None:

@@ -35,7 +35,10 @@ def adopt(client: Client, target: Target) -> StoredSnapshot:
     with source.download(client, "", 0, header.revision, threading.Event()) as (snapshot, file):
         check_cluster_id(catalog := read_catalog(target), header.cluster_id)
         if is_being_recorded(catalog, source.clock.wall()):
-            raise BackupError(f"a backup is writing to {target.url}: stop it, and wait a minute")
+            raise BackupError(
+                f"a backup has written to {target.url} in the last minute: stop it if it still "
+                "runs, and wait a minute"
+            )
         number = catalog.next_number
         snapshot = replace(snapshot, series=format.new_series(number, number, header.cluster_id))
         target.write(snapshot.name, file)

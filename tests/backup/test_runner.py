@@ -397,6 +397,14 @@ def test_lock_with_an_unknown_ttl_lasts_a_minute(client, target, monkeypatch) ->
     assert f"last a minute unless they are renewed: {lock:x} of" in notes
 
 
+def test_stop_before_the_first_snapshot_warns(client, target, monkeypatch, caplog) -> None:
+    runner = Runner(client, target, QUICK)
+    monkeypatch.setattr(series_writer.SeriesWriter, "_snapshots", lambda _: runner.stop())
+    monkeypatch.setattr(series_writer.SeriesWriter, "_has_users", True)
+    runner.run()
+    assert "before its first snapshot is stored" in caplog.text
+
+
 def test_restarted_runner_reads_the_ttls_that_were_left_unread(client, target, monkeypatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(LeaseReader, "read_some", lambda *_: False)
