@@ -17,6 +17,17 @@ from kvserver.backup.errors import Damaged, TargetError
 
 RETRIES: Any = {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
 """obstore would retry for three minutes. A command must fail sooner, and the runner retries."""
+READ_RETRIES: Any = {
+    "max_retries": 6,
+    "retry_timeout": timedelta(hours=24),
+    "backoff": {
+        "init_backoff": timedelta(seconds=1),
+        "max_backoff": timedelta(seconds=4),
+        "base": 2,
+    },
+}
+"""One failed read ends a restore. The timeout counts from the start of a download, so only the
+number of retries is a useful limit."""
 OVERRIDE = "AWS_ENDPOINT_URL_S3"
 """obstore prefers this variable to an endpoint that it is given."""
 ENDPOINT_VARIABLES = (OVERRIDE, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
@@ -53,6 +64,9 @@ class Bucket:
                 )
             )
             self._store = self._open()
+            self._reader = from_url(
+                url, config=config, client_options=client, retry_config=READ_RETRIES
+            )
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         with self._explained("read"):
@@ -65,7 +79,7 @@ class Bucket:
     def _chunks(self, name: str) -> Iterator[Any]:
         with self._explained("read"):
             try:
-                yield from self._store.get(name).stream()
+                yield from self._reader.get(name).stream()
             except FileNotFoundError:
                 raise Damaged(f"{name} is missing in {self.url}") from None
 

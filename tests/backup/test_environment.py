@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import os
 import signal
 import ssl
@@ -10,6 +11,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -25,7 +27,15 @@ from tests.tools.cli.calling import call
 
 
 class SlowStore(BaseHTTPRequestHandler):
-    """Accepts every object, but takes half a second per megabyte."""
+    """Takes half a second to store a megabyte. Refuses three of four reads."""
+
+    statuses = itertools.cycle([503, 503, 503, 200])
+
+    def do_GET(self) -> None:
+        self.send_response(next(self.statuses))
+        self.send_header("Content-Length", "1")
+        self.end_headers()
+        self.wfile.write(b"x")
 
     def do_PUT(self) -> None:
         size = int(self.headers["Content-Length"])
@@ -59,6 +69,14 @@ def test_upload_may_take_longer_than_a_download_may_stall(monkeypatch) -> None:
     with slow_store() as port:
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
         upload("s3://bucket", 1_000_000)
+
+
+def test_download_outlasts_a_busy_store(monkeypatch) -> None:
+    monkeypatch.setitem(bucket.READ_RETRIES["backoff"], "init_backoff", timedelta(milliseconds=1))
+    with slow_store() as port:
+        store = open_target(f"s3://bucket?endpoint=http://127.0.0.1:{port}", WRITER)
+        store.read("name", file := io.BytesIO())
+    assert file.getvalue() == b"x"
 
 
 def test_tls_failures_are_named_and_a_private_ca_is_trusted(tmp_path: Path, monkeypatch) -> None:
