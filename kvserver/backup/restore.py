@@ -50,6 +50,8 @@ UNKNOWN_TTL_SECONDS = 365 * 86400
 UNKNOWN_LOCK_TTL_SECONDS = 60
 """The default of etcd's sessions. A lock that outlives its holder blocks all other clients."""
 NAMED_MAX = 10
+PARALLEL_SMALL_READS = 32
+SMALL_READS_BYTES_MAX = 512 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,14 +204,20 @@ class State:
     def _changes(self, files: Sequence[ChangesFile]) -> Iterator[format.Changes]:
         """Read a few files at a time, because most are small and an object store is far away."""
         read = partial(format.read_changes, self._moment.target)
-        with ThreadPoolExecutor(PARALLEL_READS) as pool:
-            for first in range(0, len(files), PARALLEL_READS):
-                yield from pool.map(read, files[first : first + PARALLEL_READS])
+        with ThreadPoolExecutor(PARALLEL_SMALL_READS) as pool:
+            while batch := files[:PARALLEL_SMALL_READS]:
+                if sum(file.size_bytes for file in batch) > SMALL_READS_BYTES_MAX:
+                    batch = batch[:PARALLEL_READS]
+                yield from pool.map(read, batch)
+                files = files[len(batch) :]
 
     def compacted(self, revision: int, seen: int) -> Iterator[list[Pair]]:
         """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3), without those of
         them that were replaced up to the revision `seen`."""
         files, newest = self._moment.changes, {}
+        if revision <= 0:
+            yield from self.records(files, self._moment.revision)
+            return
         for pairs in self.records([file for file in files if file.first <= seen], seen):
             for position, record in pairs:
                 newest[key := kv_pb2.KeyValue.FromString(record).key] = position

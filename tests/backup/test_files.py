@@ -28,6 +28,7 @@ from kvserver.backup import (
     snapshot_file,
     verify,
 )
+from kvserver.backup.restore import hash_kv
 from kvserver.backup.retention import ABANDONED_SECONDS
 from kvserver.backup.users import AuthVersion, Users
 from kvserver.client.key_ranges import prefix_range
@@ -109,6 +110,13 @@ def test_every_damaged_byte_of_changes_is_noticed(target: Target, tmp_path: Path
                     format.read_changes(target, moment.changes[-1])
     assert value(target, revision=22) == "v22"
     assert len(list(find_problems(read_catalog(target)))) == 1
+
+
+def test_hash_without_a_compaction_reads_each_object_once(target: Target, monkeypatch) -> None:
+    moment, read, names = read_catalog(target).find(), target.read, []
+    monkeypatch.setattr(target, "read", lambda name, file: (names.append(name), read(name, file)))
+    hash_kv(moment, -1)
+    assert sorted(names) == [file.name for file in (*moment.changes, moment.snapshot)]
 
 
 def test_backup_of_format_1_is_read() -> None:
