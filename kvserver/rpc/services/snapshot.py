@@ -8,6 +8,7 @@ a database transaction open."""
 from __future__ import annotations
 
 import asyncio
+import errno
 import hashlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -78,7 +79,9 @@ class SnapshotService:
             if isinstance(error, TimeoutError) and not error.errno:
                 reason = "the client has stopped reading the snapshot"
             self._log.warn("failed to send a database snapshot to a client", error=reason)
-            raise errors.RequestError(reason, errors.Code.UNAVAILABLE) from error
+            is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            code = errors.Code.RESOURCE_EXHAUSTED if is_full else errors.Code.UNAVAILABLE
+            raise errors.RequestError(reason, code) from error
         finally:
             self.streams -= 1
 

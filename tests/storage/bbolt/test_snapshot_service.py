@@ -194,13 +194,14 @@ async def test_backup_with_a_stalled_reader_gives_its_disk_space_back(
         monkeypatch.setattr("tempfile.TemporaryFile", lambda **_: file)
         async with served.stub() as stub:
             call = stub.Snapshot(rpc_pb2.SnapshotRequest())
-            with pytest.raises(grpc.aio.AioRpcError, match=cause):
+            with pytest.raises(grpc.aio.AioRpcError, match=cause) as failed:
                 await call.read()
                 if "space" in cause:
                     monkeypatch.setattr(RealFileSystem, "free_bytes", lambda *_: 0)
                 await until(lambda: file.closed)
                 while await call.read():
                     pass
+    assert failed.value.code().name == ("RESOURCE_EXHAUSTED" if "space" in cause else "UNAVAILABLE")
 
 
 async def test_learner_serves_snapshots(tmp_path: Path) -> None:
