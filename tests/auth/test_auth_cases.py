@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 import re
 import threading
 from contextlib import closing, suppress
@@ -248,6 +249,17 @@ def assert_ended(responses: Any) -> None:
     with pytest.raises(grpc.RpcError) as ended:
         next(responses)
     assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+def test_snapshot_is_authorized_when_its_request_arrives(session: AuthSession) -> None:
+    requests = queue.SimpleQueue[bytes | None]()
+    method = session.anonymous.channel.stream_stream("/etcdserverpb.Maintenance/Snapshot")
+    responses = method(iter(requests.get, None), timeout=60)
+    session.enable()
+    requests.put(b"")
+    requests.put(None)
+    with pytest.raises(grpc.RpcError, match="user name is empty"):
+        next(responses)
 
 
 def test_anonymous_watch_ends_when_auth_is_enabled(session: AuthSession) -> None:

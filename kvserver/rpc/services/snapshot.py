@@ -21,7 +21,7 @@ from kvserver.observability.histogram import Histogram
 from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.platform.scheduler import Scheduler
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.interceptor import Interceptor, parse
+from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.local_call import AnyStream
 from kvserver.storage.bbolt.spool import ClosableView, ImageBuilder, SpoolFile
 from kvserver.transport import Method
@@ -61,11 +61,12 @@ class SnapshotService:
         self._thread.shutdown(wait=False)
 
     async def snapshot(self, stream: AnyStream) -> None:
+        async for body in stream:
+            await self._interceptor.parse_message(stream, rpc_pb2.SnapshotRequest, body)
+            break
+        # Only now, because a client can hold its request back until it has lost the permission.
         await self._interceptor.wait_for_token(stream)
         self._interceptor.open_stream(stream, learner_ok=True)
-        async for body in stream:
-            parse(rpc_pb2.SnapshotRequest, body)
-            break
         if self.streams >= SNAPSHOT_STREAMS_MAX:
             raise errors.RequestTooManyRequests
         self.streams += 1
