@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -76,15 +76,15 @@ class Checker:
         if (permissions.write if is_write else permissions.read).first_missing(keys) is not None:
             raise errors.PermissionDenied
 
-    def may_read(self, username: str, ranges: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Whether the user could read all of these ranges with a new token."""
+    def may_read(self, username: str, key: bytes, range_end: bytes) -> bool:
+        """Whether the user could read this range with a new token."""
         store = self.store
         if not store.is_enabled or store.is_admin(username):
             return True
         if not username or not store.has_user(username):
-            return not list(ranges)
+            return False
         permissions = store.user_permissions(Identity(username, store.revision))
-        return all(permissions.allows(READ, key, range_end) for key, range_end in ranges)
+        return permissions.allows(READ, key, range_end)
 
     def permit_user(self, identity: Identity) -> None:
         """Raise an error unless the request was made with credentials. As in etcd, they may be

@@ -11,6 +11,7 @@ import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Protocol
 
 from kvserver import errors
@@ -42,8 +43,8 @@ GATEWAY_REFUSAL: Final = (
 (spec/auth.md §6)."""
 WATCH_REVOKED: Final = "keydeck: permissions have changed; open the stream again"
 
-WatchedRanges = Callable[[], Iterable[tuple[bytes, bytes]]]
-"""Returns the key and range end of everything that a stream currently watches."""
+Restrict = Callable[[Callable[[bytes, bytes], bool]], bool]
+"""Limits a stream to the ranges that pass the given test. Returns False if the stream must end."""
 
 
 class AppliedState(Protocol):
@@ -66,7 +67,7 @@ class Access:
         self._client_cert_auth = client_cert_auth
         self._log = log
         self._tasks = CallTasks()
-        self._watching: dict[asyncio.Task[Any], tuple[AnyStream, str, WatchedRanges]] = {}
+        self._watching: dict[asyncio.Task[Any], tuple[AnyStream, str, Restrict]] = {}
         self.store.listeners.append(self._end_revoked_streams)
 
     # -- identity
@@ -196,20 +197,20 @@ class Access:
 
     # -- open watches (spec/watch.md A3)
 
-    def end_when_revoked(self, stream: AnyStream, ranges: WatchedRanges) -> None:
-        """Record the stream's user, and end the stream and the current task as soon as that user
-        may no longer read `ranges`. Raises `InvalidAuthToken`."""
+    def end_when_revoked(self, stream: AnyStream, restrict: Restrict) -> None:
+        """Record the stream's user, and call `restrict` whenever permissions change. The current
+        task ends with the stream. Raises `InvalidAuthToken`."""
         username = self.identity(stream).username
         task = asyncio.current_task()
         assert task is not None
         if task not in self._watching:
             task.add_done_callback(self._watching.pop)
-        self._watching[task] = stream, username, ranges
+        self._watching[task] = stream, username, restrict
 
     def _end_revoked_streams(self) -> None:
         """After UNAVAILABLE, clients create their watches again and keep the permitted ones."""
-        for task, (stream, username, ranges) in self._watching.items():
-            if not self.checker.may_read(username, ranges()):
+        for task, (stream, username, restrict) in self._watching.items():
+            if not restrict(partial(self.checker.may_read, username)):
                 stream.fail(errors.Code.UNAVAILABLE, WATCH_REVOKED)
                 task.cancel()
 

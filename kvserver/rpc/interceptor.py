@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
 from kvserver.auth.identity import NOBODY, Identity
-from kvserver.rpc.access import Access, WatchedRanges
+from kvserver.rpc.access import Access, Restrict
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.transport import Method, UnaryCall
 from kvserver.wire.decoding import decode_request
@@ -133,10 +133,10 @@ class Interceptor:
         """Return the user identity to put in the call's Raft entries. Raises `InvalidAuthToken`."""
         return NOBODY if self._access is None else self._access.identity(call)
 
-    def end_when_revoked(self, stream: AnyStream, ranges: WatchedRanges) -> None:
-        """End the stream when its user may no longer read `ranges`. Raises `InvalidAuthToken`."""
+    def end_when_revoked(self, stream: AnyStream, restrict: Restrict) -> None:
+        """Call `restrict` whenever permissions change. Raises `InvalidAuthToken`."""
         if self._access is not None:
-            self._access.end_when_revoked(stream, ranges)
+            self._access.end_when_revoked(stream, restrict)
 
     async def wait_for_token(self, stream: AnyStream) -> None:
         """Wait until this member has applied the Raft entry that created the auth token."""

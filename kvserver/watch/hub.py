@@ -219,12 +219,12 @@ class WatchHub:
         else:
             self._mark_unsynced(watcher, start_revision)
 
-    def cancel(self, stream: StreamState, watch_id: int) -> None:
+    def cancel(self, stream: StreamState, watch_id: int, reason: str = "") -> None:
         """End a watcher and free its id. An unknown id is ignored."""
         watcher = stream.watchers.pop(watch_id, None)
         if watcher is not None:
             self._stop(watcher)
-            response = rpc_pb2.WatchResponse(watch_id=watch_id, canceled=True)
+            response = rpc_pb2.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason)
             stream.sink.send(self.header(self.revision) + response.SerializeToString())
 
     def close(self, stream: StreamState) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final
 
-from kvserver.errors import Compacted
+from kvserver.errors import Compacted, PermissionDenied
 from kvserver.proto import rpc_pb2
 from kvserver.watch.hub import WatchHub
 from kvserver.watch.watcher import (
@@ -63,9 +63,16 @@ class WatchStream:
         elif kind == "progress_request":
             self._progress()
 
-    def ranges(self) -> Iterator[tuple[bytes, bytes]]:
-        for watcher in self.state.watchers.values():
-            yield watcher.key, watcher.end
+    def restrict(self, may_read: Callable[[bytes, bytes], bool]) -> bool:
+        """Cancel the watchers whose range may not be read. If that is all of them, return False
+        instead: the caller then ends the stream, which every client notices (spec/watch.md A3)."""
+        watchers = self.state.watchers
+        forbidden = [one.id for one in watchers.values() if not may_read(one.key, one.end)]
+        if watchers and len(forbidden) == len(watchers):
+            return False
+        for watch_id in forbidden:
+            self._hub.cancel(self.state, watch_id, PermissionDenied.message)
+        return True
 
     def resume(self) -> None:
         """Continue sending to this stream's watchers, because its output is no longer full."""

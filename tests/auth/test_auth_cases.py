@@ -306,7 +306,13 @@ def test_watches_outlast_their_token_and_end_with_their_permission(
         assert next(watch.call).events and next(observer) and b"events" in next(gateway)
         root(f"Auth/{change}", **fields)
         root("KV/Put", key=b"a/1")
-        assert_ended(watch.call)
+        if change.endswith("Permission"):  # the stream's other watch is still permitted
+            cancelled = next(watch.call)
+            assert cancelled.watch_id == 1 and "permission denied" in cancelled.cancel_reason
+            root("KV/Put", key=b"c1")
+            assert next(watch.call).events[0].kv.key == b"c1"
+        else:
+            assert_ended(watch.call)
         assert_ended(observer)
         assert b"permissions have changed" in next(gateway)
 

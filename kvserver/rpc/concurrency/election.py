@@ -162,8 +162,8 @@ class ElectionService:
         """Stream the key and value of each successive election leader until the call ends. A
         short-lived leader may be skipped. Nothing is sent while there is no leader."""
         await self._interceptor.wait_for_token(stream)
-        ranges = [(prefix, oldest_participant(prefix).range_end)]
-        self._interceptor.end_when_revoked(stream, ranges.copy)
+        end = oldest_participant(prefix).range_end
+        self._interceptor.end_when_revoked(stream, lambda may_read: may_read(prefix, end))
         while True:
             key, revision = await self._send_first(stream, prefix)
             if key:

@@ -106,7 +106,7 @@ class WatchService:
         request = await self._interceptor.parse_message(stream, rpc_pb2.WatchRequest, body)
         if not watches.state.watchers:
             with suppress(InvalidAuthToken):  # then no watch is created
-                self._interceptor.end_when_revoked(stream, watches.ranges)
+                self._interceptor.end_when_revoked(stream, watches.restrict)
         hub = self._member.hub
         began = hub.timer.now()
         watches.request(request)
