@@ -45,7 +45,7 @@ class Account(AbstractBaseUser):
         password = secrets.token_urlsafe(15)
         self.set_password(password)
         self.must_change_password = True
-        self.save()
+        self.save(update_fields=["password", "must_change_password"] if self.pk else None)
         self.grants.update(sign_in_encrypted="")
         return password
 

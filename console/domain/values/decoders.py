@@ -117,7 +117,7 @@ def visible(text: str) -> str:
     return "\r\n".join(part.translate(_shown) for part in text.split("\r\n"))
 
 
-HIDDEN = frozenset({"Cc", "Cf", "Zl", "Zp"})
+HIDDEN = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 
 
 class _Shown(dict[int, int | str]):

@@ -96,7 +96,7 @@ class AccountForm(Form):
     def save(self) -> None:
         account, data = self.account, self.cleaned_data
         account.is_admin, account.is_active = data["is_admin"], data.get("is_active", True)
-        account.save()
+        account.save(update_fields=["is_admin", "is_active"] if account.pk else None)
         if "is_active" in self.changed_data:
             _end_sessions(account)
         for cluster, field in self.grants:

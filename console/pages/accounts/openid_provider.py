@@ -19,7 +19,7 @@ from joserfc.errors import JoseError
 
 from console.domain.accounts.group_roles import EVERYBODY
 
-USER_INFO_SECONDS = 30
+REQUEST_SECONDS = 30
 
 
 class ProviderError(Exception):
@@ -48,7 +48,7 @@ def claims_of(request: HttpRequest) -> dict[str, Any]:
         needs_groups = any(rule.group != EVERYBODY for rule in settings.OIDC_ROLES)
         has_endpoint = "userinfo_endpoint" in client.load_server_metadata()
         if needs_groups and has_endpoint and settings.OIDC_GROUPS_CLAIM not in claims:
-            user_info = client.userinfo(token=token, timeout=USER_INFO_SECONDS)
+            user_info = client.userinfo(token=token)
             if user_info["sub"] != claims["sub"]:
                 raise ProviderError("the UserInfo response is for another user")
             return {**user_info, **claims}
@@ -68,7 +68,11 @@ def _registered_client(issuer: str, client_id: str, client_secret: str) -> Any:
         server_metadata_url=f"{issuer.rstrip('/')}/.well-known/openid-configuration",
         client_id=client_id,
         client_secret=client_secret,
-        client_kwargs={"scope": settings.OIDC_SCOPE, "code_challenge_method": "S256"},
+        client_kwargs={
+            "scope": settings.OIDC_SCOPE,
+            "code_challenge_method": "S256",
+            "default_timeout": REQUEST_SECONDS,
+        },
     )
 
 

@@ -83,7 +83,8 @@ def _sign_in_error(request: HttpRequest, username: str, text: str, status: int) 
 
 
 def name_of(claims: Mapping[str, Any]) -> str:
-    name = claims.get("preferred_username") or claims.get("email") or claims["sub"]
+    preferred = str(claims.get("preferred_username") or "").strip()
+    name = preferred or claims.get("email") or claims["sub"]
     return Account.normalize_username(str(name))[:150].strip()
 
 
@@ -110,7 +111,7 @@ def account_of(claims: Mapping[str, Any]) -> Account:
         if not account.is_active:
             raise NotAllowed("This account is disabled.")
         account.is_admin = access.is_admin
-        account.save()
+        account.save(update_fields=["is_admin"] if account.pk else None)
         _set_roles(account, access)
     return account
 
@@ -121,7 +122,7 @@ def _revoke_access(account: Account) -> None:
     account.grants.all().delete()
     account.is_admin = False
     account.set_unusable_password()  # a new random value, which invalidates the sessions
-    account.save()
+    account.save(update_fields=["is_admin", "password"])
 
 
 def _set_roles(account: Account, access: Access) -> None:

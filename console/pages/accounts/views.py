@@ -83,9 +83,11 @@ def password(request: HttpRequest) -> HttpResponse:
         context = {"title": "Change password", "crumbs": crumbs, "form": form}
         return render(request, "accounts/password.html", context, status=form.status)
     account = cast(Account, request.user)  # `allow` requires a signed-in user
+    # Hashing takes long enough for an admin to disable the account or reset its password.
+    unchanged = Account.objects.filter(pk=account.pk, password=account.password, is_active=True)
     account.set_password(form.cleaned_data["new"])
-    account.must_change_password = False
-    account.save()
+    if not unchanged.update(password=account.password, must_change_password=False):
+        return redirect("login")
     update_session_auth_hash(request, account)
     note(request, "change password", account.username)
     messages.success(request, "Password changed.")

@@ -107,3 +107,4 @@ def test_values_cannot_inject_markup() -> None:
     # Bidirectional overrides and control characters are escaped; they could falsify a diff.
     assert decode_text("a\u202eb\x1b[0m\tc".encode()).text == "a\\u202eb\\u001b[0m\tc"
     assert "\u202e" not in decode_json('["\u202e"]'.encode()).text
+    assert "\\ud800" in decode_json(b'["\\ud800"]').text

@@ -177,6 +177,20 @@ def test_client_address_is_taken_from_trusted_proxies_only(
     assert AuditRow.objects.get().address == seen
 
 
+@pytest.mark.parametrize("change", [{"is_active": False}, {"is_admin": True}, {"password": "!"}])
+def test_password_change_undoes_no_concurrent_change(ada, client, monkeypatch, change) -> None:
+    def hash_slowly(account: Account, password: str) -> None:
+        Account.objects.update(**change)
+        set_password(account, password)
+
+    sign_in(client)
+    set_password = Account.set_password
+    monkeypatch.setattr(Account, "set_password", hash_slowly)
+    fields = {"current": PASSWORD, "new": "another good one", "again": "another good one"}
+    assert client.post(reverse("password"), fields).status_code == 302
+    assert Account.objects.filter(pk=ada.pk, **change).exists()
+
+
 def test_password_change_ends_other_sessions(ada, client: Browser) -> None:
     other = Browser()
     sign_in(client)
