@@ -127,7 +127,13 @@ class Runner:
         self._refuse_second_writer(catalog)
         sample = source.read_sample(client)
         source.check_watch(client)
-        place = lineage.find_place(client, catalog, sample)
+        try:
+            place = lineage.find_place(client, catalog, sample)
+        except ForeignBackup:
+            if not self.policy.adopts:
+                raise
+            lineage.check_cluster_id(catalog, sample.cluster_id)
+            place = lineage.Place(catalog.next_number, reason="the cluster was replaced")
         if place.reason:
             self.progress.gaps += 1
             self._leases.give_up()

@@ -58,6 +58,8 @@ class Policy:
     """The time between two uploads of changes. The revision is sampled twice as often."""
     unobserved_seconds_max: float = 10.0
     """A longer time in which the cluster doesn't answer ends the series."""
+    adopts: bool = False
+    """Whether other data or addresses begin a new history, if the cluster ID is the target's."""
 
 
 class Progress:

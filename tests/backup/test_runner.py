@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from kvserver.auth.passwords import password_matches
 from kvserver.backup import (
@@ -49,6 +50,7 @@ from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.tools.kvutl.database import open_database
 from kvserver.tools.kvutl.main import run as kvutl
 from kvserver.tools.kvutl.maintenance import hash_history
+from kvserver.tools.operator import transfer
 from tests.backup.helpers import (
     QUICK,
     SECONDS_MAX,
@@ -303,6 +305,32 @@ def test_copy_at_another_address_is_refused(client: Client, server, target, tmp_
         assert_equal(other, read_catalog(target).find())
     with pytest.raises(ForeignBackup, match="may be a copy"):
         run_briefly(Runner(client, target, QUICK))
+
+
+@pytest.mark.parametrize("is_continuous", [True, False])
+def test_operators_backups_adopt_a_cluster_that_has_lost_writes(
+    client: Client, server, target, is_continuous: bool
+) -> None:
+    client.put("k", "lost")
+    save_snapshot(client, target)
+    server.kill()
+    shutil.rmtree(server.data_dir)
+    server.start()
+    wait_until(lambda: _writes(client), SECONDS_MAX, "the restart")
+    with pytest.raises(ForeignBackup):
+        save_snapshot(client, target)
+    if is_continuous:
+        with backing_up(client, target, adopts=True):
+            pass
+    else:
+        variables = {"ETCDCTL_ENDPOINTS": server.client_url}
+        assert (
+            not CliRunner(env=variables)
+            .invoke(transfer.save, [target.url, "d", "--keep=1"])
+            .exit_code
+        )
+    assert len(read_catalog(target).periods) == 2
+    assert_equal(client, read_catalog(target).find())
 
 
 @pytest.mark.parametrize("has_old_key", [True, False])

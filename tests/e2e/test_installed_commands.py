@@ -338,7 +338,7 @@ def test_operator_scripts_save_restore_and_convert_a_snapshot(shell: Shell) -> N
 
 def test_operator_scripts_run_and_restore_a_continuous_backup(shell: Shell) -> None:
     def on_loopback(script: str) -> str:
-        return re.sub(rf"[\d.]+:{continuous_backup.METRICS_PORT}", metrics, script)
+        return re.sub(rf"([\d.]+|\$host):{continuous_backup.METRICS_PORT}", metrics, script)
 
     metrics = f"127.0.0.1:{free_port()}"
     shell.serve("data")

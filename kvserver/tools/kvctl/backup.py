@@ -151,12 +151,14 @@ def keys_in_backup(
     help="how far back moments stay restorable (default 168h; 0: forever)",
 )
 @click.option("--listen-metrics", default="", metavar="HOST:PORT", help="serve /metrics there")
+@click.option("--adopt", is_flag=True, help="accept any cluster with the backup's cluster ID")
 def run(
     settings: CtlSettings,
     arguments: tuple[str, ...],
     snapshot_every: float,
     keep: float,
     listen_metrics: str,
+    adopt: bool,
 ) -> None:
     from kvserver.backup import Policy, Retention, Runner, open_target
 
@@ -164,7 +166,8 @@ def run(
     if snapshot_every < 1 or keep < 0:
         bad_arguments("--snapshot-every must be at least 1s, and --keep can't be negative")
     target = open_target(arguments[0])
-    runner = Runner(Connection(settings).client, target, Policy(snapshot_every, Retention(keep)))
+    policy = Policy(snapshot_every, Retention(keep), adopts=adopt)
+    runner = Runner(Connection(settings).client, target, policy)
     if listen_metrics:
         _serve_metrics(runner, listen_metrics)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")

@@ -21,7 +21,10 @@ SETTINGS = "keydeck.dev/settings"
 METRICS_PORT = 2382
 LAG_SECONDS_MAX = 60
 
-SCRIPT = f'exec kvctl backup run "$URL" --keep="$KEEP" --listen-metrics=0.0.0.0:{METRICS_PORT}'
+SCRIPT = f"""
+case "${{KUBERNETES_SERVICE_HOST-}}" in *:*) host='[::]' ;; *) host=0.0.0.0 ;; esac
+exec kvctl backup run "$URL" --keep="$KEEP" --adopt --listen-metrics="$host:{METRICS_PORT}"
+"""
 READINESS_SCRIPT = f"""
 from urllib.request import urlopen
 lines = urlopen("http://127.0.0.1:{METRICS_PORT}/metrics").read().decode().splitlines()

@@ -17,8 +17,10 @@ from typing import Any
 import click
 
 from kvserver.backup import (
+    ForeignBackup,
     Retention,
     Target,
+    adopt,
     apply_retention,
     open_target,
     read_catalog,
@@ -55,7 +57,10 @@ def save(url: str, directory: str, keep: int) -> None:
         _make_room(target, keep)
     options: Any = {name: os.environ.get(variable) for name, variable in CLIENT_OPTIONS.items()}
     with Client(os.environ["ETCDCTL_ENDPOINTS"], **options) as client:
-        name = save_snapshot(client, target).name
+        try:
+            name = save_snapshot(client, target).name
+        except ForeignBackup:  # the operator's cluster IDs are unique, so this one was recovered
+            name = adopt(client, target).name
     status = verified_status(target, name)
     if keep:
         apply_retention(target, Retention(snapshots=keep), SystemClock().wall())
