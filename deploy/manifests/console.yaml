@@ -70,7 +70,13 @@ spec:
         - name: console
           image: keydeck:0.1.0
           imagePullPolicy: IfNotPresent
-          command: [keydeck, serve, --no-member, --console-host=0.0.0.0, --console-port=8000]
+          command:
+            - sh
+            - -c
+            - |
+              case "$KUBERNETES_SERVICE_HOST" in *:*) host=:: ;; *) host=0.0.0.0 ;; esac
+              exec keydeck serve --no-member --console-host=$host --console-port=8000 "$@"
+            - keydeck
           args: ["--endpoints=https://keydeck:2379"]
           env:
             - {name: KEYDECK_ALLOWED_HOSTS, value: "localhost,127.0.0.1,[::1],keydeck-console,keydeck-console.keydeck,keydeck-console.keydeck.svc,keydeck-console.keydeck.svc.cluster.local"}

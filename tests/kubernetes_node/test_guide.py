@@ -204,6 +204,14 @@ def test_stateful_set_keeps_its_data_and_an_emptied_member_waits_to_be_replaced(
     output = shell.run("until kubectl exec keydeck-2 -- etcdctl get greeting; do sleep 2; done")
     assert output.split() == ["greeting", "hello"]
 
+    data = kubernetes.data_directory("data-keydeck-0")
+    data.rename(data.with_name("lost"))
+    kubernetes.kill_container("keydeck-0")
+    shell.run(waits.replace("keydeck-2", "keydeck-0"))
+    node.kubectl("wait", "--timeout=2m", "--for=condition=Ready=false", "pod/keydeck-0")
+    node.kubectl("wait", "--timeout=2m", "--for=condition=Ready", "pod/keydeck-1", "pod/keydeck-2")
+    assert "would stop the cluster" in node.helm(*upgrade, fails=True)
+
 
 def test_commands_in_the_notes_work_with_one_namespace_and_any_user_id(
     node: Node, shell: Shell

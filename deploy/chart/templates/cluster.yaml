@@ -13,6 +13,16 @@
 {{- if ne $installed $size }}
 {{- fail (printf "cluster.replicas must stay %s: a StatefulSet can't add or remove members. Use an EtcdCluster for that." $installed) }}
 {{- end }}
+{{- /* A StatefulSet restarts its last pod first, whatever the state of the others. */}}
+{{- $ready := list }}
+{{- range $number := until (len $members) }}
+{{- range lookup "v1" "Pod" $.Release.Namespace (printf "keydeck-%d" $number) | dig "status" "conditions" list }}
+{{- if and (eq .type "Ready") (eq .status "True") }}{{ $ready = append $ready (add1 $number | toString) }}{{ end }}
+{{- end }}
+{{- end }}
+{{- if and .Release.IsUpgrade (has $size $ready) (lt (len $ready) (len $members)) (eq (len $ready) (div (len $members) 2 | add1)) }}
+{{- fail "A member isn't ready, so restarting another one would stop the cluster. Repair it first. If it needs this change, use kubectl edit or helm rollback." }}
+{{- end }}
 {{- $peers := list }}
 {{- range until (int $cluster.replicas) }}
 {{- $peers = append $peers (printf "keydeck-%d.%s" . $domain) }}

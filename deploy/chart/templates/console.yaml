@@ -49,7 +49,13 @@ spec:
         - name: console
           image: {{ .Values.image }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
-          command: [keydeck, serve, --no-member, --console-host=0.0.0.0, --console-port=8000]
+          command:
+            - sh
+            - -c
+            - |
+              case "$KUBERNETES_SERVICE_HOST" in *:*) host=:: ;; *) host=0.0.0.0 ;; esac
+              exec keydeck serve --no-member --console-host=$host --console-port=8000 "$@"
+            - keydeck
           args: [{{ required "set console.endpoints to the client URL of a cluster" $console.endpoints | printf "--endpoints=%s" | quote }}]
           env:
             - {name: KEYDECK_ALLOWED_HOSTS, value: {{ concat $hosts $console.hosts | join "," | quote }}}

@@ -28,7 +28,7 @@ SECONDS_PER_DAY = 24 * 3600.0
     required=True,
     help="Keydeck's image, for backups, restores and conversions.",
 )
-@click.option("--listen", default="0.0.0.0", help="Address for /metrics.")
+@click.option("--listen", default="", help="Address for /metrics; default: all.")
 @click.option("--metrics-port", default=8080, show_default=True)
 @click.option(
     "--lease-seconds",
@@ -68,7 +68,8 @@ def main(
     controller = Controller(client, Settings(image, certificate_days * SECONDS_PER_DAY), clock, log)
     identity = f"{socket.gethostname()}-{os.getpid()}"
     lease = LeaderLease(client, lease_namespace, identity, lease_seconds, clock, log)
-    start_http_server(metrics_port, listen)
+    is_ipv6 = ":" in os.environ.get("KUBERNETES_SERVICE_HOST", "")
+    start_http_server(metrics_port, listen or ("::" if is_ipv6 else "0.0.0.0"))
 
     def lost() -> None:
         log.error("the lease is lost; another operator may be active")
