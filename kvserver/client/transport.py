@@ -839,7 +839,10 @@ def _after_fork_in_parent() -> None:
 def _after_fork() -> None:
     """Give a child process new connections. Inherited ones are kept: closing them hangs."""
     global _is_unusable
-    _is_unusable = forks.get(threading.get_ident(), True)
+    is_in_use = _is_unusable or any(
+        transport._shared for transport in _transports if not transport.is_closed
+    )
+    _is_unusable = forks.get(threading.get_ident(), is_in_use)  # uWSGI may call only this hook
     if any(forks.values()):
         scale_new_stacks(IN_CHILD)
     forks.clear()

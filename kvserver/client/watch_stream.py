@@ -15,7 +15,7 @@ import grpc
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import RESPONSE_DROPPED, CallFailed
 from kvserver.client.transport import REQUIRE_LEADER, Transport
-from kvserver.client.waiting import monotonic
+from kvserver.client.waiting import monotonic, run
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -26,6 +26,8 @@ sending past events (spec/watch.md W11)."""
 IDLE_SECONDS = 3.0
 """How long a stream may go without an event or a new revision before its member is probed. A
 stopped process, a hanging disk or a network that drops packets doesn't close the connection."""
+SILENT_SECONDS = 15.0
+"""After how long without any response a stream is compared with what its endpoint now answers."""
 
 _NAMES = {code.name.title().replace("_", ""): code for code in Code}
 """The status codes by the names that Go prints, such as PermissionDenied."""
@@ -70,8 +72,8 @@ class WatchStream:
         self._transport = transport
         self._probes_idle = probes_idle
         self._is_lost = False
-        self._advanced_at = monotonic()
-        self._revision = 0
+        self._advanced_at = self._heard_at = monotonic()
+        self._revision = self._member_id = 0
         self._probed_key = b"\0"
         """The key of the last watch, which the user may read."""
         self.polls_progress = False
@@ -112,6 +114,7 @@ class WatchStream:
     def __iter__(self) -> Iterator[rpc_pb2.WatchResponse]:
         try:
             for response in self._call:
+                self._heard_at, self._member_id = monotonic(), response.header.member_id
                 if response.events or response.header.revision > self._revision:
                     self._advanced_at, self._revision = monotonic(), response.header.revision
                 if response.created and self._chooses_ids:
@@ -154,12 +157,27 @@ class WatchStream:
             return True
         checked_at = self._advanced_at
         is_worse = self._transport.has_better_than(self.endpoint, self._probed_key)
-        if not is_worse or self._advanced_at != checked_at:
+        if not (is_worse or self._is_left_behind()) or self._advanced_at != checked_at:
             self._advanced_at = monotonic()
             return True
         self._is_lost = True
         self._call.cancel()
         return False
+
+    def _is_left_behind(self) -> bool:
+        """Whether progress requests go unanswered, while the endpoint leads to another member that
+        is ahead. They keep a proxy from ever ending its stream to a frozen member."""
+        if not self._progress_requests or monotonic() - self._heard_at < SILENT_SECONDS:
+            return False
+        request = rpc_pb2.RangeRequest(key=self._probed_key, count_only=True)
+        seconds = self._transport.config.connect_seconds
+        try:
+            now = run(
+                self._transport.send_to(self.endpoint, lambda s: s.kv.Range, request, seconds)
+            ).header
+        except CallFailed:
+            return False
+        return bool(now.member_id != self._member_id and now.revision > self._revision)
 
     def _call_is_active(self) -> bool:
         call = getattr(self, "_call", None)

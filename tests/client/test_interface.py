@@ -487,6 +487,16 @@ def test_master_of_uwsgi_gets_no_lock_lease_or_watch(server, key: str, monkeypat
         assert all(use() for use in uses)
 
 
+def test_child_works_if_only_its_own_fork_hook_is_called(server, key: str) -> None:
+    program = f"""
+from kvserver.client import Client, transport
+etcd = Client({server.client_url!r}, timeout_seconds=60)
+transport._after_fork()
+etcd.put({key!r}, "")
+"""
+    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
+
+
 def test_fork_waits_for_calls_of_other_threads(server, key: str) -> None:
     """The call ends only once the fork has begun, and the next one begins only after it."""
     program = f"""

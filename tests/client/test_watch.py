@@ -335,3 +335,22 @@ async def test_reader_that_never_has_to_wait_lets_other_tasks_run() -> None:
         while not other.done() and time.monotonic() < deadline:
             await watch.get()
         assert other.done()
+
+
+@pytest.mark.parametrize(
+    ("member", "revision", "ends"), [(2, 6, True), (1, 6, False), (2, 5, False)]
+)
+def test_silent_stream_ends_if_its_proxy_now_leads_to_a_member_that_is_ahead(
+    monkeypatch, member: int, revision: int, ends: bool
+) -> None:
+    now = rpc_pb2.RangeResponse(header={"member_id": member, "revision": revision})
+    transport = MagicMock(send_to=AsyncMock(return_value=now), has_better_than=lambda *_: False)
+    last = rpc_pb2.WatchResponse(header={"member_id": 1, "revision": 5})
+    transport.stream.return_value.__iter__.return_value = [last]
+    stream = WatchStream(transport, Mock(), probes_idle=True)
+    requests = transport.stream.call_args.args[2]
+    stream.request_progress()
+    assert next(requests) and list(stream)
+    monkeypatch.setattr("kvserver.client.watch_stream.monotonic", lambda: time.monotonic() + 60)
+    stream.request_progress()
+    assert (next(requests, None) is None) is ends
