@@ -50,7 +50,7 @@ cluster:
   # `helm template`, which would contain new certificates every time.
   certificate: ""
   storage: {size: 8Gi, storageClassName: ""}
-  # Flags of the server, without the leading dashes. Values are strings.
+  # Flags of the server, without the leading dashes. Values are strings, and sizes have no unit.
   options: {auto-compaction-retention: 1h, quota-backend-bytes: "4294967296"}
   resources: {requests: {cpu: 250m, memory: 512Mi}}
   # As operator.pod.
