@@ -64,11 +64,13 @@ def archive() -> Archive:
 def source(health: Health, wanted: str = "") -> Member | None:
     """Choose the member to take a snapshot from: `wanted` if given, otherwise preferably a healthy
     follower. Learners are the last choice, because they refuse snapshots before etcd 3.4.28
-    (spec/maintenance.md N6)."""
+    (spec/maintenance.md N6). Without a quorum no member catches up, so the newest is chosen."""
     rows = [row for row in health.rows if row.member.status and row.member.reached_at]
     if wanted:
         return next((row.member for row in rows if row.member.hex_id == wanted), None)
     rows.sort(key=lambda row: (row.member.is_learner, int(row.severity), row.is_leader))
+    if not health.has_quorum:
+        rows.sort(key=lambda row: (row.member.is_learner, row.raft_lag))
     return rows[0].member if rows else None
 
 

@@ -23,7 +23,9 @@ PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
 def recovery(request: ConsoleRequest) -> HttpResponse:
     health, rows = health_now(request.cluster)
     down_voters = [row for row in rows if not row.row.is_running and not row.row.member.is_learner]
-    survivor = newest_survivor(health) if health.is_quorum_lost else None
+    running = [row for row in health.rows if row.is_running and not row.member.is_learner]
+    survivors = running if health.is_quorum_lost else []
+    survivor = _newest(survivors)
     backup = (
         Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
         .order_by("-taken_at")
@@ -44,8 +46,9 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "restores": "restore" in request.GET,
         "silent": down_voters,
         "finding": health.quorum_finding,
+        "survivors": [row.member.label for row in survivors],
         "survivor": survivor,
-        "survivor_commands": _continue_from(survivor) if survivor else [],
+        "survivor_commands": _continue_from(survivor),
         "backup": backup,
         "continuous": spans[0] if continuous else None,
         "has_newer_backup": backup and not is_newer,
@@ -57,16 +60,17 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     return render(request, "members/recovery.html", context)
 
 
-def newest_survivor(health: Health) -> MemberHealth | None:
-    """Return the running voter with the most recent Raft log."""
-    running = [row for row in health.rows if row.is_running and not row.member.is_learner]
-    return min(running, key=lambda row: (row.member.status is None, row.raft_lag), default=None)
+def _newest(survivors: list[MemberHealth]) -> MemberHealth | None:
+    """Return the member with the most recent Raft log, or None if that is unknown."""
+    if len(survivors) > 1 and not all(row.member.status for row in survivors):
+        return None
+    return min(survivors, key=lambda row: row.raft_lag, default=None)
 
 
-def _continue_from(row: MemberHealth) -> list[tuple[str, str]]:
-    member = row.member
+def _continue_from(row: MemberHealth | None) -> list[tuple[str, str]]:
+    name = row.member.name if row else ""
     flags = [
-        f"--name={member.name or 'ITS-NAME'}",
+        f"--name={name or 'ITS-NAME'}",
         "--data-dir=ITS-DATA-DIRECTORY",
         "--force-new-cluster",
     ]
