@@ -13,7 +13,8 @@ from kvserver.admin.diagnosis import QUOTA_SHARE_MAX
 from kvserver.admin.observation import MemberStatus
 
 TARGET_SHARE = 0.5
-"""The share of the quota that a proposed compaction leaves in use."""
+"""The share of the quota that a proposed compaction leaves in use, unless current values need much
+of that. Then the history keeps half of the room below `QUOTA_SHARE_MAX`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,4 +85,5 @@ class Space:
         goal = SPACE_SHARE_MAX if used > SPACE_SHARE_MAX * quota else QUOTA_SHARE_MAX
         if self.current_bytes > goal * quota:
             return 0
-        return self.reclaim.revision_freeing(used - int(TARGET_SHARE * quota))
+        target = max(TARGET_SHARE * quota, (self.current_bytes + QUOTA_SHARE_MAX * quota) / 2)
+        return self.reclaim.revision_freeing(used - int(target))

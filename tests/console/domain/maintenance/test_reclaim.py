@@ -56,7 +56,7 @@ def test_compaction_estimate_lists_deleted_keys_newest_first() -> None:
     [
         (10, 5, 100, 0, False),  # defragmenting is enough
         (100, 90, 100, 52, False),  # down to half of the quota
-        (100, 30, 100, 31, False),
+        (100, 31, 100, 27, False),  # half is out of reach, and some history stays
         (100, 10, 100, 11, False),  # accepts writes again, but stays almost full
         (100, 2, 100, 0, True),
         (85, 2, 100, 0, False),
