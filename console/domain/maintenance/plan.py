@@ -29,8 +29,9 @@ class Sizes:
 
 
 def in_order(rows: Sequence[MemberHealth]) -> list[MemberHealth]:
-    """Sort members in the order of defragmentation: learners, followers, then the leader."""
-    return sorted(rows, key=lambda row: (row.is_leader, not row.member.is_learner))
+    """List the members to defragment: followers, then the leader. Learners reject the request
+    (spec/cluster.md §3.7)."""
+    return sorted((row for row in rows if not row.member.is_learner), key=lambda row: row.is_leader)
 
 
 def next_of(health: Health, waiting: Collection[int]) -> MemberHealth | None:
@@ -68,8 +69,6 @@ def problems(health: Health) -> dict[str, str]:
 
 def stops_writes(health: Health, member: Member) -> bool:
     """Whether the cluster has no quorum while this member is defragmented."""
-    if member.is_learner:
-        return False
     others = [r for r in health.rows if not r.member.is_learner and r.member.id != member.id]
     return sum(row.is_running for row in others) < health.quorum
 

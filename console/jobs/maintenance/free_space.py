@@ -36,6 +36,7 @@ HEALTH_CHECKS_MAX = 120
 HEALTH_CHECK_SECONDS = 1.0
 TEST_LEASE_SECONDS = 10
 MAKE_ROOM = "Compact more of the history, delete keys, or raise --quota-backend-bytes."
+FULL_LEARNER = "A learner can't be defragmented: promote or remove it, then run this job again."
 
 
 class Requests:
@@ -218,9 +219,11 @@ class FreeSpace(Worker):
 
     def _disarm(self) -> str:
         health = self._requests.read_health()
-        for space in _spaces(health):
-            if space.stays_full(space.sizes.size_bytes):
-                raise Stopped(f"The database is still {space.used_percent} % full. {MAKE_ROOM}")
+        for member in sorted((row.member for row in health.rows), key=lambda m: m.is_learner):
+            space = Space.of(member.status) if member.status else None
+            if space and space.stays_full(space.sizes.size_bytes):
+                advice = FULL_LEARNER if member.is_learner else MAKE_ROOM
+                raise Stopped(f"{member.label} is still {space.used_percent} % full. {advice}")
         for alarm in nospace_alarms(health):
             target = f"{alarm.kind} on {alarm.member}"
             with self._audited("disarm alarm", target, self._etcdctl.line("alarm disarm")):
@@ -230,11 +233,14 @@ class FreeSpace(Worker):
     def _test(self) -> str:
         self._requests.test_write()
         health = self._requests.read_health()
-        if any(row.is_running and not row.member.status for row in health.rows):
+        learners = {row.member.id for row in health.rows if row.member.is_learner}
+        if learners or any(row.is_running and not row.member.status for row in health.rows):
             # A member that wasn't defragmented raises the alarm when it applies the write.
             self._requests.pause(2 * HEALTH_CHECK_SECONDS)
             health = self._requests.read_health()
         if names := ", ".join(alarm.member for alarm in nospace_alarms(health)):
+            if any(alarm.member_id in learners for alarm in nospace_alarms(health)):
+                raise Stopped(f"{names} raised the alarm again. {FULL_LEARNER}")
             raise Stopped(f"{names} raised the alarm again, and must be defragmented too.")
         return "A lease was granted and revoked."
 

@@ -169,10 +169,16 @@ class SpacePlan:
         return bool(known and known.lists_all_deleted and self.revision <= known.read_to)
 
     @property
+    def learners(self) -> list[str]:
+        """The names of the members that should be defragmented too, but reject the request."""
+        rows = self.usage.health.rows if self.members and not self.is_one_member else ()
+        return [row.member.label for row in rows if row.member.is_learner]
+
+    @property
     def left_out(self) -> list[MemberHealth]:
         """The members that should be defragmented too, but don't respond."""
         rows = self.usage.health.rows if self.members and not self.is_one_member else ()
-        return [row for row in rows if row.member.status is None]
+        return [row for row in in_order(rows) if row.member.status is None]
 
     @property
     def stops_writes(self) -> bool:

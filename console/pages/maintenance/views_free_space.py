@@ -67,7 +67,7 @@ def _commands(cluster: Cluster, plan: SpacePlan) -> str:
 
 
 def _nothing_to_do(request: WriteRequest) -> HttpResponse:
-    text = "No step was chosen, or the members to defragment are not responding."
+    text = "No step was chosen, or the members to defragment are learners or don't respond."
     return plain(request, "Nothing to do", text, 409, back=page_url(request.cluster, "maintenance"))
 
 
@@ -82,6 +82,7 @@ def _start(request: WriteRequest, plan: SpacePlan, shown: dict[str, Any]) -> Htt
         "revision": plan.revision,
         "despite": shown["despite"].split(),
         "expected": {member.hex_id: after for member, _, after in plan.sizes},
+        "learners": plan.learners,
         "left_out": [member.label for member in everyone if is_for_all and member not in members],
     }
     try:

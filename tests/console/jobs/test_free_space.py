@@ -17,13 +17,15 @@ from console.domain.maintenance.plan import MemberHash, Sizes, verdict
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import worker as jobs
-from console.jobs.maintenance.free_space import space_steps
+from console.jobs.maintenance.free_space import FULL_LEARNER, space_steps
 from console.models import Account, AuditRow, Cluster, ClusterGrant, Job
+from console.monitoring.sampler import Poll
 from console.pages.maintenance.job_context import job_context
+from console.pages.maintenance.space_plan import Usage
 from kvserver.admin.diagnosis import Health
 from kvserver.admin.observation import Member, MemberStatus
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.pages import numbers, toast
+from tests.console.support.pages import numbers, states, toast
 from tests.support.observations import health_of
 
 MIB = 1024 * 1024
@@ -35,13 +37,13 @@ def status(leader: int, *, is_learner: bool = False) -> MemberStatus:
 
 @dataclass
 class FakeCluster:
-    """A fake cluster with leader 1, follower 2 and learner 3. Tests can set each member's
-    behaviour."""
+    """A fake cluster with leader 1 and followers 3 and 2. Tests can set their behaviour."""
 
     leader: int = 1
     touched: list[int] = field(default_factory=list)
     down: set[int] = field(default_factory=set)
     at: dict = field(default_factory=dict)
+    full_learner: int = 0
     pauses: int = 0
     moves: list[tuple[int, int]] = field(default_factory=list)
     meanwhile: object = None
@@ -50,11 +52,13 @@ class FakeCluster:
         if self.meanwhile:
             self.meanwhile()
             self.meanwhile = None
-        return health_of([self._member(i) for i in (1, 2, 3)])
+        return health_of([self._member(i) for i in (1, 3, 2)])
 
     def _member(self, i: int) -> Member:
-        is_learner = i == 3
+        is_learner = i == self.full_learner
         member_status = status(self.leader, is_learner=is_learner)
+        if is_learner:
+            member_status = replace(member_status, db_quota_bytes=10 * MIB)
         address = f"http://m{i}:2379"
         member = Member(i, f"m{i}", is_learner, (address,), member_status, reached_at=address)
         return replace(member, status=None, failure="gone") if i in self.down else member
@@ -110,7 +114,7 @@ def run(job: Job, fake: FakeCluster) -> dict[str, str]:
     return {step["member"]: step["state"] for step in job.steps}
 
 
-def test_learners_and_followers_are_defragmented_before_the_leader(cluster, operator, fake) -> None:
+def test_followers_are_defragmented_before_the_leader(cluster, operator, fake) -> None:
     job = start(cluster, operator, fake)
     assert set(run(job, fake).values()) == {"done"}
     assert fake.touched == [3, 2, 1]
@@ -118,8 +122,21 @@ def test_learners_and_followers_are_defragmented_before_the_leader(cluster, oper
     assert job_context(job)["freed_bytes"] == 3 * 7 * MIB
     done = AuditRow.objects.filter(outcome="done", account_name="olga")
     assert done.filter(action="defragment member").count() == 3
-    assert fake.moves == [(1, 2)]  # to a voter: a learner cannot lead
-    assert done.get(action="move leader").target == "m1 to m2"
+    assert fake.moves == [(1, 3)]
+    assert done.get(action="move leader").target == "m1 to m3"
+
+
+def test_full_learner_is_left_out_and_named(cluster, operator, fake, monkeypatch) -> None:
+    fake.full_learner = 3
+    usage = Usage(Poll(fake.read_health(), {}, {}), dict.fromkeys((1, 2, 3), 0))
+    monkeypatch.setattr(Usage, "read", lambda request: usage)
+    monkeypatch.setattr(work, "launch", lambda job: run(job, fake))
+    browser, url = browser_of(operator), reverse("free_space", args=["far"])
+    assert browser.get(url, {"member": "3"}).status_code == 409
+    assert "learner" in states(browser.get(url, {"defragment": "on"}))
+    browser.post(url, {"defragment": "on", "members": "1 2 3", "disarms": "True"})
+    assert (fake.touched, fake.moves) == ([2, 1], [(1, 2)])
+    assert Job.objects.get().detail == f"m3 is still 100 % full. {FULL_LEARNER}"
 
 
 def test_space_that_a_member_frees_itself_during_the_job_is_counted(
@@ -141,7 +158,7 @@ def test_current_leader_is_defragmented_last(cluster, operator, fake) -> None:
 def test_defragmentation_transfers_the_leadership_only_once(cluster, operator, fake) -> None:
     fake.move = lambda leader, target: fake.moves.append((leader.id, target.id))
     assert set(run(start(cluster, operator, fake), fake).values()) == {"done"}
-    assert fake.moves == [(1, 2)]
+    assert fake.moves == [(1, 3)]
     assert fake.touched == [3, 2, 1]
 
 
