@@ -7,15 +7,14 @@ target, `<connection's directory>/continuous/<number>`. Functions that read rais
 
 from __future__ import annotations
 
-from contextlib import suppress
+import threading
 from datetime import datetime
 from pathlib import Path
 
 from django.conf import settings
 
 from console.cluster_api import conversion
-from console.cluster_api.client_pool import clients
-from console.cluster_api.errors import OtherCluster
+from console.cluster_api.client_pool import CHECK_SECONDS, clients
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.records import Key
 from console.models import Cluster
@@ -36,18 +35,33 @@ def _target(directory: Path, number: int) -> backup.Target:
 
 
 class ConnectionRunner(backup.Runner):
-    """Backs up the cluster that a connection leads to, with the stored credentials."""
+    """Backs up the cluster that a connection leads to, with the stored credentials.
+
+    It has a separate client, because it discards its token after a failed call. The pages need
+    theirs while there is no quorum to issue another."""
 
     def __init__(self, cluster: Cluster, keep_days: int) -> None:
         self._directory = directory_of(cluster)
         policy = backup.Policy(retention=backup.Retention(seconds=keep_days * 86400.0))
         target = _target(self._directory, max(_numbers(self._directory), default=1))
-        self._connection = clients.connection(with_stored_user(cluster))
+        self._connection = clients.connect(with_stored_user(cluster))
         super().__init__(self._connection.client, target, policy)
 
+    def start(self) -> None:
+        threading.Thread(target=self._check_endpoints, name="backup guard", daemon=True).start()
+        super().start()
+
+    def stop(self) -> None:
+        super().stop()
+        self.client.close()
+
+    def _check_endpoints(self) -> None:
+        """Use members that have returned, and avoid addresses that now lead to another cluster."""
+        while not self.stopping.wait(CHECK_SECONDS):
+            self._connection.guard.check(CHECK_SECONDS)
+
     def _record(self) -> None:
-        with suppress(OtherCluster):  # the client's calls then fail, and are reported
-            self._connection.checked()
+        self._connection.guard.check(CHECK_SECONDS)
         super()._record()
 
     def next_target(self, refusal: backup.ForeignBackup) -> backup.Target:

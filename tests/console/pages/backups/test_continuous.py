@@ -11,7 +11,8 @@ import pytest
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api.continuous_backup import directory_of
+from console.cluster_api.client_pool import clients
+from console.cluster_api.continuous_backup import ConnectionRunner, directory_of
 from console.domain.alerts import CHECKS_MIN, LAG_MAX
 from console.domain.byte_text import show
 from console.jobs import runner
@@ -185,6 +186,25 @@ def test_runner_stops(backups, cluster, lease, event: str) -> None:
     backups.update()
     assert not thread.is_alive()
     assert len(running() - others) == (event == "days changed")
+
+
+def test_runner_does_not_share_its_token_with_the_pages(cluster) -> None:
+    backup = ConnectionRunner(cluster, keep_days=1)
+    backup.stop()
+    assert backup.client.transport is not clients.of(cluster).transport
+    assert backup.client.transport.is_closed
+
+
+def test_runner_checks_its_endpoints_while_it_records(cluster, monkeypatch) -> None:
+    monkeypatch.setattr("console.cluster_api.continuous_backup.CHECK_SECONDS", 0.01)
+    backup, checked = ConnectionRunner(cluster, keep_days=1), threading.Event()
+    monkeypatch.setattr(backup, "_record", backup.stopping.wait)
+    monkeypatch.setattr(backup._connection.guard, "check", lambda seconds: checked.set())
+    backup.start()
+    try:
+        assert checked.wait(SECONDS_MAX)
+    finally:
+        backup.stop()
 
 
 def test_failing_and_lagging_backup_alerts_until_it_works(
