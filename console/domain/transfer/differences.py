@@ -57,6 +57,12 @@ class Difference:
     def changes(self) -> list[Change]:
         return [self.change, self.origin] if self.origin else [self.change]
 
+    @property
+    def is_permanent_put(self) -> bool:
+        return self.kind in ("create", "change") and not (
+            self.change.lease or self.change.keeps_lease
+        )
+
     def with_caution(self, caution: Caution, *, when: object) -> Difference:
         return replace(self, cautions=self.cautions | caution) if when else self
 
@@ -65,10 +71,15 @@ class Difference:
 
 
 def difference(
-    wanted: Key | KeyFileEntry | None, now: Key | None, may_attach: Callable[[int], bool]
+    wanted: Key | KeyFileEntry | None,
+    now: Key | None,
+    may_attach: Callable[[int], bool],
+    *,
+    restores: bool = False,
 ) -> Difference | None:
     """Return what turns the key `now` into `wanted`, or None if they are the same. None stands for
-    a key that doesn't exist. `may_attach` says whether a lease can be used."""
+    a key that doesn't exist. `may_attach` says whether a lease can be used. With `restores`, a key
+    that was permanent loses its current lease, whose end would delete the restored value."""
     if wanted is None:
         if now is None:
             return None
@@ -79,6 +90,8 @@ def difference(
     if change is None:
         return Difference(Change(wanted.key, 0, wanted.value or b""), Caution.PERMANENT)
     lease_now = now.lease if now else 0
+    if restores and lease_now and not wanted.lease:
+        return Difference(replace(change, keeps_lease=False), Caution.LEASED)
     if now and now.value == change.value and change.lease in (0, lease_now):
         return None
     change = replace(change, keeps_lease=change.keeps_lease and bool(lease_now))

@@ -30,7 +30,6 @@ from console.domain.transfer.differences import (
     paired,
 )
 from console.jobs.transfer.plan import Expired, Plan, open_plan
-from kvserver.admin.batches import Change
 from kvserver.admin.key_files import KeyFileEntry, KeyFileError, read_entries
 from kvserver.client.key_ranges import KeyRange, after, prefix_range
 
@@ -110,7 +109,14 @@ def move_prefix(reader: Reader, plan: Plan, prefix: str, target: str) -> Differe
 
 
 def from_file(
-    reader: Reader, plan: Plan, kind: str, prefix: str, *, deletes: bool, attaches: bool
+    reader: Reader,
+    plan: Plan,
+    kind: str,
+    prefix: str,
+    *,
+    deletes: bool,
+    attaches: bool,
+    restores: bool = False,
 ) -> Differences:
     """Write the keys in the plan's source file, which are under `prefix`. With `deletes`, also
     delete the other keys under it. With `attaches`, the file's leases are of this cluster."""
@@ -123,7 +129,7 @@ def from_file(
                 if _digest(entry.key) in seen:
                     raise KeyFileError(f"line {entry.line}: duplicate key")
                 seen.add(_digest(entry.key))
-                found = difference(entry, now, may_attach)
+                found = difference(entry, now, may_attach, restores=restores)
                 yield found and found.under(name)
     if deletes:
         listed = walk(reader, prefix_range(name), 0, has_values=False)
@@ -152,7 +158,7 @@ def to_revision(
         old, now = (_versions(reader, names, at) for at in revisions)
         for key in names:
             if old[key] or deletes:
-                found = difference(old[key], now[key], may_attach)
+                found = difference(old[key], now[key], may_attach, restores=True)
                 yield found and found.under(name)
 
 
@@ -190,7 +196,10 @@ def _undone(
             old |= _versions(reader, names, before)
             now |= _versions(reader, names, 0)
         for step in block:
-            found = [_reverted(write, old[write.key], now[write.key], may_attach) for write in step]
+            found = [
+                difference(old[write.key], now[write.key], may_attach, restores=True)
+                for write in step
+            ]
             moved = now[step[0].key] if len(step) == 2 and any(found) else None
             if moved and (moves_edits or step[0].is_last(moved)):
                 back = move(moved, step[1].key, now[step[1].key])
@@ -198,15 +207,6 @@ def _undone(
             has_changed = not all(write.is_last(now[write.key]) for write in step)
             for one in found:
                 yield one and one.with_caution(Caution.CHANGED, when=has_changed)
-
-
-def _reverted(
-    write: _Write, old: Key | None, now: Key | None, may_attach: Callable[[int], bool]
-) -> Difference | None:
-    if old and now and now.lease and not old.lease and write.is_last(now):
-        # The write attached the lease, so the key must not keep it.
-        return Difference(Change(old.key, now.mod_revision, old.value), Caution.LEASED)
-    return difference(old, now, may_attach)
 
 
 def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
@@ -312,7 +312,8 @@ def _again(
     elif change.value is None:
         found = difference(None, now, may_attach)
     else:
-        found = difference(KeyFileEntry(change.key, change.value, change.lease, 0), now, may_attach)
+        wanted = KeyFileEntry(change.key, change.value, change.lease, 0)
+        found = difference(wanted, now, may_attach, restores=old.is_permanent_put)
     if found is None:
         return None
     has_changed = [one.base for one in found.changes] != [one.base for one in old.changes]

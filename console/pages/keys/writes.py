@@ -69,9 +69,12 @@ def toast(request: ConsoleRequest, verb: str, key: bytes, *, mod: int, to: int) 
 
 
 def restore_command(request: ConsoleRequest, old: Key, current: Key | None) -> str:
-    """The command that writes an old value. The key keeps its lease, or gets its old one."""
+    """The command that writes an old value. If that had a lease, the key keeps or regains one."""
     put = Put(
-        old.key, old.value or b"", 0 if current else old.lease, bool(current and current.lease)
+        old.key,
+        old.value or b"",
+        0 if current else old.lease,
+        bool(old.lease and current and current.lease),
     )
     return put_command(request, put, current.mod_revision if current else 0)
 

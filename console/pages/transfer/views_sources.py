@@ -155,7 +155,8 @@ def _copy(
     fields |= {"deletes": "on" * deletes} | ({} if is_restore else {"target": show(target)})
     kind = Job.Kind.RESTORE if is_restore else Job.Kind.COPY
     arguments = {"prefix": show(target), "deletes": deletes}
-    facts = Facts(kind, "", "from_file", arguments | {"kind": "ndjson", "attaches": is_restore})
+    of_file = {"kind": "ndjson", "attaches": is_restore, "restores": is_restore}
+    facts = Facts(kind, "", "from_file", arguments | of_file)
     facts.folder, facts.form_url = show(target), page_url(request.cluster, f"{kind}_keys", **fields)
     named, origin = show(prefix) or "all keys", request.cluster
     place, _, name = source.partition(":")

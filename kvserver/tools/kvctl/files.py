@@ -210,7 +210,8 @@ def _differing(
         response = connection.client.txn(then=[Get(entry.key) for entry in group])
         for entry, found in zip(group, response.responses, strict=True):
             kvs = found.response_range.kvs
+            if kvs and (lease := kvs[0].lease) not in (0, entry.lease):
+                result = "" if entry.lease else ", and is deleted when that ends"
+                print(f"! {one_line(entry.key)} now has the lease {lease:x}{result}")
             if not kvs or kvs[0].value != entry.value:
-                if kvs and kvs[0].lease not in (0, entry.lease):
-                    print(f"! {one_line(entry.key)} now has the lease {kvs[0].lease:x}")
                 yield entry.key, entry.value, entry.lease, kvs[0].mod_revision if kvs else 0

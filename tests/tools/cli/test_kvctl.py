@@ -183,11 +183,12 @@ def test_diff_shows_what_changed_between_revisions(done: Done) -> None:
     ]
 
 
-def test_import_names_a_key_that_has_got_a_lease(done: Done, tmp_path) -> None:
+@pytest.mark.parametrize("value", ["owner", "permanent"])
+def test_import_names_a_key_that_has_got_a_lease(done: Done, tmp_path, value: str) -> None:
     done("put", "taken/key", "permanent")
     done("export", "taken/", "-o", file := str(tmp_path / "keys"))
     lease = done("lease", "grant", "600").split()[1]
-    done("put", "taken/key", "owner", f"--lease={lease}")
+    done("put", "taken/key", value, f"--lease={lease}")
     assert f"! taken/key now has the lease {int(lease, 16):x}" in done("import", file, "--dry-run")
 
 

@@ -188,7 +188,9 @@ def test_key_is_restored_from_a_backup_file(cluster, olga, store, prefix, direct
     assert browser.get(f"{base_url}?file=x.db&key=/no/such").status_code == 404
 
 
-def test_restored_key_keeps_its_current_lease(cluster, olga, store, prefix, directory) -> None:
+def test_restored_key_keeps_a_later_lease_only_on_request(
+    cluster, olga, store, prefix, directory
+) -> None:
     store.put(prefix, b"then")
     save_snapshot(cluster, directory)
     lease = store.grant_lease(600)
@@ -196,7 +198,7 @@ def test_restored_key_keeps_its_current_lease(cluster, olga, store, prefix, dire
     browser = browser_of(olga)
     browser.post(reverse("browse_snapshot", args=["one"]), {"file": "x.db"})
     key_url = reverse("snapshot_key", args=["one"]) + f"?file=x.db&key={prefix.decode()}"
-    assert select(browser.get(key_url), "[name=lease][value=keep][checked]")
+    assert select(browser.get(key_url), "[name=lease][value=none][checked]")
     browser.post(key_url, {"base": mod, "lease": "keep"})
     assert (store.get(prefix).value, store.get(prefix).lease) == (b"then", lease)
 

@@ -70,6 +70,31 @@ def test_restore_changes_locks_only_on_request(as_editor, store, put, prefix, is
     )
 
 
+@pytest.mark.parametrize("way", ["revision", "snapshot", "second preview"])
+def test_restored_permanent_keys_outlive_a_later_lease(as_admin, store, put, prefix, way) -> None:
+    source = {"revision": put("a b", b"good")}
+    if way == "snapshot":
+        as_admin.post(reverse("save_snapshot", args=["one"]))
+        source = {"source": f"snapshot:{Snapshot.objects.get().name}"}
+    lease = store.grant_lease(3600)
+    store.put(prefix + b"a", b"good", lease)
+    store.put(prefix + b"b", b"bad", lease)
+    page = press(as_admin, ask(as_admin, "restore_keys", prefix=prefix, **source), "Include")
+    if way == "second preview":
+        store.put(prefix + b"b", b"worse", lease)
+        page = press(as_admin, follow(as_admin, apply(as_admin, page), "Preview again"), "Include")
+    apply(as_admin, page)
+    store.client.revoke_lease(lease)
+    assert values(prefix) == {b"a": b"good", b"b": b"good"}
+
+
+def test_permanent_version_is_restored_without_a_lease_by_default(as_editor, store, prefix) -> None:
+    query = {"key": show(prefix), "rev": store.put(prefix, b"good")}
+    store.put(prefix, b"bad", store.grant_lease(3600))
+    page = as_editor.get(reverse("restore_key", args=["one"]), query)
+    assert [field["value"] for field in select(page, "[name=lease][checked]")] == ["none"]
+
+
 def test_key_whose_lease_ends_after_the_preview_is_not_restored(as_editor, store, prefix) -> None:
     lease = store.grant_lease(3600)
     revision = store.put(prefix + b"lock", b"", lease)
