@@ -70,9 +70,9 @@ class ClusterCalls(Calls):
         request = rpc.AlarmRequest(action=rpc.AlarmRequest.GET)
         return await self.read(lambda s: s.maintenance.Alarm, request)
 
-    async def disarm_alarm(self, member_id: int, alarm: rpc.AlarmType | str) -> rpc.AlarmResponse:
+    async def disarm_alarm(self, member_id: int, alarm: int | str) -> rpc.AlarmResponse:
         """End a member's alarm, `NOSPACE` or `CORRUPT`. `alarms` is empty if it wasn't active."""
-        request = rpc.AlarmRequest(action="DEACTIVATE", memberID=member_id, alarm=alarm)
+        request = rpc.AlarmRequest(action="DEACTIVATE", memberID=member_id, alarm=alarm)  # type: ignore[arg-type]
         return await self.write(lambda s: s.maintenance.Alarm, request)
 
     async def downgrade(self, action: str, version: str = "") -> rpc.DowngradeResponse:

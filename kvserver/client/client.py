@@ -135,6 +135,7 @@ class Client:
 
     @property
     def config(self) -> ClientConfig:
+        """:meta private:"""
         return self.transport.config
 
     def close(self) -> None:

@@ -29,7 +29,7 @@ from kvserver.client.waiting import (
     Inbox,
     log,
     monotonic,
-    refuse_before_silent_fork,
+    require_threads,
     sleep,
 )
 from kvserver.errors import Code, NoSpace
@@ -95,7 +95,7 @@ class Session:
     attempt during an outage would leave a revocation to repeat."""
 
     def __init__(self, client: KeyCalls, ttl_seconds: int) -> None:
-        refuse_before_silent_fork()
+        require_threads()
         self.id = secrets.randbelow(2**63 - 1) + 1
         self.ttl_seconds = ttl_seconds
         self.key = b""

@@ -250,17 +250,15 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a coroutine of the client waited for something other than an Inbox")
 
 
-def refuse_before_silent_fork() -> None:
-    """Raise RuntimeError if uWSGI will fork this process without calling Python's hooks. Its
-    workers would rely on threads that they don't have."""
+def require_threads() -> None:
+    """Raise RuntimeError if uWSGI runs no threads between requests, or will fork this process. It
+    doesn't call Python's hooks, so its workers would rely on threads that they don't have."""
     uwsgi: Any = sys.modules.get("uwsgi")
-    if not hasattr(uwsgi, "worker_id") or uwsgi.opt.get("py-call-uwsgi-fork-hooks"):
+    if not hasattr(uwsgi, "worker_id"):
         return
-    if not (uwsgi.worker_id() or uwsgi.mule_id() or uwsgi.i_am_the_spooler()):
-        raise RuntimeError(
-            "a lease, lock or watch in uWSGI's master would break those of its workers: "
-            "start uWSGI with --lazy-apps or --py-call-uwsgi-fork-hooks"
-        )
+    is_forked = uwsgi.worker_id() or uwsgi.mule_id() or uwsgi.i_am_the_spooler()
+    if not (is_forked and getattr(uwsgi, "has_threads", True)):
+        raise RuntimeError("leases, locks and watches need uWSGI's --lazy-apps --enable-threads")
 
 
 def _wait_for_forks(thread: int) -> None:

@@ -14,7 +14,7 @@ from kvserver.client.waiting import (
     deadline_in,
     is_blocking,
     monotonic,
-    refuse_before_silent_fork,
+    require_threads,
     run,
 )
 from kvserver.client.watch_stream import COMPACTED
@@ -80,7 +80,7 @@ class _Watch:
 
     async def _start(self) -> ResumableWatch:
         if self._updates is None:
-            refuse_before_silent_fork()
+            require_threads()
             # This read also reports a cluster that is unreachable or denies access.
             now = await self._client.revision(self._request.key)
             if not self._request.start_revision:

@@ -476,7 +476,7 @@ assert sizes[0] == sizes[2] <= sizes[1]
 
 
 def test_master_of_uwsgi_gets_no_lock_lease_or_watch(server, key: str, monkeypatch) -> None:
-    uwsgi = SimpleNamespace(opt={}, worker_id=int, mule_id=int, i_am_the_spooler=bool)
+    uwsgi = SimpleNamespace(worker_id=int, mule_id=int, i_am_the_spooler=bool)
     monkeypatch.setitem(sys.modules, "uwsgi", uwsgi)
     with Client(server.client_url) as etcd:
         uses = etcd.lock(key).acquire, etcd.lease().acquire, lambda: etcd.watch(key)
@@ -485,6 +485,9 @@ def test_master_of_uwsgi_gets_no_lock_lease_or_watch(server, key: str, monkeypat
                 use()
         uwsgi.worker_id = lambda: 1
         assert all(use() for use in uses)
+        uwsgi.has_threads = 0
+        with pytest.raises(RuntimeError, match="--enable-threads"):
+            etcd.watch(key)
 
 
 def test_child_works_if_only_its_own_fork_hook_is_called(server, key: str) -> None:
