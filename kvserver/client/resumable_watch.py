@@ -47,6 +47,7 @@ TOKEN_PAUSE_SECONDS_MAX = 0.5
 PROGRESS_SECONDS = 2.0
 """The interval of progress requests, which advance idle watches and show that the member runs. A
 stream without watches is closed after that time."""
+SILENT_SECONDS = 15.0
 CONNECT_SECONDS = 10.0
 CHECK_SECONDS = 5.0
 DENIED_SECONDS_MAX = 30.0
@@ -290,6 +291,7 @@ class _SharedStream:
         self._trusts_progress: bool | None = None
         self._progress_responses = 0
         self._fragments = 0
+        self._silent_seconds = SILENT_SECONDS
 
     # For any thread
 
@@ -453,6 +455,7 @@ class _SharedStream:
             needs_leader=True,
             probes_idle=True,
             fragments=self._fragments,
+            silent_seconds=self._silent_seconds,
             on_tick=self._tick,
         )
         try:
@@ -474,6 +477,7 @@ class _SharedStream:
             self._transport.stream_failed(endpoint)  # it may answer probes and serve no watch
             raise
         finally:
+            self._silent_seconds = stream.silent_seconds
             stream.close()
 
     def _handle(self, response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> None:
@@ -486,6 +490,8 @@ class _SharedStream:
             # nothing about that watch. A later revision rules that out, and so does the number of
             # responses, because a request gets at most one.
             self._progress_responses += 1
+            if self.stream and not self._uncreated:  # all watches have caught up
+                self.stream.silent_seconds = SILENT_SECONDS
             revision = response.header.revision
             for watch in [*self._by_id.values()]:
                 is_later = self._progress_responses > watch.earlier_requests

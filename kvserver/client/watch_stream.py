@@ -5,6 +5,7 @@ Iterate over a `WatchStream` from one thread; `close` it from any.
 
 from __future__ import annotations
 
+import math
 import queue
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -26,8 +27,6 @@ sending past events (spec/watch.md W11)."""
 IDLE_SECONDS = 3.0
 """How long a stream may go without an event or a new revision before its member is probed. A
 stopped process, a hanging disk or a network that drops packets doesn't close the connection."""
-SILENT_SECONDS = 15.0
-"""After how long without any response a stream is compared with what its endpoint now answers."""
 
 _NAMES = {code.name.title().replace("_", ""): code for code in Code}
 """The status codes by the names that Go prints, such as PermissionDenied."""
@@ -60,6 +59,7 @@ class WatchStream:
         needs_leader: bool = False,
         probes_idle: bool = False,
         fragments: int = 0,
+        silent_seconds: float = math.inf,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
         """Open the stream. With `probes_idle`, it fails if it is idle and only other members
@@ -72,6 +72,9 @@ class WatchStream:
         self._transport = transport
         self._probes_idle = probes_idle
         self._is_lost = False
+        self.silent_seconds = silent_seconds
+        """After this time without a response, the stream is compared with what its endpoint now
+        answers. Pass it on to the next stream."""
         self._advanced_at = self._heard_at = monotonic()
         self._revision = self._member_id = 0
         self._probed_key = b"\0"
@@ -167,7 +170,7 @@ class WatchStream:
     def _is_left_behind(self) -> bool:
         """Whether progress requests go unanswered, while the endpoint leads to another member that
         is ahead. They keep a proxy from ever ending its stream to a frozen member."""
-        if not self._progress_requests or monotonic() - self._heard_at < SILENT_SECONDS:
+        if not self._progress_requests or monotonic() - self._heard_at < self.silent_seconds:
             return False
         request = rpc_pb2.RangeRequest(key=self._probed_key, count_only=True)
         seconds = self._transport.config.connect_seconds
@@ -177,7 +180,10 @@ class WatchStream:
             ).header
         except CallFailed:
             return False
-        return bool(now.member_id != self._member_id and now.revision > self._revision)
+        if now.member_id == self._member_id or now.revision <= self._revision:
+            return False
+        self.silent_seconds *= 4  # a large response may have been on its way
+        return True
 
     def _call_is_active(self) -> bool:
         call = getattr(self, "_call", None)

@@ -347,10 +347,11 @@ def test_silent_stream_ends_if_its_proxy_now_leads_to_a_member_that_is_ahead(
     transport = MagicMock(send_to=AsyncMock(return_value=now), has_better_than=lambda *_: False)
     last = rpc_pb2.WatchResponse(header={"member_id": 1, "revision": 5})
     transport.stream.return_value.__iter__.return_value = [last]
-    stream = WatchStream(transport, Mock(), probes_idle=True)
+    stream = WatchStream(transport, Mock(), probes_idle=True, silent_seconds=15)
     requests = transport.stream.call_args.args[2]
     stream.request_progress()
     assert next(requests) and list(stream)
-    monkeypatch.setattr("kvserver.client.watch_stream.monotonic", lambda: time.monotonic() + 60)
+    monkeypatch.setattr("kvserver.client.watch_stream.monotonic", lambda: stream._heard_at + 59)
     stream.request_progress()
     assert (next(requests, None) is None) is ends
+    assert not stream._is_left_behind(), "a long response gets more time at its next attempt"
