@@ -172,3 +172,14 @@ def test_campaign_with_a_missing_lease_fails(rpc_client: RpcClient) -> None:
         "etcdserver: requested lease not found",
     )
     assert rpc_client.kvs(b"none/") == {}
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_candidate_that_has_lost_its_key_does_not_win(rpc_client: RpcClient, returns: bool) -> None:
+    election = Election(rpc_client, b"lost%d" % returns)
+    first, waiting = election.campaign(0xABC, b""), election.queue(0xDEF, b"")
+    rpc_client.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=election.name + b"/def"))
+    if returns:
+        rpc_client.kv.Put(rpc_pb2.PutRequest(key=election.name + b"/def"))
+    election.resign(first.leader)
+    assert refusal(waiting.result) == NOT_LEADER

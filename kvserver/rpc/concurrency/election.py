@@ -84,7 +84,9 @@ class ElectionService:
             await self._proclaim(call, leader, request.value)
         participant = Participant(prefix, key, revision)
         async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
-            await self._queues.wait(call, participant)
+            header = await self._queues.wait(call, participant)
+        if header is None:
+            raise errors.RequestError(NOT_LEADER)
         return election_pb2.CampaignResponse(header=response.header, leader=leader)
 
     async def proclaim(

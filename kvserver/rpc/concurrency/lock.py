@@ -58,13 +58,10 @@ class LockService:
             return lock_pb2.LockResponse(header=txn_response.header, key=key)
         del txn_response, holders  # not counted while the call waits
         async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
-            await self._queues.wait(call, participant, serializable=True)
-            key_response = await self._client.range_(
-                call, rpc_pb2.RangeRequest(key=key, keys_only=True)
-            )
-        if not key_response.kvs:  # the lease has ended while its owner waited (L4)
+            header = await self._queues.wait(call, participant)
+        if header is None:
             raise errors.RequestError(SESSION_EXPIRED)
-        return lock_pb2.LockResponse(header=key_response.header, key=key)
+        return lock_pb2.LockResponse(header=header, key=key)
 
     async def unlock(
         self, call: AnyCall, request: lock_pb2.UnlockRequest

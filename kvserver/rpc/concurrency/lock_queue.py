@@ -170,20 +170,21 @@ class LockQueue:
                 text = f"keydeck: the key may still be in the queue: {error.message}"
                 raise errors.RequestError(text) from None
 
-    async def wait(
-        self, call: AnyCall, participant: Participant, *, serializable: bool = False
-    ) -> None:
+    async def wait(self, call: AnyCall, participant: Participant) -> rpc_pb2.ResponseHeader | None:
         """Wait until `participant` is first in the queue of its lock (spec/concurrency.md B3).
+        Return the header of the read that shows this, or None if it has left the queue (L4).
 
-        With `serializable`, the queue is read from this member's local state, and the caller must
-        make a linearizable read afterwards. That is safe because this member already has the
+        Only that last read is linearizable. That is safe because this member already has the
         participant's key, and therefore all older keys."""
         prefix, bound = participant.prefix, participant.revision - 1
         request = _ranked(prefix, _Range.DESCEND, max_create_revision=bound, keys_only=True)
-        request.serializable = serializable
+        request.serializable = True
         while (response := await self.client.range_(call, request)).kvs:
             key = awaited_key(prefix, response.kvs[0].key)
             await self._wait_for_deletion(key, response.header.revision)
+        own = await self.client.range_(call, _Range(key=participant.key, keys_only=True))
+        is_queued = own.kvs and own.kvs[0].create_revision == participant.revision
+        return own.header if is_queued else None
 
     async def _wait_for_deletion(self, key: bytes, revision: int) -> None:
         """Wait until `key` is deleted after `revision`, or until that revision is compacted."""

@@ -27,7 +27,7 @@ def ends_writes_with_deadline_exceeded(monkeypatch: pytest.MonkeyPatch) -> None:
 def waits_only_for_the_direct_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: a waiter that leaves the middle of the queue passes the lock to the next one."""
 
-    async def wait(self: lock_queue.LockQueue, call: Any, participant: Any, **options: Any) -> None:
+    async def wait(self: lock_queue.LockQueue, call: Any, participant: Any) -> Any:
         order = lock_queue.rpc_pb2.RangeRequest.DESCEND
         request = lock_queue._ranked(
             participant.prefix, order, max_create_revision=participant.revision - 1
@@ -35,6 +35,8 @@ def waits_only_for_the_direct_predecessor(monkeypatch: pytest.MonkeyPatch) -> No
         response = await self.client.range_(call, request)
         if response.kvs:
             await self._wait_for_deletion(response.kvs[0].key, response.header.revision)
+        own = await self.client.range_(call, lock_queue.rpc_pb2.RangeRequest(key=participant.key))
+        return own.header if own.kvs else None
 
     monkeypatch.setattr(lock_queue.LockQueue, "wait", wait)
 
