@@ -14,16 +14,19 @@ INTERVAL_SECONDS = 300.0
 class Checkpoints:
     """Schedules when the remaining TTL of each long lease is next written to the raft log."""
 
-    __slots__ = ("_heap", "_leases", "_times")
+    __slots__ = ("_heap", "_leases", "_times", "proposed")
 
     def __init__(self, leases: Mapping[int, Lease]) -> None:
         self._leases = leases
         self._heap: list[tuple[float, int]] = []
         self._times: dict[int, float] = {}
+        self.proposed: set[int] = set()
+        """The leases whose checkpoint was due, and isn't applied yet."""
 
     def clear(self) -> None:
         self._heap = []
         self._times = {}
+        self.proposed.clear()
 
     def schedule(self, lease_id: int, lease: Lease, now: float) -> None:
         """Schedule the next checkpoint of a lease, if the lease is long enough to need one."""
@@ -59,4 +62,5 @@ class Checkpoints:
             remaining = ceil(lease.deadline - now)
             if 0 < remaining < lease.ttl_seconds:
                 found.append((lease_id, remaining))
+                self.proposed.add(lease_id)
         return found

@@ -98,6 +98,8 @@ class Lessor:
 
     def checkpoint(self, lease_id: int, remaining_seconds: int, now: float) -> bool:
         """Store the remaining time of a lease. False if there is no such lease."""
+        if self._checkpoints is not None:
+            self._checkpoints.proposed.discard(lease_id)
         lease = self._leases.get(lease_id)
         if lease is None:
             return False
@@ -158,7 +160,7 @@ class Lessor:
         """Reset a lease to its full TTL and return the TTL, or 0 if there is no such lease.
 
         Return None without renewing if the lease has expired. Also return None if a remaining TTL
-        was saved for the lease (a checkpoint), which must first be cleared through raft
+        was saved or proposed (a checkpoint), which must first be cleared through raft
         (spec/lease.md K4, K10)."""
         if not self.is_primary:
             raise NotPrimary
@@ -166,6 +168,8 @@ class Lessor:
         if lease is None:
             return 0
         if lease.deadline <= now or lease.remaining_seconds:
+            return None
+        if self._checkpoints is not None and lease_id in self._checkpoints.proposed:
             return None
         ttl = lease.ttl_seconds
         deadline = lease.deadline = now + ttl

@@ -48,6 +48,14 @@ def test_number_of_lease_checkpoints_per_raft_entry_is_limited(lessor: Lessor) -
     assert len(lessor.due_checkpoints(300.0, 1000)) == 500
 
 
+def test_renewal_does_not_overtake_a_proposed_checkpoint(lessor: Lessor) -> None:
+    lessor.grant(1, 1000, 0.0)
+    assert lessor.due_checkpoints(300.0, 10)
+    assert lessor.renew(1, 300.1) is None
+    lessor.checkpoint(1, 0, 300.2)
+    assert lessor.renew(1, 300.3) == 1000
+
+
 def test_renewal_waits_until_the_checkpointed_ttl_is_cleared(lessor: Lessor) -> None:  # K10
     lessor.grant(1, 1000, 0.0)
     lessor.checkpoint(1, 700, 300.0)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
+from unittest.mock import Mock
 
 import grpc
 import grpc.aio
 import pytest
 
 from kvserver import errors
-from kvserver.apply.command import Kind
+from kvserver.apply.command import Kind, encode_command
 from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
@@ -221,10 +222,16 @@ async def test_keep_alive_waiting_for_a_revocation_is_retried_after_a_leader_cha
     client.call.cancel()
 
 
+def commit_grant(member: FakeMember, lease_id: int) -> None:
+    data = encode_command(Kind.LEASE_GRANT, rpc_pb2.LeaseGrantRequest(ID=lease_id), b"")
+    member.node.storage = Mock(slice=lambda *_: [Mock(data=data)])
+    member.node.committed += 1
+
+
 async def test_keep_alive_of_an_unknown_lease_waits_for_unapplied_entries(
     served: Served,
 ) -> None:  # K7
-    served.member.node.committed += 1
+    commit_grant(served.member, 9)
     served.member.late.append(lambda: served.lessor.grant(9, 60, served.member.clock.now))
     client = served.keep_alive()
     await client.send(9)
@@ -244,7 +251,7 @@ async def test_keep_alive_of_an_unknown_lease_does_not_wait_for_later_entries(
         waits.append(member.applied_index)
 
     monkeypatch.setattr(member, "caught_up", caught_up)
-    member.node.committed += 1
+    commit_grant(member, 9)
     client = served.keep_alive()
     await client.send(9)
     assert await client.read() == (9, 0) and len(waits) == 1

@@ -103,21 +103,24 @@ def test_lease_request_sees_a_grant_or_revoke_that_a_follower_committed_before_t
         assert (left.TTL == -1) is is_revoked
 
 
-@pytest.mark.parametrize("write", [put(b"v"), rpc.LeaseRevokeRequest(ID=2)], ids=["put", "revoke"])
+@pytest.mark.parametrize(
+    "write", [put(b"v"), rpc.LeaseRevokeRequest(ID=2**40)], ids=["put", "revoke"]
+)
 @pytest.mark.parametrize("is_forwarded", [False, True])
 def test_renewal_does_not_wait_for_the_commit_of_an_unrelated_write(
     make: Make, write: Any, is_forwarded: bool
 ) -> None:
     scripted = make()
     leader = scripted.leader
-    for lease_id in (1, 2):
+    for lease_id in (7654321, 2**40):
         scripted.ask(leader.name, rpc.LeaseGrantRequest(ID=lease_id, TTL=60))
     scripted.run(1.0)
     ask_with_only_an_early_commit_hint(scripted, scripted.followers[0], write)
     receiver = scripted.followers[1] if is_forwarded else leader
-    answers, node = scripted.renew(receiver.name, 1), leader.core.member.node
-    scripted.until(lambda: bool(answers))
-    assert answers == [60] and node.committed < node.observable_commit_index
+    answers, node = scripted.renew(receiver.name, 7654321), leader.core.member.node
+    unknown = scripted.renew(receiver.name, 12345678)
+    scripted.until(lambda: bool(answers and unknown))
+    assert answers + unknown == [60, 0] and node.committed < node.observable_commit_index
 
 
 def test_follower_next_to_an_old_etcd_accepts_a_revision_that_it_has_not_applied(

@@ -32,6 +32,7 @@ class FakeNode:
 
     committed = 5
     early_commit_index = 0
+    storage: Any = None
 
     @property
     def observable_commit_index(self) -> int:

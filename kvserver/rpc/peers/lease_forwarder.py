@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -19,6 +20,7 @@ from kvserver.rafthttp.network import PeerNetwork
 
 M = TypeVar("M", bound=Message)
 PROTOBUF: Final = {"Content-Type": "application/protobuf"}
+LEADERLESS_SECONDS: Final = 1.0
 RENEW: Final = "/leases"
 
 
@@ -67,6 +69,11 @@ class LeaseForwarder:
                     raise errors.Timeout if member.leader else errors.NoLeader
                 for member_id in [member_id for member_id in attempts if member_id not in targets]:
                     attempts.pop(member_id).cancel()
+                if targets == [member.leader] == [0]:  # polling would slow the election down
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(LEADERLESS_SECONDS):
+                            await member.leader_known()
+                    continue
                 for member_id in targets:
                     if member_id not in attempts:
                         request = self._request_from(member_id, path, body)

@@ -31,8 +31,6 @@ APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 RENEWALS_PER_BATCH_MAX: Final = 128
 """Maximum number of keep-alives of a stream that are checked and answered together."""
 LISTED_PER_STEP: Final = 500
-REVOCATION_TAG: Final = bytes([Kind.LEASE_REVOKE << 3 | 2])
-"""The first byte of a Raft entry that revokes a lease (spec/raft-wire.md §3)."""
 
 Authorize = Callable[[AnyCall | AnyStream, str, Sequence[bytes]], None]
 """A function that checks whether a caller may "read" or "write" the keys of a lease, and raises
@@ -212,7 +210,7 @@ class LeaseService:
             self._member.lessor.is_primary
             and (self._authorize is None or self._interceptor.is_auth_disabled)
             and self._member.is_active_leader(now)
-            and not self._may_lack_revocation()
+            and not self._is_pending(Kind.LEASE_REVOKE, 0, self._member.node.committed)
             and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
         )
 
@@ -255,7 +253,8 @@ class LeaseService:
         lease doesn't exist. Return None if this member isn't sure that it is the leader."""
         member = self._member
         lessor = member.lessor
-        if self._may_lack_revocation(lease_id):  # another member may have seen the lease's end
+        # Another member may have seen the lease's end.
+        if self._is_pending(Kind.LEASE_REVOKE, lease_id, member.node.committed):
             with suppress(errors.RequestError):
                 await self._wait_until_applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
@@ -271,8 +270,10 @@ class LeaseService:
                 return ttl
             if ttl is None:
                 await self._wait_until_renewable(lease_id)
-            elif member.applied_index < known_index and self._is_behind():
-                await self._wait_until_applied()  # these entries may grant it (K7)
+            elif member.applied_index < known_index and self._is_pending(
+                Kind.LEASE_GRANT, lease_id, member.applied_index
+            ):
+                await self._wait_until_applied()  # K7
             else:
                 return 0
         return None
@@ -317,16 +318,17 @@ class LeaseService:
         """Whether the cluster may have committed Raft entries that this member hasn't applied."""
         return bool(self._member.node.observable_commit_index > self._member.applied_index)
 
-    def _may_lack_revocation(self, lease_id: int = 0) -> bool:
-        """Whether a follower may know before this leader that the revocation of a lease, or with 0
-        of any lease, is committed. Other entries must not delay renewals: those of one stream would
-        wait one after the other, until their leases expire."""
+    def _is_pending(self, kind: Kind, lease_id: int, after: int) -> bool:
+        """Whether a grant or revocation of a lease, or with 0 of any lease, may have been committed
+        after the Raft index `after`. Other entries must not delay renewals: those of one stream
+        would wait one after the other, until their leases expire."""
         node = self._member.node
-        if node.observable_commit_index <= node.committed:
+        if node.observable_commit_index <= after:
             return False
-        request = rpc_pb2.LeaseRevokeRequest(ID=lease_id).SerializeToString()
-        entries = node.storage.slice(node.committed + 1, node.observable_commit_index)
-        return any(e.data.startswith(REVOCATION_TAG) and request in e.data for e in entries)
+        tag = bytes([kind << 3 | 2])  # spec/raft-wire.md §3
+        encoded_id = rpc_pb2.LeaseRevokeRequest(ID=lease_id).SerializeToString()[1:]
+        entries = node.storage.slice(after + 1, node.observable_commit_index)
+        return any(entry.data.startswith(tag) and encoded_id in entry.data for entry in entries)
 
     def _permit(self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]) -> None:
         if self._authorize is not None:
