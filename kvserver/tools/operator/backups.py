@@ -51,6 +51,13 @@ def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -
     status = cluster.get("status") or {}
     if not (_followers_first(status) and status.get("clusterID")):
         raise Unfinished(PENDING, f"Waiting for a healthy member of {name}")
+    metadata = backup["metadata"]
+    if spec.backup and (cluster_id := (metadata.get("labels") or {}).get(SCHEDULED)):
+        # Copies of old objects have no status. Their snapshots would displace the old files.
+        created = datetime.fromisoformat(metadata["creationTimestamp"]).timestamp()
+        due = _due_name(name, cluster_id, spec.backup.schedule, created)
+        if cluster_id != status["clusterID"] or metadata["name"] < due:
+            raise Unfinished(FAILED, "Its time has passed; the files of earlier runs are unchanged")
     tasks.start(objects, backup, spec, backup_task(objects, backup, spec, status))
 
 
@@ -112,9 +119,8 @@ def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) ->
     spec = ClusterSpec.parse(cluster)
     if spec.backup is None or spec.is_paused or spec.replicas == 0:
         return
-    due, _ = last_due(spec.backup.schedule, now)
     labels, found = _labels(cluster), scheduled_backups(objects, cluster)
-    name = f"{spec.name}-{labels[SCHEDULED][:6]}-{due:%Y%m%d-%H%M}"
+    name = _due_name(spec.name, labels[SCHEDULED], spec.backup.schedule, now)
     if labels[SCHEDULED] and name not in {existing.metadata.name for existing in found}:
         objects.create(
             {
@@ -126,6 +132,10 @@ def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) ->
         )
     for old in expired(found, spec.backup.keep):
         objects.delete(EtcdBackup, old)
+
+
+def _due_name(cluster: str, cluster_id: str, schedule: str, now: float) -> str:
+    return f"{cluster}-{cluster_id[:6]}-{last_due(schedule, now)[0]:%Y%m%d-%H%M}"
 
 
 def scheduled_backups(objects: Objects, cluster: Mapping[str, Any]) -> list[Any]:

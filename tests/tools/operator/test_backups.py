@@ -98,6 +98,17 @@ def test_new_or_restored_cluster_takes_its_first_scheduled_backup_at_once() -> N
         assert len(api.names("EtcdBackup")) == count
 
 
+@pytest.mark.parametrize(("cluster_id", "year"), [(HEALTHY["clusterID"], 1960), ("01d", 2999)])
+def test_copy_of_an_earlier_scheduled_backup_does_not_run(cluster_id: str, year: int) -> None:
+    api = with_target()
+    api.add_cluster("c", HEALTHY, backup={"schedule": "0 0 29 2 *", "target": TARGET})
+    name, spec = f"c-{cluster_id[:6]}-{year}0229-0000", {"cluster": "c", "target": TARGET}
+    api.add("EtcdBackup", name, {backups.SCHEDULED: cluster_id}, spec=spec)
+    api.reconcile_requests()
+    api.reconcile_requests()
+    assert api.status("EtcdBackup", name)["phase"] == "Failed" and len(api.names("Pod")) == 1
+
+
 def pod_of(request: str, target: Any = TARGET, **spec: Any) -> Any:
     api = with_target()
     api.add("Secret", "s3", {FOR_BACKUPS: "true"})
