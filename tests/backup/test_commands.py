@@ -146,6 +146,10 @@ def test_download_writes_a_private_snapshot_file(client: Client, tmp_path: Path)
         ("get k --backup=backup --at=soonish", "'soonish' is not a time"),
         ("get k --backup=backup --at=now --rev=2", "choose a time or a revision, not both"),
         ("snapshot restore backup --rev=99999", "is not in the backup, which ends at revision"),
+        (
+            "snapshot restore backup --initial-cluster=default=http://localhost:2380,b=http://b:1",
+            "all members must restore the same file",
+        ),
         ("snapshot restore file --rev=2", "--at and --rev need a continuous backup"),
         ("snapshot restore backup --data-dir=backup", 'data-dir "backup" not empty'),
     ],

@@ -143,6 +143,11 @@ def restore(
             write(path, skip_hash_check=skip_hash_check)
         print(f"restored {path} to {root}", file=sys.stderr)
         return _warn_of_growth(os.path.getsize(path), target)
+    if len(cluster.peer_urls) > 1:  # even one revision can differ in TTLs and passwords
+        raise CommandFailed(
+            "all members must restore the same file: write one with "
+            "`kvctl backup download URL FILE`, and copy it to each of them"
+        )
     moment = find_moment(path, at, rev, history)
     with snapshot_file(moment, drops_history=mark_compacted) as (file, restored):
         with unwinding_on_signals():
