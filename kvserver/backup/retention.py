@@ -8,10 +8,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from kvserver.backup import format
-from kvserver.backup.catalog import Catalog, Series, catalog_of, read_catalog
-from kvserver.backup.errors import NotRestorable
+from kvserver.backup.catalog import Catalog, Period, Series, catalog_of, read_catalog
+from kvserver.backup.errors import Damaged, NotRestorable
 from kvserver.backup.format import StoredSnapshot, UsersFile, time_text
+from kvserver.backup.restore import open_state
 from kvserver.backup.target import PARTIAL, Target
+from kvserver.errors import BackupError
 
 ABANDONED_SECONDS = 86400.0
 """The age at which a series without a snapshot is deleted. Until then, its first snapshot may still
@@ -19,6 +21,9 @@ be on its way."""
 STOPPED_SECONDS = 60.0
 
 log = logging.getLogger(__name__)
+
+_damaged: set[StoredSnapshot] = set()
+"""Snapshots that aren't downloaded again, because retention may run every minute."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +68,19 @@ def _held_histories(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[i
     return held
 
 
+def _has_intact_end(period: Period) -> bool:
+    if (last := period.snapshots[-1]) in _damaged:
+        return False
+    try:
+        with open_state(period.at_revision(last.revision)):
+            return True
+    except (BackupError, OSError) as error:
+        log.warning("nothing of history %d is deleted: %s", period.history, error)
+        if isinstance(error, Damaged):
+            _damaged.add(last)
+        return False
+
+
 def apply_retention(
     target: Target, retention: Retention, now: float, count_max: int | None = None
 ) -> list[StoredSnapshot]:
@@ -80,11 +98,17 @@ def apply_retention(
         ends = [*(s.name for s in period.snapshots[1:]), period.series[-1].name]
         needed |= {s for s, end in zip(period.snapshots, ends, strict=True) if is_recent(end)}
     needed &= set(catalog.snapshots[-retention.snapshots :])
-    needed.update({period.history: period.snapshots[-1] for period in catalog.periods}.values())
+    last_periods = {period.history: period for period in catalog.periods}
+    needed.update(period.snapshots[-1] for period in last_periods.values())
     held = _held_histories(catalog, is_recent)
     old = [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
-    for history in held & {format.history_of(snapshot.series) for snapshot in old}:
+    expiring = {format.history_of(snapshot.series) for snapshot in old}
+    for history in held & expiring:
         log.warning("nothing of history %d is deleted, because an object is missing", history)
+    for ended in list(last_periods.values())[:-1]:
+        is_single = not ended.series[-1].origin  # a runner must free a full disk without downloads
+        if ended.history in expiring and is_single and not _has_intact_end(ended):
+            held.add(ended.history)
     old = [s for s in old if format.history_of(s.series) not in held][:count_max]
     for snapshot in old:
         target.delete(snapshot.name)

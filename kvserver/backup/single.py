@@ -63,7 +63,7 @@ def _store(
         found = compare(snapshot, file, period, period.last_revision, every)
         if found.differs:
             check_restored(catalog, snapshot, file, found, sample, every)
-        elif not found.has_new_log:
+        elif not (found.has_new_log or found.is_damaged):
             history = period.history
     file.seek(0)
     snapshot = replace(snapshot, series=format.new_series(number, history, cluster_id))

@@ -825,6 +825,17 @@ def test_last_snapshot_before_a_restore_is_kept_if_lost_keys_look_deleted(target
     assert [snapshot.revision for snapshot in read_catalog(target).snapshots] == [last, newest]
 
 
+def test_snapshots_before_a_damaged_one_are_kept(client: Client, target) -> None:
+    first, intact, damaged = (save_snapshot(client, target) for _ in range(3))
+    Path(target.url, damaged.name).write_bytes(bytes(damaged.size_bytes))
+    expired, _ = (save_snapshot(client, target) for _ in range(2))
+    for deleted in [expired], []:
+        assert apply_retention(target, Retention(snapshots=1), time.time()) == deleted
+    target.delete(damaged.name)
+    assert apply_retention(target, Retention(snapshots=1), time.time()) == [first]
+    assert intact in read_catalog(target).snapshots
+
+
 def test_restored_cluster_with_equal_keys_gets_its_own_passwords(target, tmp_path) -> None:
     with (
         running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
