@@ -6,7 +6,7 @@ import math
 import os
 import threading
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import BinaryIO
@@ -16,7 +16,8 @@ from kvserver.backup.errors import Damaged
 from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.recording import Recording, Sample
 from kvserver.backup.target import temporary_file
-from kvserver.client import Client, Compacted
+from kvserver.client import CallFailed, Client, Compacted
+from kvserver.client.config import Endpoint
 from kvserver.client.key_ranges import FROM_NUL
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.watch_stream import (
@@ -35,7 +36,10 @@ from kvserver.storage.mvcc.revision import main_of
 
 WATCH_BYTES_MAX = 64 * 1024 * 1024
 DOWNLOAD_SECONDS = 86400.0
-"""A download that stalls fails much sooner."""
+STALL_SECONDS = 300.0
+"""The longest wait for a chunk of a snapshot. A member whose disk hangs still answers pings."""
+PREPARED_BYTES_PER_SECOND_MIN = 1_000_000
+"""Keydeck reads its whole database before the first chunk, which therefore gets more time."""
 
 clock = SystemClock()
 
@@ -145,22 +149,45 @@ def download(
     It has its own connection: on a slow link, samples would wait behind its data. `on_data` gets
     the Unix time of each chunk."""
     endpoint = next(client.transport.reachable_endpoints())
-    with temporary_file() as file, Client(client.config) as own:
-        chunks = SnapshotDownload(own.transport, endpoint, DOWNLOAD_SECONDS)
+    with temporary_file() as file:
         time = 0.0
-        try:
+        with closing(_chunks(client, endpoint)) as chunks:
             for chunk in chunks:
                 time = time or clock.wall()  # the snapshot has no later change
                 if cancelled.is_set():
                     raise BackupError("the snapshot was cancelled")
                 on_data(clock.wall())
                 file.write(chunk)
-        finally:
-            chunks.cancel()
         snapshot = describe(file, series, index, time)
         if snapshot.revision < revision_min:
             raise BackupError(f"the snapshot of {endpoint} is behind the cluster")
         yield snapshot, file
+
+
+def _chunks(client: Client, endpoint: Endpoint) -> Generator[bytes, None, None]:
+    """Yield a member's snapshot. After a stall, `client` prefers another member."""
+    due = client.status().dbSize / PREPARED_BYTES_PER_SECOND_MIN + clock.monotonic()
+    has_ended, has_stalled = threading.Event(), threading.Event()
+
+    def close_if_stalled() -> None:
+        while not has_ended.wait(STALL_SECONDS / 10):
+            if clock.monotonic() - due > STALL_SECONDS:
+                has_stalled.set()
+                return own.close()
+
+    with Client(client.config) as own:
+        threading.Thread(target=close_if_stalled, name="backup_stall", daemon=True).start()
+        try:
+            for chunk in SnapshotDownload(own.transport, endpoint, DOWNLOAD_SECONDS):
+                due = clock.monotonic()
+                yield chunk
+        except CallFailed:
+            if not has_stalled.is_set():
+                raise
+            client.transport.stream_failed(endpoint)
+            raise BackupError(f"the snapshot of {endpoint} has stalled") from None
+        finally:
+            has_ended.set()
 
 
 def describe(file: BinaryIO, series: str, index: int, time: float) -> StoredSnapshot:

@@ -1,4 +1,4 @@
-"""Slow and private object stores, a full TMPDIR, and restores that are interrupted."""
+"""Slow and private object stores, a stalled member, a full TMPDIR, and interrupted restores."""
 
 from __future__ import annotations
 
@@ -10,14 +10,22 @@ import ssl
 import tempfile
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
+import grpc
 import pytest
 
-from kvserver.backup import TargetError, bucket, open_target, target
+from kvserver.backup import TargetError, bucket, open_target, source, target
+from kvserver.client import Client
+from kvserver.client.config import ClientConfig
+from kvserver.errors import BackupError
+from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from kvserver.storage.bbolt import restore
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.backup.helpers import write_series
@@ -94,6 +102,42 @@ def test_tls_failures_are_named_and_a_private_ca_is_trusted(tmp_path: Path, monk
         upload(f"s3://bucket?endpoint=https://127.0.0.1:{port}")
         with pytest.raises(TargetError, match=r"its certificate is invalid \(NotValidForName\)"):
             upload(f"s3://bucket?endpoint=https://localhost:{port}")
+
+
+@pytest.mark.parametrize("chunks", [0, 1])
+def test_stalled_snapshot_is_given_up(monkeypatch, request, chunks: int) -> None:
+    now, failed = [0.0], []
+
+    def stall(*_: object) -> None:
+        now[0] += 1
+
+    class Stalling(rpc_pb2_grpc.MaintenanceServicer):
+        def Status(self, *_):
+            return rpc_pb2.StatusResponse()
+
+        def Snapshot(self, _, context):
+            context.add_callback((ended := threading.Event()).set)
+            if chunks:
+                yield rpc_pb2.SnapshotResponse(blob=b"x", remaining_bytes=1)
+            else:
+                stall()
+            ended.wait()
+
+    server = grpc.server(ThreadPoolExecutor())
+    rpc_pb2_grpc.add_MaintenanceServicer_to_server(Stalling(), server)
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    server.start()
+    request.addfinalizer(lambda: server.stop(None))
+    monkeypatch.setattr(source, "STALL_SECONDS", 0.1)
+    monkeypatch.setattr(source, "clock", SimpleNamespace(monotonic=lambda: now[0], wall=float))
+    with Client(
+        replace(ClientConfig.of(address, timeout_seconds=60), connect_seconds=60)
+    ) as client:
+        monkeypatch.setattr(client.transport, "stream_failed", failed.append)
+        download = source.download(client, "", 0, 0, threading.Event(), stall)
+        with pytest.raises(BackupError, match=f"{address} has stalled"), download:
+            pass
+        assert failed == [*client.config.endpoints]
 
 
 @pytest.fixture
