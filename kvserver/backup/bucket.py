@@ -63,25 +63,26 @@ class Bucket:
                     url, config=config, client_options=client | more, retry_config=RETRIES
                 )
             )
-            self._store = self._open()
+            self._store = self._lister = self._open()
             self._reader = from_url(
                 url, config=config, client_options=client, retry_config=READ_RETRIES
             )
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         with self._explained("read"):
-            for page in self._store.list(folder, offset=after or None):
+            for page in self._lister.list(folder, offset=after or None):
                 yield from ((found["path"], found["size"]) for found in page)
 
     def read(self, name: str, file: BinaryIO) -> None:
         file.writelines(self._chunks(name))
 
     def _chunks(self, name: str) -> Iterator[Any]:
-        with self._explained("read"):
+        with self._explained(f"read {name} in"):
             try:
                 yield from self._reader.get(name).stream()
             except FileNotFoundError:
                 raise Damaged(f"{name} is missing in {self.url}") from None
+        self._lister = self._reader  # the URL is right, and a failure would now waste a download
 
     def write(self, name: str, file: BinaryIO) -> None:
         size = file.seek(0, os.SEEK_END)

@@ -40,10 +40,11 @@ class SlowStore(BaseHTTPRequestHandler):
     statuses = itertools.cycle([503, 503, 503, 200])
 
     def do_GET(self) -> None:
-        self.send_response(next(self.statuses))
-        self.send_header("Content-Length", "1")
+        body = b"<ListBucketResult/>" if "list-type" in self.path else b"x"
+        self.send_response(403 if "archived" in self.path else next(self.statuses))
+        self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        self.wfile.write(b"x")
+        self.wfile.write(body)
 
     def do_PUT(self) -> None:
         size = int(self.headers["Content-Length"])
@@ -84,7 +85,15 @@ def test_download_outlasts_a_busy_store(monkeypatch) -> None:
     with slow_store() as port:
         store = open_target(f"s3://bucket?endpoint=http://127.0.0.1:{port}", WRITER)
         store.read("name", file := io.BytesIO())
+        assert list(store.list("users")) == []
     assert file.getvalue() == b"x"
+
+
+def test_unreadable_object_is_named() -> None:
+    with slow_store() as port:
+        store = open_target(f"s3://bucket?endpoint=http://127.0.0.1:{port}", WRITER)
+        with pytest.raises(TargetError, match="can't read archived in s3://bucket"):
+            store.read("archived", io.BytesIO())
 
 
 def test_tls_failures_are_named_and_a_private_ca_is_trusted(tmp_path: Path, monkeypatch) -> None:
