@@ -171,7 +171,7 @@ spec:
         - {name: peer-tls, secret: {secretName: keydeck-peer-tls, defaultMode: 0440}}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    - metadata: {name: data, annotations: {keydeck.dev/members: "3"}}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 8Gi}}

@@ -188,6 +188,8 @@ def test_stateful_set_keeps_its_data_and_an_emptied_member_waits_to_be_replaced(
     assert node.kubectl(*certificate) == before
 
     node.helm("uninstall", "keydeck", "--wait", "--cascade=foreground")
+    resized = "--set=cluster.enabled=true,cluster.replicas=5"
+    assert "must stay 3" in node.helm("install", "keydeck", "deploy/chart", resized, fails=True)
     shell.run(install)  # which repeats the request to found a cluster
     assert node.kubectl(*certificate) == before
     get = "etcdctl get greeting --endpoints=https://keydeck:2379"

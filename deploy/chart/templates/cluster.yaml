@@ -9,7 +9,8 @@
 {{- $members = append $members (printf "keydeck-%d=https://keydeck-%d.%s:2380" . . $domain) }}
 {{- end }}
 {{- $size := toString (len $members) }}
-{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace "keydeck" | dig "metadata" "annotations" "keydeck.dev/members" $size }}
+{{- $earlier := or (lookup "apps/v1" "StatefulSet" .Release.Namespace "keydeck") (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "data-keydeck-0") }}
+{{- $installed := $earlier | dig "metadata" "annotations" "keydeck.dev/members" $size }}
 {{- if ne $installed $size }}
 {{- fail (printf "cluster.replicas must stay %s: a StatefulSet can't add or remove members. Use an EtcdCluster for that." $installed) }}
 {{- end }}
@@ -21,7 +22,7 @@
 {{- end }}
 {{- end }}
 {{- if and .Release.IsUpgrade (has $size $ready) (lt (len $ready) (len $members)) (eq (len $ready) (div (len $members) 2 | add1)) }}
-{{- fail "A member isn't ready, so restarting another one would stop the cluster. Repair it first. If it needs this change, use kubectl edit or helm rollback." }}
+{{- fail "A member isn't ready, so restarting another one would stop the cluster. Repair it first." }}
 {{- end }}
 {{- $peers := list }}
 {{- range until (int $cluster.replicas) }}
@@ -182,7 +183,7 @@ spec:
         - {name: peer-tls, secret: {secretName: {{ $secret }}-peer-tls, defaultMode: 0440}}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    - metadata: {name: data, annotations: {keydeck.dev/members: {{ quote $size }}}}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with $cluster.storage.storageClassName }}

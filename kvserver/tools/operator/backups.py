@@ -52,11 +52,11 @@ def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -
     if not (_followers_first(status) and status.get("clusterID")):
         raise Unfinished(PENDING, f"Waiting for a healthy member of {name}")
     metadata = backup["metadata"]
-    if spec.backup and (cluster_id := (metadata.get("labels") or {}).get(SCHEDULED)):
+    if cluster_id := (metadata.get("labels") or {}).get(SCHEDULED):
         # Copies of old objects have no status. Their snapshots would displace the old files.
         created = datetime.fromisoformat(metadata["creationTimestamp"]).timestamp()
-        due = _due_name(name, cluster_id, spec.backup.schedule, created)
-        if cluster_id != status["clusterID"] or metadata["name"] < due:
+        due = _due_name(name, cluster_id, spec.backup.schedule, created) if spec.backup else ""
+        if not due or cluster_id != status["clusterID"] or metadata["name"] < due:
             raise Unfinished(FAILED, "Its time has passed; the files of earlier runs are unchanged")
     tasks.start(objects, backup, spec, backup_task(objects, backup, spec, status))
 

@@ -107,6 +107,9 @@ def test_copy_of_an_earlier_scheduled_backup_does_not_run(cluster_id: str, year:
     api.reconcile_requests()
     api.reconcile_requests()
     assert api.status("EtcdBackup", name)["phase"] == "Failed" and len(api.names("Pod")) == 1
+    del api.stored["EtcdCluster", "c"]["spec"]["backup"], api.stored["EtcdBackup", name]["status"]
+    api.reconcile_requests()
+    assert api.status("EtcdBackup", name)["phase"] == "Failed"
 
 
 def pod_of(request: str, target: Any = TARGET, **spec: Any) -> Any:
