@@ -73,10 +73,10 @@ class WatchStream:
         self._probes_idle = probes_idle
         self._is_lost = False
         self.silent_seconds = silent_seconds
-        """After this time without a response, the stream is compared with what its endpoint now
-        answers. Pass it on to the next stream."""
-        self._advanced_at = self._heard_at = monotonic()
-        self._revision = self._member_id = 0
+        """The interval at which a stream that doesn't advance is compared with a read at its
+        endpoint. Pass it on to the next stream."""
+        self._advanced_at = self._compared_at = monotonic()
+        self._revision = self._member_id = self._times_behind = 0
         self._probed_key = b"\0"
         """The key of the last watch, which the user may read."""
         self.polls_progress = False
@@ -117,12 +117,14 @@ class WatchStream:
     def __iter__(self) -> Iterator[rpc_pb2.WatchResponse]:
         try:
             for response in self._call:
-                self._heard_at, self._member_id = monotonic(), response.header.member_id
                 if response.events or response.header.revision > self._revision:
                     self._advanced_at, self._revision = monotonic(), response.header.revision
+                    self._member_id, self._times_behind = response.header.member_id, 0
+                    self._compared_at = math.inf  # a slow reader isn't the member's fault
                 if response.created and self._chooses_ids:
                     self._check_id(response)
                 yield response
+                self._compared_at = min(self._compared_at, monotonic())
         except grpc.RpcError as error:
             if self._is_lost:
                 text = "the member does not answer any more"
@@ -168,10 +170,11 @@ class WatchStream:
         return False
 
     def _is_left_behind(self) -> bool:
-        """Whether progress requests go unanswered, while the endpoint leads to another member that
-        is ahead. They keep a proxy from ever ending its stream to a frozen member."""
-        if not self._progress_requests or monotonic() - self._heard_at < self.silent_seconds:
+        """Whether the stream stays behind its endpoint's revision despite progress requests. Those
+        keep a proxy from ever ending its stream to a failed member."""
+        if not self._progress_requests or monotonic() - self._compared_at < self.silent_seconds:
             return False
+        self._compared_at = monotonic()
         request = rpc_pb2.RangeRequest(key=self._probed_key, count_only=True)
         seconds = self._transport.config.connect_seconds
         try:
@@ -180,7 +183,8 @@ class WatchStream:
             ).header
         except CallFailed:
             return False
-        if now.member_id == self._member_id or now.revision <= self._revision:
+        self._times_behind += now.revision > self._revision
+        if self._times_behind < (4 if now.member_id == self._member_id else 2):
             return False
         self.silent_seconds *= 4  # a large response may have been on its way
         return True

@@ -338,20 +338,27 @@ async def test_reader_that_never_has_to_wait_lets_other_tasks_run() -> None:
 
 
 @pytest.mark.parametrize(
-    ("member", "revision", "ends"), [(2, 6, True), (1, 6, False), (2, 5, False)]
+    ("member", "revision", "is_read", "intervals"),
+    [(2, 6, True, 2), (1, 6, True, 4), (2, 5, True, None), (2, 6, False, None)],
 )
-def test_silent_stream_ends_if_its_proxy_now_leads_to_a_member_that_is_ahead(
-    monkeypatch, member: int, revision: int, ends: bool
+def test_stream_ends_if_it_stays_behind_its_endpoint(
+    monkeypatch, member: int, revision: int, is_read: bool, intervals: int | None
 ) -> None:
+    def has_ended() -> bool:
+        if is_read:
+            next(responses)  # an etcd whose disk hangs repeats its revision
+        clock.return_value += 15
+        stream.request_progress()
+        return next(requests, None) is None
+
+    monkeypatch.setattr("kvserver.client.watch_stream.monotonic", clock := Mock(return_value=0))
     now = rpc_pb2.RangeResponse(header={"member_id": member, "revision": revision})
     transport = MagicMock(send_to=AsyncMock(return_value=now), has_better_than=lambda *_: False)
     last = rpc_pb2.WatchResponse(header={"member_id": 1, "revision": 5})
-    transport.stream.return_value.__iter__.return_value = [last]
+    transport.stream.return_value.__iter__.return_value = [last] * 10
     stream = WatchStream(transport, Mock(), probes_idle=True, silent_seconds=15)
-    requests = transport.stream.call_args.args[2]
+    requests, responses = transport.stream.call_args.args[2], iter(stream)
     stream.request_progress()
-    assert next(requests) and list(stream)
-    monkeypatch.setattr("kvserver.client.watch_stream.monotonic", lambda: stream._heard_at + 59)
-    stream.request_progress()
-    assert (next(requests, None) is None) is ends
-    assert not stream._is_left_behind(), "a long response gets more time at its next attempt"
+    assert next(requests) and next(responses)
+    assert next((number for number in range(1, 9) if has_ended()), None) == intervals
+    assert stream.silent_seconds == (60 if intervals else 15)
