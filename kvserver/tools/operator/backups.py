@@ -131,7 +131,8 @@ def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) ->
             }
         )
     for old in expired(found, spec.backup.keep):
-        objects.delete(EtcdBackup, old)
+        if old != name:  # it would be taken again and again, and displace all files
+            objects.delete(EtcdBackup, old)
 
 
 def _due_name(cluster: str, cluster_id: str, schedule: str, now: float) -> str:
@@ -141,7 +142,9 @@ def _due_name(cluster: str, cluster_id: str, schedule: str, now: float) -> str:
 def scheduled_backups(objects: Objects, cluster: Mapping[str, Any]) -> list[Any]:
     """Return the backups that a cluster's schedule has created, newest first."""
     found = objects.list(EtcdBackup, _labels(cluster))
-    return sorted(found, key=lambda backup: str(backup.metadata.name), reverse=True)
+    return sorted(
+        found, key=lambda one: (one.metadata.creationTimestamp, one.metadata.name), reverse=True
+    )
 
 
 def _labels(cluster: Mapping[str, Any]) -> dict[str, str]:

@@ -112,6 +112,26 @@ def test_copy_of_an_earlier_scheduled_backup_does_not_run(cluster_id: str, year:
     assert api.status("EtcdBackup", name)["phase"] == "Failed"
 
 
+@pytest.mark.parametrize("created", ["1960", "2999"])
+def test_backup_of_a_less_frequent_schedule_is_taken_only_once(created: str) -> None:
+    """Its due time, and so its name, is earlier than that of the previous backup."""
+    api = with_target()
+    api.add_cluster("c", HEALTHY, backup={"schedule": "0 0 29 2 *", "keep": 1, "target": TARGET})
+    api.reconcile_requests()
+    (due,) = api.names("EtcdBackup")
+    labels = api.stored["EtcdBackup", due]["metadata"]["labels"]
+    previous = api.add(
+        "EtcdBackup", due + "1", labels, spec={"cluster": "c"}, status={"phase": "Completed"}
+    )
+    previous["metadata"]["creationTimestamp"] = f"{created}-01-01T00:00:00Z"
+    for _ in range(4):
+        api.reconcile_requests()
+        api.finish_pods()
+        assert due in api.names("EtcdBackup")
+    assert api.status("EtcdBackup", due)["phase"] == "Completed"
+    assert len(api.names("EtcdBackup")) == (1 if created == "1960" else 2)
+
+
 def pod_of(request: str, target: Any = TARGET, **spec: Any) -> Any:
     api = with_target()
     api.add("Secret", "s3", {FOR_BACKUPS: "true"})
