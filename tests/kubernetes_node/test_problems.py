@@ -128,6 +128,7 @@ REJECTED: dict[str, dict[str, Any]] = {
     "spec.storage.size": {"storage": {"size": "0Gi"}},
     "takes a size": {"options": {"quota-backend-bytes": "4 GB"}},
     "lowercase letters, digits and dashes": {"options": {"log-level=debug": ""}},
+    "join as learners": {"options": {"max-learners": "0"}},
     "reserved for the operator": {"podTemplate": {"labels": {"keydeck.dev/voter": "true"}}},
     "requests.memory": {"podTemplate": {"resources": {"requests": {"memory": "1GB"}}}},
     "can't be added or removed": {"tls": {"issuerRef": {"name": "ca"}}},

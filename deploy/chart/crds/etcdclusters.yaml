@@ -82,7 +82,7 @@ spec:
                 options:
                   description: >-
                     Flags of the server without the leading dashes, such as quota-backend-bytes. Sizes may have a unit, such as 4Gi.
-                    auto-compaction-retention is 1h unless it or auto-compaction-mode is set.
+                    auto-compaction-retention is 1h by default, unless auto-compaction-mode is revision.
                   type: object
                   maxProperties: 64
                   additionalProperties: {type: string, maxLength: 4096}
@@ -93,6 +93,8 @@ spec:
                       message: options can't set names, addresses, directories or certificates, because the operator sets them
                     - rule: self.all(name, name.matches('^[a-z][a-z0-9-]*$'))
                       message: the name of an option consists of lowercase letters, digits and dashes
+                    - rule: self.all(name, !name.endsWith('max-learners'))
+                      message: max-learners can't be set, because new members join as learners
                     - rule: >-
                         self.all(name, !name.endsWith('-bytes') || self[name].matches('^-?[0-9]{1,18}([.][0-9]{1,9})?([KMGT]i|[kMGT])?$'))
                       message: an option that ends in -bytes takes a size, such as 4Gi

@@ -15,7 +15,7 @@ from kvserver.client import CallFailed
 from kvserver.kubernetes.quantity import to_integer
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
-from kvserver.tools.operator import manifests, steps
+from kvserver.tools.operator import manifests, steps, tasks
 from kvserver.tools.operator.backups import backup_problem, scheduled_backups
 from kvserver.tools.operator.certificates import certify, create_authorities, identities
 from kvserver.tools.operator.continuous_backup import continuous_problem
@@ -388,6 +388,10 @@ class Reconciler:
         if spec.backup:
             scheduled = scheduled_backups(self._objects, cluster)
             problems.append(backup_problem(spec.backup.schedule, scheduled, now))
+            try:
+                tasks.check_target(self._objects, spec.backup.target)
+            except Refused as error:
+                problems.append("" if str(error) in problems[-1] else str(error))
         return ". ".join(filter(None, problems))
 
 

@@ -70,7 +70,7 @@ class ClusterSpec:
         storage, tls = spec.get("storage", {}), spec.get("tls", {})
         backup, recovery = spec.get("backup"), spec.get("recovery")
         stream, options = spec.get("continuousBackup"), spec.get("options", {})
-        if "auto-compaction-mode" not in options:
+        if options.get("auto-compaction-mode") != "revision":
             options = {**COMPACTION_DEFAULT, **options}
         return cls(
             name=meta["name"],

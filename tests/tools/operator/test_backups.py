@@ -132,6 +132,15 @@ def test_backup_of_a_less_frequent_schedule_is_taken_only_once(created: str) -> 
     assert len(api.names("EtcdBackup")) == (1 if created == "1960" else 2)
 
 
+def test_missing_target_is_reported_before_a_backup_needs_it() -> None:
+    api = FakeApi()
+    api.add_cluster(
+        "c", backup={"schedule": "0 0 29 2 *", "target": {"persistentVolumeClaim": "typo"}}
+    )
+    api.reconcile_cluster("c")
+    assert "typo" in str(api.status("EtcdCluster", "c")["conditions"])
+
+
 def pod_of(request: str, target: Any = TARGET, **spec: Any) -> Any:
     api = with_target()
     api.add("Secret", "s3", {FOR_BACKUPS: "true"})

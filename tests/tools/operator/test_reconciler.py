@@ -49,6 +49,14 @@ def test_restarted_member_keeps_its_options_and_compacts_by_default() -> None:
     assert {"--log-level=info", "--auto-compaction-retention=1h"} <= set(command)
 
 
+@pytest.mark.parametrize("mode", ["periodic", "revision"])
+def test_default_retention_applies_only_to_periodic_compaction(mode: str) -> None:
+    api = FakeApi()
+    api.add_cluster("c", options={"auto-compaction-mode": mode})
+    options = ClusterSpec.parse(api.stored["EtcdCluster", "c"]).options
+    assert ("auto-compaction-retention" in options) is (mode == "periodic")
+
+
 def test_member_restarts_although_secrets_are_unreadable_and_the_image_check_fails() -> None:
     api = FakeApi()
     for name in ("root", "c-ca", "c-known-passwords"):
