@@ -53,6 +53,10 @@ def plan(state: ClusterState) -> Step:
         )
         return Wait("Paused: the operator changes nothing until spec.paused is false", is_down)
     if state.replicas == 0:
+        running = (i for i in state.instances if i.pod and not i.pod.is_terminating)
+        if held := [i.name for i in running if not (i.has_volume or i.is_retired)]:
+            text = f"Only their pods keep the deleted volumes of {', '.join(held)}"
+            return Wait(f"{text}. Save a snapshot, then delete these pods", True)
         return _stop(state, "spec.replicas is 0") or Step()
     if state.foreign_url:  # a copy would take part in the original cluster
         text = (

@@ -112,6 +112,8 @@ def check_target(objects: Objects, target: Mapping[str, Any]) -> None:
     found = objects.find(kind, name)
     if found is None or labels_of(found).get(FOR_BACKUPS) != "true":
         raise Refused(f"{kind.__name__} {name} must exist and have the label {FOR_BACKUPS}=true")
+    if found.metadata.deletionTimestamp:
+        raise Refused(f"{kind.__name__} {name} is being deleted")
 
 
 def result_of(pod: Any) -> Manifest:

@@ -141,6 +141,15 @@ def test_missing_target_is_reported_before_a_backup_needs_it() -> None:
     assert "typo" in str(api.status("EtcdCluster", "c")["conditions"])
 
 
+def test_target_that_is_being_deleted_is_reported() -> None:
+    api = with_target()
+    api.add_cluster("c", backup={"schedule": "0 0 29 2 *", "target": TARGET})
+    claim = api.stored["PersistentVolumeClaim", "backups"]
+    claim["metadata"]["deletionTimestamp"] = "2020-01-01T00:00:00Z"
+    api.reconcile_cluster("c")
+    assert "is being deleted" in str(api.status("EtcdCluster", "c")["conditions"])
+
+
 def pod_of(request: str, target: Any = TARGET, **spec: Any) -> Any:
     api = with_target()
     api.add("Secret", "s3", {FOR_BACKUPS: "true"})

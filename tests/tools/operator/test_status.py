@@ -306,3 +306,9 @@ def test_enabled_downgrade_is_a_problem() -> None:
 def test_earlier_exit_of_a_healthy_member_is_no_advice_to_delete_its_volume() -> None:
     status = status_of_healthy_members(POD_PROBLEMS["Its volume has no data"])
     assert "has no data" not in status["reason"]
+
+
+def test_zero_replicas_do_not_end_the_pods_that_keep_deleted_volumes() -> None:
+    state = observed([pod(READY)] * 3)
+    deleted = tuple(replace(found, has_volume=False) for found in state.instances)
+    assert "Save a snapshot" in str(plan(replace(state, replicas=0, instances=deleted)))
