@@ -82,10 +82,13 @@ class ClusterCalls(Calls):
 
     async def snapshot(self, file: BinaryIO, *, timeout_seconds: float = 3600.0) -> None:
         """Write a backup of one member's database to `file`, and verify its digest. After an
-        exception the file is incomplete."""
+        exception the file is incomplete. Without a quorum, choose a member with `with_options`."""
         if iscoroutinefunction(file.writelines):
             raise TypeError("snapshot needs an ordinary file, which it writes in a thread")
         deadline = deadline_in(min(self._seconds, SECONDS_MAX))
+        if not self._endpoint and len(self.transport.config.endpoints) > 1:
+            # Leave a member that is cut off: it would send old data.
+            await self.read(lambda s: s.kv.Range, rpc.RangeRequest(key=b"\0", count_only=True))
         await self.status()  # waits for a reachable member
         endpoint = self._endpoint or await self.transport.reachable((), deadline)
         start = partial(

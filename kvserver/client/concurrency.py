@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import Any, NoReturn, ParamSpec, Self, TypeVar
 
 from kvserver.client.errors import CallFailed, Compacted, LockLost, Unavailable
 from kvserver.client.key_calls import KeyCalls
@@ -243,8 +243,9 @@ class _Holder:
         the time to live."""
         return self._last is None or self._last.is_lost
 
-    def __bool__(self) -> bool:
-        return not self.is_lost
+    def __bool__(self) -> NoReturn:
+        """True would make `while lock:` endless, and False would skip `if lock: lock.acquire()`."""
+        raise TypeError("a lock or lease has no truth value: test `is_lost`, or `is not None`")
 
     def _run(self, use: _Use | None, step: Coroutine[Any, Any, T]) -> T:
         """Run a step of a use. An exception from a signal handler can skip any clean-up in it, and

@@ -160,7 +160,8 @@ class KeyCalls(Calls):
         return await self.read(lambda s: s.lease.LeaseTimeToLive, request)
 
     async def list_leases(self) -> rpc.LeaseLeasesResponse:
-        """List the `leases`, each with its `ID`."""
+        """List one member's `leases`, each with its `ID`. As in etcd, this needs no quorum, so the
+        list may be out of date."""
         return await self.read(lambda s: s.lease.LeaseLeases, rpc.LeaseLeasesRequest())
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import math
 import threading
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ import anyio
 import grpc
 import pytest
 
-from kvserver.client import AsyncClient, CallFailed, Client, Code, Endpoint
+from kvserver.client import AsyncClient, CallFailed, Client, Code, Endpoint, Unavailable
 from kvserver.client.errors import NO_CONNECTION
 from kvserver.client.stubs import Pool, Stubs
 from kvserver.errors import NoLeader
@@ -34,6 +35,7 @@ class Member(grpc.GenericRpcHandler):
 
     def __init__(self) -> None:
         self.address = self.fault = self.token = ""
+        self.is_cut_off = False
         self._peers: list[str] = []
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
@@ -46,6 +48,10 @@ class Member(grpc.GenericRpcHandler):
             if self.fault == "silence" and context.add_callback((ended := threading.Event()).set):
                 ended.wait()
             context.abort(grpc.StatusCode.UNAVAILABLE, self.fault)
+        if self.is_cut_off and method == "Range":
+            context.abort(grpc.StatusCode.UNAVAILABLE, NoLeader.message)
+        if self.is_cut_off:
+            return b""
         if method == "Authenticate":
             return rpc_pb2.AuthenticateResponse(token=self.token).SerializeToString()
         if dict(context.invocation_metadata()).get("token", "") != self.token:
@@ -141,6 +147,12 @@ async def test_snapshot_refuses_a_file_whose_writes_must_be_awaited(tmp_path) ->
     async with file, AsyncClient("127.0.0.1:1", timeout_seconds=0.1) as etcd:
         with pytest.raises(TypeError, match="ordinary file"):
             await etcd.snapshot(file)
+
+
+def test_snapshot_is_not_taken_from_a_member_that_is_cut_off(member: Member, connect) -> None:
+    member.is_cut_off = True
+    with pytest.raises(Unavailable):
+        connect([member.address, "127.0.0.1:1"], timeout_seconds=0.5).snapshot(io.BytesIO())
 
 
 async def test_timeout_of_anyio_ends_a_call_with_its_own_error(member: Member) -> None:

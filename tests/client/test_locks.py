@@ -92,13 +92,14 @@ def test_lock_is_acquired_released_and_used_again(etcd: Client, other: Client, n
     assert other.get(lock.key) is None
 
 
-def test_lost_lock_is_false_and_its_guard_is_no_boolean(etcd: Client, name: str) -> None:
+def test_neither_a_lock_nor_its_guard_is_a_boolean(etcd: Client, name: str) -> None:
     with pytest.raises(LockLost), etcd.election(name, "me", ttl_seconds=600) as lock:
-        assert lock
+        with pytest.raises(TypeError, match="`is_lost`"):
+            bool(lock)
         with pytest.raises(TypeError, match="pass it to `txn`"):
             bool(lock.guard)
         etcd.revoke_lease(lock.id)
-        is_noticed = lock.wait_lost(SECONDS_MAX) and not lock
+        is_noticed = lock.wait_lost(SECONDS_MAX) and lock.is_lost
     assert is_noticed
 
 
