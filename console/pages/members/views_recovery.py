@@ -6,6 +6,7 @@ import shlex
 
 from django.http import HttpResponse
 from django.shortcuts import render
+from django.utils.timezone import now
 
 from console.domain.roles import Role
 from console.models import Snapshot
@@ -105,6 +106,7 @@ def _restore(health: Health, file: str) -> list[tuple[str, str]]:
         f"--data-dir={name}.new",
         f"--initial-cluster={name}={peer}",
         f"--initial-advertise-peer-urls={peer}",
+        f"--initial-cluster-token=restore-{now():%Y%m%d-%H%M%S}",
         "--bump-revision=1000000000 --mark-compacted",
     ]
     return [
