@@ -265,7 +265,6 @@ class Job(models.Model):
     detail = models.TextField(blank=True, default="")
     started_at = models.DateTimeField(auto_now_add=True)
     heartbeat_at = models.DateTimeField()
-    ended_at = models.DateTimeField(null=True)
 
     class Meta:
         ordering: ClassVar = ["-id"]
@@ -363,7 +362,6 @@ class Snapshot(models.Model):
     total_keys = models.BigIntegerField(null=True)
     detail = models.TextField(blank=True, default="")
     taken_at = models.DateTimeField(auto_now_add=True)
-    removed_at = models.DateTimeField(null=True)
 
     class Meta:
         ordering: ClassVar = ["-id"]

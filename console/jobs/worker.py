@@ -142,8 +142,8 @@ def close(job: Job, state: str, detail: str) -> None:
     for step in job.steps:
         if step["state"] in {"waiting", "blocked"}:
             step["state"] = "not run"
-    job.state, job.detail, job.ended_at = state, detail, now()
-    _update(job, "state", "detail", "ended_at", "steps", "result")
+    job.state, job.detail = state, detail
+    _update(job, "state", "detail", "steps", "result")
 
 
 def _update(job: Job, *fields: str) -> bool:

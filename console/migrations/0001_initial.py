@@ -222,7 +222,6 @@ class Migration(migrations.Migration):
                 ("detail", models.TextField(blank=True, default="")),
                 ("started_at", models.DateTimeField(auto_now_add=True)),
                 ("heartbeat_at", models.DateTimeField()),
-                ("ended_at", models.DateTimeField(null=True)),
                 (
                     "account",
                     models.ForeignKey(
@@ -344,7 +343,6 @@ class Migration(migrations.Migration):
                 ("total_keys", models.BigIntegerField(null=True)),
                 ("detail", models.TextField(blank=True, default="")),
                 ("taken_at", models.DateTimeField(auto_now_add=True)),
-                ("removed_at", models.DateTimeField(null=True)),
                 (
                     "cluster",
                     models.ForeignKey(

@@ -239,7 +239,7 @@ def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     for row in rows:
         backup_index.drop(archive().path(row.file))
         archive().remove(row.file)
-        row.state, row.removed_at, row.detail = Snapshot.State.REMOVED, now(), "by retention"
+        row.state, row.detail = Snapshot.State.REMOVED, "by retention"
         row.save()
         note(
             actor,

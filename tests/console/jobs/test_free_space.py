@@ -281,7 +281,6 @@ def test_interrupted_job_has_an_unknown_step_and_frees_its_lane(cluster, operato
     job.refresh_from_db()
     assert job.state == "interrupted"
     assert [step["state"] for step in job.steps] == ["done", "unknown", "not run"]
-    assert job.ended_at is not None
     start(cluster, operator, fake)
 
 
