@@ -532,7 +532,8 @@ spec:
                 bumpRevision:
                   description: >-
                     A number to add to the backup's revision. Earlier revisions are marked as compacted, so that clients that have
-                    seen later ones read their keys again. Kubernetes needs this; 1000000000 is usual.
+                    seen later ones read their keys again. Kubernetes needs this; 1000000000 is usual. Add as much again for each
+                    further attempt, or its revisions are used a second time.
                   type: integer
                   format: int64
                   minimum: 0
