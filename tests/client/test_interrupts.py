@@ -83,7 +83,7 @@ def test_interrupted_lock_is_not_left_held(etcd: Client) -> None:
     while not interrupter.call(lock.release):
         if lock.is_lost:  # otherwise the release hasn't begun
             assert lock.acquire()
-    while not interrupter.call(lock.__enter__):
+    while interrupter.call(lock.__enter__) is None:
         assert lock.is_lost
     lock.__exit__(None, None, None)
     wait_until(lambda: not etcd.range("lock/", prefix=True).count, SECONDS_MAX, "no key is left")
