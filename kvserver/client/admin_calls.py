@@ -12,7 +12,7 @@ from kvserver.client.calls import Calls
 from kvserver.client.key_ranges import Text, bounds
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.stubs import MethodSelector
-from kvserver.client.waiting import SECONDS_MAX, deadline_in, in_thread, result_of
+from kvserver.client.waiting import SECONDS_MAX, in_thread, result_of
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 
@@ -85,12 +85,13 @@ class ClusterCalls(Calls):
         exception the file is incomplete. Without a quorum, choose a member with `with_options`."""
         if iscoroutinefunction(file.writelines):
             raise TypeError("snapshot needs an ordinary file, which it writes in a thread")
-        deadline = deadline_in(min(self._seconds, SECONDS_MAX))
-        if not self._endpoint and len(self.transport.config.endpoints) > 1:
-            # Leave a member that is cut off: it would send old data.
-            await self.read(lambda s: s.kv.Range, rpc.RangeRequest(key=b"\0", count_only=True))
-        await self.status()  # waits for a reachable member
-        endpoint = self._endpoint or await self.transport.reachable((), deadline)
+        if self._endpoint or len(self.transport.config.endpoints) == 1:
+            await self.status()  # waits until the member is reachable
+            endpoint = self._endpoint or self.transport.config.endpoints[0]
+        else:  # a member that is cut off would send old data
+            request = rpc.RangeRequest(key=b"\0", count_only=True)
+            seconds = min(self._seconds, SECONDS_MAX)
+            endpoint, _ = await self.transport.read(lambda s: s.kv.Range, request, seconds)
         start = partial(
             SnapshotDownload, self.transport, endpoint, min(timeout_seconds, SECONDS_MAX)
         )

@@ -118,9 +118,12 @@ class KeyCalls(Calls):
         otherwise: Iterable[Operation] = (),
     ) -> rpc.TxnResponse:
         """Atomically run `then` if all comparisons in `when` hold, and else `otherwise`. The
-        response has `succeeded`, and one of `responses` for each operation that ran. As in etcd,
-        a transaction without any operation may compare data that is out of date."""
+        response has `succeeded`, and one of `responses` for each operation that ran."""
         txn = Txn(tuple(when), tuple(then), tuple(otherwise))
+        if txn.guards and not txn.operations:  # a member would answer this without a quorum
+            response = await self.txn(txn.guards, [Get(txn.guards[0].key, keys_only=True)])
+            del response.responses[:]
+            return response
         only_reads = all(isinstance(operation, Get) for operation in txn.operations)
         send = self.read if only_reads else self.write
         return await send(lambda s: s.kv.Txn, txn_request(txn))

@@ -571,7 +571,7 @@ class _SharedStream:
     def _count(self, request: rpc_pb2.RangeRequest) -> Any:
         request.count_only = True
         seconds = min(max(self._transport.config.timeout_seconds, CHECK_SECONDS), SECONDS_MAX)
-        return run(self._transport.read(lambda s: s.kv.Range, request, seconds))
+        return run(self._transport.read(lambda s: s.kv.Range, request, seconds))[1]
 
     def _check_history(self, watch: _Subscription, header: rpc_pb2.ResponseHeader) -> None:
         """Raise `Rewound` unless the member continues the history that the watch has seen."""

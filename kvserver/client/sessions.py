@@ -23,7 +23,7 @@ from kvserver.client.errors import (
 from kvserver.client.key_calls import KeyCalls
 from kvserver.client.resumable_watch import ResumableWatch
 from kvserver.client.transport import Transport
-from kvserver.client.txn import Compare, Get
+from kvserver.client.txn import Compare
 from kvserver.client.waiting import (
     Background,
     Inbox,
@@ -229,7 +229,7 @@ class Session:
         if not self.is_lost:  # the member counts from a later moment, so the client gives up first
             self.expires_at = sent_at + ttl
         client = client.with_options(timeout_seconds=min(seconds, self.ttl_seconds / 3))
-        if self._must_check_key and not (await client.txn([self.guard], [Get(self.key)])).succeeded:
+        if self._must_check_key and not (await client.txn([self.guard])).succeeded:
             self.end()
         return sent_at + ttl / 3
 

@@ -213,13 +213,14 @@ class Transport:
 
     # Calls
 
-    async def read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
+    async def read(
+        self, select_method: MethodSelector, request: Any, seconds: float
+    ) -> tuple[Endpoint, Any]:
         """Send a request that may be repeated to one endpoint after another, and return the first
-        response. An error that every member would return is raised at once."""
+        one that responds, with its response. An error that all would return is raised at once."""
         deadline = monotonic() + seconds
         send = partial(self._first_response, select_method, request, deadline)
-        call = partial(self._when_ready, send, deadline)
-        return (await self._in_turn(request, call, deadline))[1]
+        return await self._in_turn(request, partial(self._when_ready, send, deadline), deadline)
 
     async def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send a write to a voter that has a leader. It is executed at most once."""

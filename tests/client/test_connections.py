@@ -15,11 +15,12 @@ import anyio
 import grpc
 import pytest
 
-from kvserver.client import AsyncClient, CallFailed, Client, Code, Endpoint, Unavailable
+from kvserver.client import AsyncClient, CallFailed, Client, Code, Compare, Endpoint, Unavailable
 from kvserver.client.errors import NO_CONNECTION
 from kvserver.client.stubs import Pool, Stubs
 from kvserver.errors import NoLeader
 from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.validation import txn_is_serializable
 from tests.support.servers import wait_until
 
 TIMEOUT = CallFailed(Code.DEADLINE_EXCEEDED, "", "", was_sent=True)
@@ -42,13 +43,16 @@ class Member(grpc.GenericRpcHandler):
         answer = partial(self._answer, details.method.rpartition("/")[2])
         return grpc.unary_unary_rpc_method_handler(answer)
 
-    def _answer(self, method: str, _: bytes, context: grpc.ServicerContext) -> bytes:
+    def _answer(self, method: str, request: bytes, context: grpc.ServicerContext) -> bytes:
         self._peers.append(context.peer())
         if self.fault and context.peer() == self._peers[0]:
             if self.fault == "silence" and context.add_callback((ended := threading.Event()).set):
                 ended.wait()
             context.abort(grpc.StatusCode.UNAVAILABLE, self.fault)
-        if self.is_cut_off and method == "Range":
+        is_linearizable = method == "Txn" and not txn_is_serializable(
+            rpc_pb2.TxnRequest.FromString(request)
+        )
+        if self.is_cut_off and (method == "Range" or is_linearizable):
             context.abort(grpc.StatusCode.UNAVAILABLE, NoLeader.message)
         if self.is_cut_off:
             return b""
@@ -153,6 +157,12 @@ def test_snapshot_is_not_taken_from_a_member_that_is_cut_off(member: Member, con
     member.is_cut_off = True
     with pytest.raises(Unavailable):
         connect([member.address, "127.0.0.1:1"], timeout_seconds=0.5).snapshot(io.BytesIO())
+
+
+def test_comparison_is_not_answered_by_a_member_that_is_cut_off(member: Member, connect) -> None:
+    member.is_cut_off = True
+    with pytest.raises(Unavailable):
+        connect(member.address, timeout_seconds=0.5).txn([Compare("k", "version", "=", 0)])
 
 
 async def test_timeout_of_anyio_ends_a_call_with_its_own_error(member: Member) -> None:

@@ -152,6 +152,8 @@ def test_transaction_runs_one_branch(etcd: Client, key: str) -> None:
         return etcd.txn([Compare(key, "version", "=", 0)], [Put(key, value)], [Get(key)])
 
     assert create("first").succeeded
+    compared = etcd.txn([Compare(key, "value", "=", "first")])
+    assert compared.succeeded and not compared.responses
     second = create("second")
     assert not second.succeeded
     assert second.responses[0].response_range.kvs[0].value == b"first"
