@@ -114,7 +114,7 @@ def test_input_that_postgresql_cannot_store_is_no_server_error(
     store.put(key.encode(), b"value")
     assert admin.page(consoles[0], f"/c/local/key?key={key}").ok
     assert admin.submit(consoles[0], f"/c/local/key/favourite?key={key}").status_code == 400
-    assert admin.submit(consoles[0], "/login", username="a\0b", password="x").status_code == 400
+    assert admin.submit(consoles[0], "/login", username="a\0b", password="x").status_code == 422
 
 
 def test_process_with_another_secret_key_is_rejected(consoles, postgres, server, tmp_path) -> None:
