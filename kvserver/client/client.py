@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from contextlib import closing
 from copy import copy
 from functools import wraps
+from inspect import get_annotations, signature
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
 from kvserver.client.admin_calls import AuthCalls, ClusterCalls
@@ -111,6 +112,9 @@ def _call(
     def call(self: Client, /, *arguments: P.args, **options: P.kwargs) -> T:
         return run(method(self._async, *arguments, **options))
 
+    # From Python 3.13 on, `unittest.mock` would follow `__wrapped__` and mock a coroutine function.
+    vars(call)["__signature__"] = signature(vars(call).pop("__wrapped__"), eval_str=True)
+    call.__annotations__ = get_annotations(method, eval_str=True)
     return call
 
 

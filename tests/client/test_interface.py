@@ -62,7 +62,11 @@ def key() -> str:
 def test_both_clients_have_the_same_methods_and_parameters() -> None:
     def methods(kind: type) -> dict[str, list[inspect.Parameter]]:
         found = inspect.getmembers(kind, inspect.isfunction)
-        return {n: [*inspect.signature(f).parameters.values()] for n, f in found if n[0] != "_"}
+        return {
+            n: [*inspect.signature(f, eval_str=True).parameters.values()]
+            for n, f in found
+            if n[0] != "_"
+        }
 
     blocking = methods(Client)
     assert blocking == methods(AsyncClient)
@@ -145,6 +149,11 @@ def test_iteration_shrinks_a_page_that_times_out(etcd: Client, key: str, monkeyp
     keys_max = 0
     with pytest.raises(CallFailed):
         next(etcd.iterate(key))
+
+
+def test_blocking_methods_do_not_look_like_coroutines_to_mock() -> None:
+    assert not inspect.iscoroutinefunction(inspect.unwrap(Client.put))
+    assert "lease" in inspect.signature(Client.put).parameters
 
 
 def test_transaction_runs_one_branch(etcd: Client, key: str) -> None:
