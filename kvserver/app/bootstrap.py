@@ -37,7 +37,7 @@ from kvserver.raft.types import (
 from kvserver.rafthttp.joining import JoinedCluster
 from kvserver.storage.backend.api import NO_PAUSE, FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
-from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.filesystem import FileSystem, read_or_empty
 from kvserver.storage.member_record import MemberRecord, Peer, read_record, write_record
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.snap.snapshotter import Snapshotter
@@ -45,8 +45,10 @@ from kvserver.storage.snap.starting_point import StartingPoint, StoredLog, open_
 from kvserver.storage.wal.end_file import EndFile, read_end
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
 from kvserver.storage.wal.payload import WalMetadata, decode_metadata, encode_metadata
-from kvserver.storage.wal.segment import DAMAGED_SUFFIX, has_segments
+from kvserver.storage.wal.segment import DAMAGED_SUFFIX, SegmentName, has_segments
 from kvserver.storage.wal.wal import Wal
+
+RESTORED_LOG_BYTES_MAX = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +129,8 @@ def recover(
     for path in backend.removed_temporaries:
         log.warn("removed a left-over file", path=path)
     if not is_new:
+        if not stored and not end:
+            _refuse_log_from_before_restore(fs, directory, wal_dir, backend)
         point = open_starting_point(
             fs, wal_dir, snapshotter, synced=end, segment_bytes=segment_bytes, log=log
         )
@@ -166,6 +170,30 @@ def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_d
                 f"changed. If the files are lost for good, create the file 'lost{DAMAGED_SUFFIX}' "
                 "there, and the member gets its data from the others"
             )
+
+
+def _refuse_log_from_before_restore(
+    fs: FileSystem, directory: str, wal_dir: str, backend: FileBackend
+) -> None:
+    """Raise `FatalError` if a restore has left its log in `directory`, and `wal_dir` has another.
+
+    The IDs don't show this, because a restore with the same token repeats them. A database that was
+    in use has client URLs, so a migrated member may have an outdated log in `directory`."""
+    members = [decode_member(row) for _, row in backend.items("members")]
+    if not members or any(member.client_urls for member in members):
+        return
+    own_dir = os.path.join(directory, "wal")
+    own, given = (
+        read_or_empty(fs, os.path.join(path, str(SegmentName(0, 0))), RESTORED_LOG_BYTES_MAX)
+        for path in (own_dir, wal_dir)
+    )
+    if own and own != given:
+        backend.close()
+        raise FatalError(
+            f"this member was restored with the log in {own_dir!r}, but --wal-dir {wal_dir!r} "
+            "holds another log. Move that one away and the restored one there, or start without "
+            "--wal-dir"
+        )
 
 
 def with_members(record: MemberRecord, members: Iterable[Member]) -> MemberRecord:

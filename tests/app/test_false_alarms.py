@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -86,3 +88,33 @@ def test_check_without_the_wal_dir_names_it_and_reports_no_damage(
     assert kvutl(["check", str(tmp_path / "data")]) == 1
     out, err = capsys.readouterr()
     assert f"--wal-dir {tmp_path / 'wal'}" in err and "✗" not in out
+
+
+def restore(old: Path, new: Path, *flags: str) -> None:
+    words = ["snapshot", "restore", f"{old}/member/snap/db", "--skip-hash-check"]
+    assert kvutl([*words, f"--data-dir={new}", *flags]) == 0
+
+
+@pytest.mark.parametrize("token", ["etcd-cluster", "new"])
+async def test_restored_member_refuses_the_log_from_before(tmp_path: Path, token: str) -> None:
+    old, new, wal = tmp_path / "old", tmp_path / "new", str(tmp_path / "wal")
+    await write(old, 1, wal_dir=wal)
+    restore(old, new, f"--initial-cluster-token={token}")
+    with pytest.raises(FatalError, match="was restored with"):
+        await write(new, 0, wal_dir=wal)
+    await write(new, 1)
+    await write(old, 1, wal_dir=wal)
+
+
+@pytest.mark.parametrize("place", [shutil.copytree, shutil.move, os.symlink])
+async def test_restored_log_in_another_place_is_accepted_also_after_a_migration(
+    tmp_path: Path, place: Callable[[str, str], object]
+) -> None:
+    old, new, wal = tmp_path / "old", tmp_path / "new", str(tmp_path / "wal")
+    await write(old, 1)
+    restore(old, new)
+    place(f"{new}/member/wal", wal)
+    await write(new, 1, wal_dir=wal)
+    await write(new, 1, wal_dir=wal)
+    assert kvutl(["migrate", "--to=etcd", f"--data-dir={new}", f"--wal-dir={wal}"]) == 0
+    await write(new, 1, wal_dir=wal)
