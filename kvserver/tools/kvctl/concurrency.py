@@ -12,6 +12,7 @@ import click
 
 from kvserver.admin.locks import LEASES_MAX, HeldLock, Participant, TooManyLeases, find_locks
 from kvserver.client import AsyncClient, LockLost
+from kvserver.client.waiting import SECONDS_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.fields import range_fields
@@ -165,6 +166,7 @@ def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> No
 
     async def show_leaders(client: AsyncClient) -> None:
         name = os.fsencode(arguments[0])
+        client = client.with_options(timeout_seconds=SECONDS_MAX)
         header = (await client.range(name + b"/", count_only=True)).header
         async for leader in client.observe(name):
             if leader is None:

@@ -224,6 +224,8 @@ def undelete(
     if not lost:
         reason = f"; deletions up to revision {compacted} are compacted" if compacted else ""
         raise CommandFailed(f"no deleted key found{reason}")
+    if prefix and compacted:
+        click.echo(f"Warning: deletions up to revision {compacted} are compacted", err=True)
     old = ((event.kv.key, event.prev_kv.value, event.prev_kv.lease, 0) for event in lost)
     changes = restoring_changes(connection, old, leased)
     if not changes:

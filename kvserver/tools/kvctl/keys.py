@@ -380,10 +380,10 @@ def input_lines(stream: IO[bytes]) -> Iterator[str]:
         line = stream.readline()
         if not line.endswith(b"\n"):
             raise CommandFailed("EOF", EXIT_BAD_INPUT)
-        text = os.fsdecode(line).strip()
+        text = _TRIMMED.search(os.fsdecode(line))
         if not text:
             return
-        yield text
+        yield text[0]
 
 
 _COMPARISON = re.compile(
@@ -391,7 +391,9 @@ _COMPARISON = re.compile(
         (?P<value>"(?:[^"\\]|\\.)*")""",
     re.VERBOSE,
 )
-_WORD = re.compile(r"""\"(?:[^\"\\]|\\.)*\"|'[^']*'|[^'"\s]\S*""")
+_WORD = re.compile(r"""\"(?:[^\"\\]|\\.)*\"|'[^']*'|[^'" \t\n\f\r][^ \t\n\f\r]*""")
+# Python's `\s` and `strip` take more characters for spaces than Go's `\s` and `TrimSpace`.
+_TRIMMED = re.compile(r"[\S\x1c-\x1f](?:.*[\S\x1c-\x1f])?")
 RESULTS = {"=": 0, ">": 1, "<": 2, "!=": 3}
 
 

@@ -74,6 +74,7 @@ def make_mirror(
     target.user, target.password = user or "", password or ""
     target.endpoints, target.given = arguments, set()
     target.auth_jwt_token = target.discovery_srv = ""
+    target.insecure_skip_tls_verify = False
     mirror = Mirror(
         Connection(settings),
         Connection(target),

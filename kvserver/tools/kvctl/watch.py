@@ -151,6 +151,9 @@ class EventPrinter:
 
     def print_events(self, request: rpc_pb2.WatchCreateRequest, revision: int) -> None:
         """Print events until the server cancels the watch, then print the reason."""
+        if revision < 0:
+            _print_cancel_reason(COMPACTED_MESSAGE)
+            return
         output = self._connection.output
         start = revision or self._connection.client.revision(request.key, request.range_end) + 1
         resumable = self._watch = ResumableWatch(
@@ -190,10 +193,15 @@ class EventPrinter:
 
 
 def run_program(program: Sequence[str], environment: dict[str, str]) -> str:
-    """Run a program with kvctl's stdout and stderr. Return an error message, or "" on success."""
+    """Run a program with the descriptors that kvctl has inherited, except stdin. Return an error
+    message, or "" on success."""
     try:
         code = subprocess.run(
-            program, stdin=subprocess.DEVNULL, env=os.environ | environment, check=False
+            program,
+            stdin=subprocess.DEVNULL,
+            env=os.environ | environment,
+            close_fds=False,
+            check=False,
         ).returncode
     except OSError as error:
         return f'exec: "{program[0]}": {os_reason(error)}'

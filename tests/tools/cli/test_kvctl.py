@@ -19,6 +19,7 @@ from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.kvctl.edit import edited
 from kvserver.tools.kvctl.mirror import Mirror
+from kvserver.tools.kvctl.watch import run_program
 from tests.support.servers import PROGRAMS
 from tests.tools.cli.calling import Result
 
@@ -336,7 +337,9 @@ def test_debug_output_has_no_credentials(kvctl: Run) -> None:
     assert "s3cret" not in kvctl("--debug", "--user=u:s3cret", "get", "k").err
 
 
-@pytest.mark.parametrize("command", [("watch", "k"), ("make-mirror", "127.0.0.1:1")])
+@pytest.mark.parametrize(
+    "command", [("watch", "k"), ("make-mirror", "127.0.0.1:1"), ("elect", "-l", "e")]
+)
 def test_endless_command_ignores_the_command_timeout(
     kvctl: Run, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
@@ -346,3 +349,35 @@ def test_endless_command_ignores_the_command_timeout(
     monkeypatch.setattr(Transport, "read", read)
     monkeypatch.setattr(Mirror, "print_count", lambda self: None)
     assert "waits" in kvctl(*command).err
+
+
+@pytest.mark.parametrize("value", ["a\u3000b", "a\xa0b", "a\vb", "a\x1fb\x1f"])
+def test_txn_splits_only_at_the_spaces_of_etcdctl(done: Done, value: str) -> None:
+    done("txn", stdin=f"\nput spaced {value}\n\n\n".encode())
+    assert done("get", "spaced", "--print-value-only") == f"{value}\n"
+
+
+def test_mirror_that_skips_verification_still_needs_the_destination_ca(
+    kvctl: Run, tmp_path: Path
+) -> None:
+    flags = ("--insecure-skip-tls-verify", f"--dest-cacert={tmp_path}/ca.crt")
+    assert "ca.crt: no such file" in kvctl("make-mirror", *flags, "https://127.0.0.1:1").err
+
+
+def test_program_gets_inherited_descriptors() -> None:
+    with open(os.devnull) as file:
+        os.set_inheritable(file.fileno(), True)
+        assert run_program(["cat", f"/dev/fd/{file.fileno()}"], {}) == ""
+
+
+def test_watch_from_a_negative_revision_is_canceled(kvctl: Run) -> None:
+    result = kvctl("watch", "k", "--rev=-1")
+    assert result.code == 5 and "compacted" in result.err
+
+
+def test_undelete_of_a_prefix_names_the_compaction(kvctl: Run, done: Done) -> None:
+    done("put", "partly/k", "v")
+    compacted = revision(done)
+    done("compaction", str(compacted))
+    done("del", "partly/k")
+    assert "are compacted" in kvctl("undelete", "--prefix", "--yes", "partly/").err
