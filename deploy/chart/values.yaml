@@ -47,7 +47,7 @@ cluster:
   # The NAME of your Secrets NAME-tls, for the client port, and NAME-peer-tls, which needs another CA.
   # Each has ca.crt, tls.crt and tls.key. If this is empty, Helm creates keydeck-tls, keydeck-peer-tls
   # and keydeck-client-tls, which are valid for ten years. Set it if you deploy the output of
-  # `helm template`, which would contain new certificates every time.
+  # `helm template`, which has new certificates every time: Kubernetes refuses to replace them.
   certificate: ""
   storage: {size: 8Gi, storageClassName: ""}
   # Flags of the server, without the leading dashes. Values are strings, and sizes have no unit.

@@ -114,7 +114,10 @@ spec:
               trap exit TERM
               request=/tmp/initial-cluster-state
               rm -f $request # it was made while the previous server ran
-              member=/var/lib/etcd/data/member
+              member=/var/lib/etcd/$POD_NAME/member
+              for found in /var/lib/etcd/keydeck-*/member; do
+                [ ! -e $found ] || [ -e $member ] || { echo "This is the disk of another member: $found"; exit 1; }
+              done
               has_data() { [ -d $member/wal ] || [ -e $member/keydeck.member ]; }
               has_data || echo "This member has no data. It waits for $request; see docs/guides/kubernetes.md."
               until has_data || [ -s $request ]; do sleep 1; done
@@ -127,7 +130,7 @@ spec:
               exec etcd --initial-cluster-state="$state" --initial-cluster="$members" "$@"
             - etcd
             - --name=$(POD_NAME)
-            - --data-dir=/var/lib/etcd/data
+            - --data-dir=/var/lib/etcd/$(POD_NAME)
             - --initial-advertise-peer-urls=https://$(POD_NAME).keydeck-members.keydeck.svc:2380
             - --advertise-client-urls=https://$(POD_NAME).keydeck-members.keydeck.svc:2379
             - --listen-peer-urls=https://0.0.0.0:2380

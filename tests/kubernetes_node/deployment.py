@@ -81,7 +81,7 @@ class Kubernetes:
     def data_directory(self, claim: str) -> Path:
         """Return the path, outside of the node, of the data directory on a member's volume."""
         number = self.get("pvc", claim)["spec"]["volumeName"].removeprefix("local-")
-        return self.node.directory / f"lib/volumes/{number}/data"
+        return self.node.directory / f"lib/volumes/{number}" / claim.removeprefix("data-")
 
     # Waiting
 

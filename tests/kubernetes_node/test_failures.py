@@ -56,7 +56,7 @@ def first(kubernetes: Kubernetes) -> str:
     kubernetes.node.apply(secret("root", NAME, password=ROOT["password"]))
     edit(kubernetes, replicas=1)
     name = str(kubernetes.wait_settled(NAME, 1)["leader"])
-    kubernetes.run_in(name, "cp", "-a", "/var/lib/etcd/data", "/var/lib/etcd/past")
+    kubernetes.run_in(name, "cp", "-a", f"/var/lib/etcd/{name}", "/var/lib/etcd/past")
     edit(kubernetes)
     kubernetes.wait_settled(NAME, 3)
     kubernetes.put(NAME, b"k", b"v", **ROOT)
@@ -69,6 +69,8 @@ def test_emptied_founder_does_not_start_and_its_past_splits_the_cluster_without_
     others = set(members(kubernetes)) - {first}
     data = kubernetes.data_directory(first)
     data.rename(data.with_name("lost"))
+    other = kubernetes.data_directory(min(others))  # as if it had got that member's disk
+    kubernetes.node.run("cp", "-a", str(other), str(data.parent))
     kubernetes.kill_container(first)
     wait_reason(kubernetes, f"{first}: Its volume has no data")
     assert kubernetes.serving(NAME) == others

@@ -185,6 +185,9 @@ def test_stateful_set_keeps_its_data_and_an_emptied_member_waits_to_be_replaced(
     upgrade = ("upgrade", "keydeck", "deploy/chart", "--reuse-values")
     assert "must stay 3" in node.helm(*upgrade, "--set=cluster.replicas=1", fails=True)
     node.helm(*upgrade)
+    rendered = "helm template keydeck deploy/chart --set cluster.enabled=true"
+    apply = "kubectl apply --dry-run=server -f -"
+    assert "`immutable` is set" in shell.run(f"{rendered} | {apply} 2>&1 || true")
     assert node.kubectl(*certificate) == before
 
     node.helm("uninstall", "keydeck", "--wait", "--cascade=foreground")
@@ -207,9 +210,9 @@ def test_stateful_set_keeps_its_data_and_an_emptied_member_waits_to_be_replaced(
     assert output.split() == ["greeting", "hello"]
 
     data = kubernetes.data_directory("data-keydeck-0")
-    data.rename(data.with_name("lost"))
+    data.rename(data.with_name("keydeck-1"))
     kubernetes.kill_container("keydeck-0")
-    shell.run(waits.replace("keydeck-2", "keydeck-0"))
+    shell.run(waits.replace("keydeck-2", "keydeck-0").replace("has no data", "another member"))
     node.kubectl("wait", "--timeout=2m", "--for=condition=Ready=false", "pod/keydeck-0")
     node.kubectl("wait", "--timeout=2m", "--for=condition=Ready", "pod/keydeck-1", "pod/keydeck-2")
     assert "would stop the cluster" in node.helm(*upgrade, fails=True)

@@ -43,6 +43,7 @@
 apiVersion: v1
 kind: Secret
 type: kubernetes.io/tls
+immutable: true # `helm template` can't look them up, and would replace the CAs
 metadata:
   name: keydeck-{{ $kind }}
   namespace: {{ $.Release.Namespace }}
@@ -130,7 +131,10 @@ spec:
               trap exit TERM
               request=/tmp/initial-cluster-state
               rm -f $request # it was made while the previous server ran
-              member=/var/lib/etcd/data/member
+              member=/var/lib/etcd/$POD_NAME/member
+              for found in /var/lib/etcd/keydeck-*/member; do
+                [ ! -e $found ] || [ -e $member ] || { echo "This is the disk of another member: $found"; exit 1; }
+              done
               has_data() { [ -d $member/wal ] || [ -e $member/keydeck.member ]; }
               has_data || echo "This member has no data. It waits for $request; see docs/guides/kubernetes.md."
               until has_data || [ -s $request ]; do sleep 1; done
@@ -143,7 +147,7 @@ spec:
               exec etcd --initial-cluster-state="$state" --initial-cluster="$members" "$@"
             - etcd
             - --name=$(POD_NAME)
-            - --data-dir=/var/lib/etcd/data
+            - --data-dir=/var/lib/etcd/$(POD_NAME)
             - --initial-advertise-peer-urls=https://$(POD_NAME).{{ $domain }}:2380
             - --advertise-client-urls=https://$(POD_NAME).{{ $domain }}:2379
             - --listen-peer-urls=https://0.0.0.0:2380

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any
 
 from cronsim import CronSim, CronSimError
+from lightkube.resources.core_v1 import PersistentVolumeClaim
 
 from kvserver.platform.clock import utc
 from kvserver.tools.operator import tasks
@@ -178,6 +179,16 @@ def backup_problem(schedule: str, backups: Sequence[Any], now: float) -> str:
             return ""
     text = "No backup was completed in the last two periods"
     return ". ".join([text, *(f"{name}: {found.get('message')}" for name, found in statuses[:1])])
+
+
+def claim_problem(objects: Objects, target: Mapping[str, Any], backups: Sequence[Any]) -> str:
+    """Explain that the target's volume was created again after all `backups`, or return ""."""
+    name = target.get("persistentVolumeClaim")
+    claim = objects.find(PersistentVolumeClaim, name) if name else None
+    times = [backup.status["completed"] for backup in backups if phase_of(backup) == COMPLETED]
+    if claim and times and datetime.fromisoformat(max(times)) < claim.metadata.creationTimestamp:
+        return f"PersistentVolumeClaim {name} is newer than the last backup"
+    return ""
 
 
 def expired(backups: Sequence[Any], keep: int) -> list[str]:

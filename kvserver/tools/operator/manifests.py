@@ -116,7 +116,7 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
     volumes.append({"name": "tmp", "emptyDir": {}})
     before = []
     if start.converts_to_etcd:
-        command = ["sh", "-c", CONVERT_SCRIPT, f"{DATA}/data"]
+        command = ["sh", "-c", CONVERT_SCRIPT, data_directory(name)]
         before.append(_container("convert", spec.tools_image, command))
     for container in before:
         container["imagePullPolicy"] = spec.image_pull_policy
@@ -237,6 +237,12 @@ CONTAINER_SECURITY: Manifest = {
 }
 
 
+def data_directory(member: str) -> str:
+    """Return a path with the member's name, so that it never starts with the data of another member
+    or cluster if it gets their disk (spec/operator.md R4)."""
+    return f"{DATA}/{member}"
+
+
 def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> Manifest:
     return {
         "name": name,
@@ -256,7 +262,7 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
     flags = {
         **spec.options,
         "name": name,
-        "data-dir": f"{DATA}/data",
+        "data-dir": data_directory(name),
         "listen-client-urls": f"{spec.scheme}://0.0.0.0:{CLIENT_PORT}",
         "listen-peer-urls": f"{spec.scheme}://0.0.0.0:{PEER_PORT}",
         "listen-metrics-urls": f"http://0.0.0.0:{METRICS_PORT}",

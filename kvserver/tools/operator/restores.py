@@ -155,7 +155,7 @@ def restore_task(restore: Mapping[str, Any], spec: ClusterSpec, source: Manifest
         "URL": tasks.url_of(source, source.get("directory", "")),
         "FILE": source.get("file", ""),
         "TIME": source.get("time", ""),
-        "DATA": f"{DATA}/data",
+        "DATA": manifests.data_directory(name),
         "FLAGS": " ".join(flags),
     }
     volumes = {DATA: {"persistentVolumeClaim": {"claimName": name}}}

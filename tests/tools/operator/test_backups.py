@@ -150,6 +150,20 @@ def test_target_that_is_being_deleted_is_reported() -> None:
     assert "is being deleted" in str(api.status("EtcdCluster", "c")["conditions"])
 
 
+def test_target_that_was_created_again_is_reported() -> None:
+    api = with_target()
+    api.add_cluster("c", HEALTHY, backup={"schedule": "0 0 29 2 *", "target": TARGET})
+    for _ in range(3):
+        api.reconcile_requests()
+        api.finish_pods()
+    api.reconcile_cluster("c")
+    assert api.condition("c", "BackupFresh")["status"] == "True"
+    claim = api.stored["PersistentVolumeClaim", "backups"]
+    claim["metadata"]["creationTimestamp"] = "2999-01-01T00:00:00Z"
+    api.reconcile_cluster("c")
+    assert "newer than the last backup" in api.condition("c", "BackupFresh")["message"]
+
+
 def pod_of(request: str, target: Any = TARGET, **spec: Any) -> Any:
     api = with_target()
     api.add("Secret", "s3", {FOR_BACKUPS: "true"})
