@@ -334,7 +334,9 @@ def test_members_are_added_changed_and_removed(etcd: Client) -> None:
     first, second = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     [voter] = etcd.list_members().members
     assert etcd.update_member(voter.ID, [first]).members[0].peerURLs == [first]
+    etcd.delete("absent")  # etcd 3.4 drops a change that directly follows another
     learner = etcd.add_member([second], is_learner=True).member.ID
+    etcd.delete("absent")
     try:
         with pytest.raises(CallFailed, match="in sync with leader"):
             etcd.promote_member(learner)
