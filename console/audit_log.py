@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from typing import Any
 
 from django.conf import settings
+from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest
 from django.utils.timezone import now
 
@@ -51,7 +53,10 @@ def recorded(
 ) -> Iterator[AuditRow]:
     """Record a write to `request.cluster`, and the author of the revisions that it creates. The
     outcome is `done` unless the body of the `with` statement sets another one, or fails before a
-    write is applied. `writer` defaults to the request's."""
+    write is applied. `writer` defaults to the request's. Raises `PermissionDenied` if the account
+    has lost the view's role since the request was admitted."""
+    if hasattr(request, "required_role"):  # jobs check their account themselves
+        _check_role(request)
     row = start_row(request, action, target, command=command, revision_before=revision_before)
     writer = writer or getattr(request, "writer", None)
     sent = writer.sent if writer else []
@@ -76,6 +81,13 @@ def recorded(
         for write in sent[first:]:
             if writer and write.txn:
                 record_author(writer.cluster, row.account_name, write.txn)
+
+
+def _check_role(request: Any) -> None:
+    account = request.user.current()
+    role = account.role_on(request.cluster) if account else None
+    if role is None or role < request.required_role:
+        raise PermissionDenied("Your account's access has changed.")
 
 
 def start_row(

@@ -40,14 +40,28 @@ class Account(AbstractBaseUser):
         ordering: ClassVar = ["username"]
 
     def reset_password(self) -> str:
-        """Save and return a random password, which must be changed at the next sign-in. Attached
-        etcd credentials are removed, so that an admin can't get them this way."""
+        """Save and return a temporary password."""
+        password = self.set_temporary_password()
+        self.save_password()
+        return password
+
+    def set_temporary_password(self) -> str:
+        """Set and return a random password, which must be changed at the next sign-in. Hashing is
+        slow, so call this outside a transaction."""
         password = secrets.token_urlsafe(15)
         self.set_password(password)
         self.must_change_password = True
+        return password
+
+    def save_password(self) -> None:
+        """Save a temporary password. Attached etcd credentials are removed, so that an admin can't
+        get them this way."""
         self.save(update_fields=["password", "must_change_password"] if self.pk else None)
         self.grants.update(sign_in_encrypted="")
-        return password
+
+    def current(self) -> Account | None:
+        """The account as it is stored now, or None if it is disabled or has another password."""
+        return Account.objects.filter(pk=self.pk, password=self.password, is_active=True).first()
 
     def check_password(self, raw_password: str | None) -> bool:
         """Reject every password of an account that uses single sign-on."""

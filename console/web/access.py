@@ -9,15 +9,17 @@ With `?reveal=1`, any page of a cluster shows secret values, and an audit row sa
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
 from functools import wraps
-from typing import Any
+from typing import Any, cast
 from urllib.parse import urlencode
 
 from django.contrib.auth.views import redirect_to_login
 from django.core.exceptions import PermissionDenied
+from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.shortcuts import redirect
@@ -78,6 +80,7 @@ class WriteRequest(ConsoleRequest):
     GET."""
 
     writer: Writer
+    required_role: Role
 
 
 View = Callable[..., HttpResponseBase]
@@ -143,6 +146,18 @@ def admit(request: HttpRequest, rule: Rule, kwargs: dict[str, Any]) -> HttpRespo
     return None
 
 
+@contextmanager
+def as_console_admin(request: HttpRequest) -> Iterator[None]:
+    """A transaction during which the request's account is a console admin. Use it for every write
+    that gives access: the account may have lost its own since the request was admitted."""
+    with transaction.atomic():
+        # All admins are locked in one order, so that two who change each other can't deadlock.
+        admins = list(Account.objects.filter(is_admin=True).select_for_update(no_key=True))
+        if cast(Account, request.user).current() not in admins:
+            raise PermissionDenied("Your account's access has changed.")
+        yield
+
+
 def enter_cluster(
     request: HttpRequest, account: Account, rule: Rule, slug: str
 ) -> HttpResponse | None:
@@ -166,6 +181,7 @@ def enter_cluster(
         if cluster.is_read_only:
             raise ReadOnly(f"The connection {cluster.name} is read-only.")
         request.writer = Writer(cluster)  # type: ignore[attr-defined]
+        request.required_role = rule.who  # type: ignore[attr-defined]
     if cluster.asks_sign_in:
         cluster.credentials = recall(request.session, cluster)
         if cluster.credentials is None and not rule.before_etcd_sign_in:

@@ -8,7 +8,6 @@ from django import forms
 from django.contrib.auth import SESSION_KEY
 from django.contrib.auth.password_validation import validate_password
 from django.contrib.sessions.models import Session
-from django.db import transaction
 from django.utils import timezone
 
 from console.domain.roles import Role
@@ -92,7 +91,6 @@ class AccountForm(Form):
         if self.account == self.request.user and not (data["is_admin"] and data["is_active"]):
             self.add_error("is_admin", "You can't remove your own admin access. Ask another admin.")
 
-    @transaction.atomic
     def save(self) -> None:
         account, data = self.account, self.cleaned_data
         account.is_admin, account.is_active = data["is_admin"], data.get("is_active", True)

@@ -11,7 +11,7 @@ from console.audit_log import note
 from console.domain.roles import Role
 from console.models import Account
 from console.pages.accounts.forms import AccountForm
-from console.web.access import Who, allow
+from console.web.access import Who, allow, as_console_admin
 from console.web.layout import page_context
 
 
@@ -31,8 +31,9 @@ def new_account(request: HttpRequest) -> HttpResponse:
     if not form.is_valid():
         return _form(form)
     account.username = form.cleaned_data["username"]
-    password = account.reset_password()
-    form.save()
+    password = account.set_temporary_password()
+    with as_console_admin(request):
+        form.save()
     note(request, "create account", account.username, detail=_roles_text(account))
     return _show_password(request, account, password)
 
@@ -43,7 +44,8 @@ def account(request: HttpRequest, pk: int) -> HttpResponse:
     form = AccountForm.posted(request, account=found)
     if not form.is_valid():
         return _form(form)
-    form.save()
+    with as_console_admin(request):
+        form.save()
     note(request, "change account", found.username, detail=_roles_text(found))
     messages.success(request, f"Account {found.username} was saved.")
     return redirect("accounts")
@@ -54,7 +56,9 @@ def reset_password(request: HttpRequest, pk: int) -> HttpResponse:
     found = get_object_or_404(Account, pk=pk)
     if found.identity:
         raise PermissionDenied("This account uses single sign-on, so it can't have a password.")
-    password = found.reset_password()
+    password = found.set_temporary_password()
+    with as_console_admin(request):
+        found.save_password()
     note(request, "reset password", found.username)
     return _show_password(request, found, password)
 

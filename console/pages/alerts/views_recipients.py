@@ -12,7 +12,7 @@ from console.encryption import encrypt
 from console.models import Delivery, NotificationTarget
 from console.monitoring.deliveries import send_test
 from console.pages.alerts.forms import RecipientForm, posted_row
-from console.web.access import Who, allow
+from console.web.access import Who, allow, as_console_admin
 from console.web.layout import page_context
 
 PAGE_ROWS = 50
@@ -23,13 +23,14 @@ def recipients(request: HttpRequest) -> HttpResponse:
     form = RecipientForm.posted(request)
     if form.is_valid():
         fields = form.cleaned_data
-        NotificationTarget.objects.create(
-            name=fields["name"],
-            service=fields["service"],
-            address_encrypted=encrypt(fields["address"]),
-            level_min=fields["level"],
-            base_url=request.build_absolute_uri("/").rstrip("/"),
-        )
+        with as_console_admin(request):
+            NotificationTarget.objects.create(
+                name=fields["name"],
+                service=fields["service"],
+                address_encrypted=encrypt(fields["address"]),
+                level_min=fields["level"],
+                base_url=request.build_absolute_uri("/").rstrip("/"),
+            )
         note(request, "add recipient", fields["name"], detail=fields["service"])
         messages.success(request, f"Alerts will be sent to {fields['name']}.")
         return redirect("recipients")

@@ -14,7 +14,7 @@ from console.encryption import SecretLost
 from console.models import Account, Cluster
 from console.monitoring.summary import Summary, summaries
 from console.pages.clusters.forms import COLOURS, ClusterForm
-from console.web.access import Who, allow
+from console.web.access import Who, allow, as_console_admin
 from console.web.layout import page_context
 from console.web.redirects import next_path
 
@@ -63,7 +63,8 @@ def new_cluster(request: HttpRequest) -> HttpResponse:
     if form["test"].value():
         return _test_connection(request, form, None)
     if form.is_valid():
-        cluster = form.save()
+        with as_console_admin(request):
+            cluster = form.save()
         note(
             request, "add connection", cluster.name, cluster=cluster, detail=_audit_detail(cluster)
         )
@@ -79,7 +80,8 @@ def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     if form["test"].value():
         return _test_connection(request, form, Cluster.objects.get(pk=existing.pk))
     if form.is_valid():
-        cluster = form.save()
+        with as_console_admin(request):
+            cluster = form.save()
         note(
             request,
             "change connection",

@@ -35,7 +35,7 @@ from console.pages.users.forms import (
     with_error_pages,
 )
 from console.pages.users.steps import AuthStep
-from console.web.access import ConsoleRequest, WriteRequest, allow
+from console.web.access import ConsoleRequest, WriteRequest, allow, as_console_admin
 from console.web.errors import form_again
 from console.web.forms import Form, KeyField
 from console.web.key_urls import BadAddress
@@ -212,16 +212,19 @@ def _give_accounts(request: ConsoleRequest, context: dict[str, Any]) -> dict[str
     cluster, role, passwords = request.cluster, context["console_role"], {}
     for name in context["new_accounts"]:
         account = Account(username=name)
-        passwords[name] = account.reset_password()
+        passwords[name] = account.set_temporary_password()
         grant = ClusterGrant(account=account, cluster=cluster, role=role, needs_own_user=True)
         if name in context["passwords"]:
             credentials = PersonalCredentials(name, context["passwords"][name])
             grant.sign_in_encrypted = sealed(cluster, credentials)
-        grant.save()
+        with as_console_admin(request):
+            account.save()
+            grant.save()
         note(request, "create account", name, detail=f"{role.label} on {cluster}")
     for account in context["granted_accounts"]:
-        ClusterGrant.objects.update_or_create(
-            account=account, cluster=cluster, defaults={"role": role, "needs_own_user": True}
-        )
+        with as_console_admin(request):
+            ClusterGrant.objects.update_or_create(
+                account=account, cluster=cluster, defaults={"role": role, "needs_own_user": True}
+            )
         note(request, "change account", account.username, detail=f"{role.label} on {cluster}")
     return passwords
