@@ -1,4 +1,4 @@
-"""Limits the size of HTTP requests, and keeps their bodies in files instead of daphne's buffers.
+"""Limits the size of request bodies, and keeps them in files instead of daphne's buffers.
 
 A body's limit depends on the session: a visitor who isn't signed in may only send a small form. A
 body that is too large is read to its end and discarded, so that the browser can receive the error.
@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import IO, Any
 
 from channels.db import database_sync_to_async
-from daphne.http_protocol import HTTPFactory, WebRequest
+from daphne.http_protocol import WebRequest
 from django.conf import settings
-from django.http import response
+from twisted.web.http_headers import Headers
 
 from console.domain.roles import Role
 from console.web.live import account_of, admit
@@ -33,18 +33,6 @@ FORM_BYTES = 64 * 1024
 
 UPLOADS_AT_ONCE = 2
 """All request bodies in progress together may be as large as this many maximum-size uploads."""
-
-URL_BYTES_MAX = 256 * 1024
-"""URLs contain keys. By default, twisted drops the connection without a response if a request line
-exceeds 16 KiB."""
-
-# Saving a key redirects to its page. Django has no setting for this limit of 16 KiB.
-response.MAX_URL_REDIRECT_LENGTH = URL_BYTES_MAX  # type: ignore[attr-defined]
-
-TOO_LONG = (
-    b"HTTP/1.1 414 URI Too Long\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
-    b"This address is longer than %d KiB. Use kvctl or etcdctl for keys with such long names.\n"
-) % (URL_BYTES_MAX // 1024)
 
 log = logging.getLogger(__name__)
 
@@ -148,6 +136,12 @@ class BodyRequest(WebRequest):
         BodyRequest.all_held_bytes -= self.held_bytes
         self.held_bytes = 0
 
+    def connectionLost(self, reason: Any) -> None:
+        super().connectionLost(reason)
+        if self.kept_body is None:  # daphne keeps the request for up to a second
+            self.requestHeaders = Headers()
+            self.received_cookies.clear()
+
     def process(self) -> None:
         if self.refusal:
             self.basic_error(self.refusal.status, self.refusal.reason, self.refusal.text)
@@ -166,25 +160,3 @@ def _too_large(limit: int) -> Refusal:
     else:
         text = f"At most {limit // MIB} MiB can be sent here."
     return Refusal(413, b"Content Too Large", text)
-
-
-class BodyFactory(HTTPFactory):
-    def buildProtocol(self, addr: Any) -> Any:
-        protocol = super().buildProtocol(addr)
-        protocol.requestFactory = BodyRequest
-        allow_long_urls(protocol._channel)
-        return protocol
-
-
-def allow_long_urls(channel: Any) -> None:
-    """Raise the limits of an HTTP/1.1 connection, and answer longer lines with an error."""
-
-    def refuse(line: bytes) -> None:
-        # Closing with unread data would reset the connection before the response is read.
-        channel.dataReceived = lambda data: None
-        channel.transport.write(TOO_LONG)
-        channel.setTimeout(1)
-
-    channel.MAX_LENGTH = URL_BYTES_MAX
-    channel.totalHeadersSize = 3 * URL_BYTES_MAX  # Referer and HX-Current-URL repeat the URL
-    channel.lineLengthExceeded = refuse

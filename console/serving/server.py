@@ -3,7 +3,7 @@
 - It waits for slow clients, so that a large download isn't buffered in memory.
 - It closes the connection if a view fails during its response, so the browser stops waiting.
 - It limits the size of WebSocket messages only when it receives them.
-- It keeps request bodies in files (bodies.py)."""
+- It keeps request bodies in files (bodies.py), and limits unfinished requests (connections.py)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from daphne.server import Server
 from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
-from console.serving.bodies import BodyFactory
+from console.serving.connections import ConnectionFactory
 from console.serving.handler import SCOPE_KEY
 
 
@@ -44,13 +44,13 @@ class FlowControl:
 
 class ConsoleServer(Server):
     @property
-    def http_factory(self) -> BodyFactory:
+    def http_factory(self) -> ConnectionFactory:
         return self._http_factory
 
     @http_factory.setter
     def http_factory(self, factory: HTTPFactory) -> None:
-        """Use a `BodyFactory` instead of the factory that daphne creates at its start."""
-        self._http_factory = BodyFactory(self)
+        """Use a `ConnectionFactory` instead of the factory that daphne creates at its start."""
+        self._http_factory = ConnectionFactory(self)
 
     def create_application(self, protocol: Any, scope: Any) -> Any:
         if scope["type"] == "http":

@@ -18,6 +18,7 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 
 from tests.console.support.serving import ServeProcess
+from tests.support.servers import PROGRAMS
 
 MIB = 1024 * 1024
 UPLOAD_MIB = 100
@@ -30,6 +31,7 @@ def served(tmp_path_factory) -> Iterator[ServeProcess]:
     process = ServeProcess(
         tmp_path_factory.mktemp("bodies") / "data",
         flags=flags,
+        command=["prlimit", "--nofile=256:1024", str(PROGRAMS / "keydeck")],
         environment={"KEYDECK_UPLOAD_MIB": str(UPLOAD_MIB)},
     )
     process.start()
@@ -167,3 +169,23 @@ def test_total_size_of_concurrent_request_bodies_is_limited(
 @pytest.mark.parametrize(("length", "status"), [(30_000, 302), (300_000, 414)])
 def test_long_url_gets_a_response(served: ServeProcess, length: int, status: int) -> None:
     assert request(served, "GET", "/c/local/key?key=" + "k" * length)[0] == status
+
+
+FORM_START = b"POST /login HTTP/1.1\r\nContent-Length: 200000\r\n"
+LARGE_HEADERS = b"A: %b\r\n" % (b"a" * 250_000) * 3
+
+
+@pytest.mark.parametrize(
+    "rest", [b"\r\na", LARGE_HEADERS, LARGE_HEADERS + b"\r\na"], ids=["body", "headers", "both"]
+)
+def test_unfinished_requests_use_bounded_files_and_memory(
+    served: ServeProcess, rest: bytes
+) -> None:
+    before = served.console_rss_bytes()
+    with ExitStack() as open_connections:
+        for _ in range(600):
+            client = socket.create_connection(("127.0.0.1", served.console_port), timeout=60)
+            with suppress(ConnectionError):
+                open_connections.enter_context(client).sendall(FORM_START + rest)
+        assert request(served, "GET", "/healthz")[0] == 200
+        assert served.console_rss_bytes() - before < 100 * MIB
