@@ -28,6 +28,7 @@ class Provider(ThreadingHTTPServer):
     def __init__(self, people: Mapping[str, Mapping[str, Any]]) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.people = people
+        self.expected_secret = PASSWORD
         self.key = RSAKey.generate_key(2048, parameters={"kid": "one", "use": "sig"})
         self.codes: dict[str, dict[str, str]] = {}
         """The authorization requests, by the code that was issued for them."""
@@ -75,13 +76,15 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
         form = dict(parse_qsl(body))
+        client = b64encode(f"{CLIENT}:{self.server.expected_secret}".encode()).decode()
+        if self.headers["Authorization"] != f"Basic {client}":
+            self._answer({"error": "invalid_client"}, 401)
+            return
         authorization = self.server.codes.pop(form["code"])
         digest = hashlib.sha256(form["code_verifier"].encode()).digest()
-        client = b64encode(f"{CLIENT}:{PASSWORD}".encode()).decode()
         is_valid = (
             urlsafe_b64encode(digest).rstrip(b"=").decode() == authorization["code_challenge"]
             and form["redirect_uri"] == authorization["redirect_uri"]
-            and self.headers["Authorization"] == f"Basic {client}"
         )
         if not is_valid:
             self._answer({"error": "invalid_grant"}, 400)

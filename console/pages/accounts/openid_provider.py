@@ -9,10 +9,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
+from urllib.parse import quote
 
 import requests
 from authlib.integrations.base_client import OAuthError
-from authlib.integrations.django_client import OAuth
+from authlib.integrations.django_client import DjangoOAuth2App, OAuth
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 from joserfc.errors import JoseError
@@ -55,6 +56,20 @@ def claims_of(request: HttpRequest) -> dict[str, Any]:
         return claims
 
 
+class _Client(DjangoOAuth2App):
+    def fetch_access_token(self, redirect_uri: str | None = None, **options: Any) -> Any:
+        """Send the client's credentials unchanged and, if they are rejected, percent-encoded. Only
+        some providers decode them as RFC 6749 §2.3.1 requires, and their error codes differ."""
+        plain = (self.client_id, self.client_secret)
+        try:
+            return super().fetch_access_token(redirect_uri, **options)
+        except OAuthError as error:
+            encoded = tuple(quote(part, safe="") for part in plain)
+            if encoded == plain or error.error == "invalid_grant":
+                raise
+            return super().fetch_access_token(redirect_uri, auth=encoded, **options)
+
+
 def _client() -> Any:
     return _registered_client(
         settings.OIDC_ISSUER, settings.OIDC_CLIENT_ID, settings.OIDC_CLIENT_SECRET
@@ -65,6 +80,7 @@ def _client() -> Any:
 def _registered_client(issuer: str, client_id: str, client_secret: str) -> Any:
     return OAuth().register(
         "provider",
+        client_cls=_Client,
         server_metadata_url=f"{issuer.rstrip('/')}/.well-known/openid-configuration",
         client_id=client_id,
         client_secret=client_secret,

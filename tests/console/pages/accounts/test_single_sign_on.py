@@ -168,3 +168,13 @@ def test_highest_role_of_a_users_groups_applies() -> None:
 def test_invalid_group_role_mapping_is_rejected_with_the_expected_syntax(text: str) -> None:
     with pytest.raises(ValueError, match="GROUP=ROLE"):
         parse_roles(text)
+
+
+@pytest.mark.parametrize(("expected", "status"), [("a+b=", 302), ("a%2Bb%3D", 302), ("c", 401)])
+def test_client_secret_is_sent_as_the_provider_expects(
+    settings: Any, expected: str, status: int
+) -> None:
+    with running_provider({"ada": {"groups": ["platform"]}}) as server:
+        server.expected_secret = expected
+        settings.OIDC_ISSUER, settings.OIDC_CLIENT_SECRET = server.issuer, "a+b="
+        assert sign_in("ada").status_code == status
