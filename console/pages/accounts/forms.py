@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from urllib.parse import urlencode
 
 from django import forms
 from django.contrib.auth import SESSION_KEY
@@ -65,6 +66,8 @@ class AccountForm(Form):
         label="Console admin: full access to all clusters, connections, accounts and the audit log",
         required=False,
     )
+    shown = forms.CharField(widget=forms.HiddenInput, required=False)
+    """The account's access at the time the form was opened."""
 
     def __init__(self, *args: Any, account: Account, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -73,6 +76,7 @@ class AccountForm(Form):
         self.initial = {"is_active": account.is_active, "is_admin": account.is_admin}
         if account.pk:
             self.initial |= {f"role-{g.cluster_id}": g.role for g in account.grants.all()}
+        self.initial["shown"] = urlencode(sorted(self.initial.items()))
         choices = [("", "no role"), *((role.value, role.label) for role in Role)]
         self.grants = []
         for cluster in Cluster.objects.all():
@@ -90,6 +94,8 @@ class AccountForm(Form):
         data = self.cleaned_data
         if self.account == self.request.user and not (data["is_admin"] and data["is_active"]):
             self.add_error("is_admin", "You can't remove your own admin access. Ask another admin.")
+        elif data.get("shown") and "shown" in self.changed_data:
+            self.add_error("is_admin", "This account has changed. Open it again from Accounts.")
 
     def save(self) -> None:
         account, data = self.account, self.cleaned_data

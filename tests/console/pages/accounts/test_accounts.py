@@ -15,7 +15,7 @@ from console.domain.accounts.throttle import FREE_ATTEMPTS
 from console.domain.roles import Role
 from console.models import Account, AuditRow, Cluster, ClusterGrant
 from console.serving.first_start import bootstrap_admin
-from tests.console.support.pages import errors, select, text_of
+from tests.console.support.pages import errors, hidden, select, text_of
 
 PASSWORD = "correct horse battery"
 
@@ -298,3 +298,11 @@ def test_temporary_password_is_not_accepted_as_the_new_one(db) -> None:
     form = dict.fromkeys(("current", "new", "again"), temporary)
     assert browser.post(reverse("password"), form).status_code == 422
     assert Account.objects.get(pk=account.pk).must_change_password
+
+
+def test_outdated_form_does_not_enable_a_disabled_account(as_admin, ada) -> None:
+    url = reverse("account", args=[ada.pk])
+    shown = hidden(as_admin.get(url).text)
+    assert as_admin.post(url, shown).status_code == 302
+    assert as_admin.post(url, shown | {"is_active": "on"}).status_code == 422
+    assert not Account.objects.get(pk=ada.pk).is_active
