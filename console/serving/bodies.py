@@ -123,6 +123,8 @@ class BodyRequest(WebRequest):
             return
         if self.held_bytes > self.bytes_max:
             self._refuse(_too_large(self.bytes_max))
+        elif self.held_bytes <= ANONYMOUS_BYTES_MAX:
+            return  # uploads must not block signing in and other small forms
         elif BodyRequest.all_held_bytes > UPLOADS_AT_ONCE * (settings.UPLOAD_BYTES_MAX + MIB):
             self._refuse(FULL)
 

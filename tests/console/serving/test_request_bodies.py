@@ -189,3 +189,12 @@ def test_unfinished_requests_use_bounded_files_and_memory(
                 open_connections.enter_context(client).sendall(FORM_START + rest)
         assert request(served, "GET", "/healthz")[0] == 200
         assert served.console_rss_bytes() - before < 100 * MIB
+
+
+def test_small_form_is_accepted_while_uploads_fill_the_limit(
+    served: ServeProcess, session: str
+) -> None:
+    with ExitStack() as uploads:
+        for size_mib in (UPLOAD_MIB, UPLOAD_MIB, 2):
+            uploads.enter_context(all_but_the_end(served, UPLOAD, size_mib * MIB, cookie=session))
+        assert post(served, "/login", 1000)[0] == 403  # no CSRF token
