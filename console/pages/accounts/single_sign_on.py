@@ -77,7 +77,8 @@ def sso_end(request: HttpRequest) -> HttpResponse:
 
 
 def _sign_in_error(request: HttpRequest, username: str, text: str, status: int) -> HttpResponse:
-    note(request, "sign in", username, outcome=Outcome.REFUSED)
+    if username:  # any visitor can cause the other errors, without throttling
+        note(request, "sign in", username, outcome=Outcome.REFUSED)
     context = {"title": "Sign in", "next": "/", "error": text, "form": SignInForm(request)}
     return render(request, "accounts/login.html", context, status=status)
 

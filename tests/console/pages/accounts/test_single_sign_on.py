@@ -122,6 +122,7 @@ def test_id_token_with_another_nonce_is_rejected() -> None:
 def test_sso_callback_without_a_started_sign_in_is_rejected() -> None:
     response = Browser().get(reverse("sso_end"), {"code": "x", "state": "y"})
     assert response.status_code == 401
+    assert not AuditRow.objects.exists()
 
 
 @pytest.mark.parametrize(
