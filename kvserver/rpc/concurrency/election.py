@@ -63,9 +63,10 @@ class ElectionService:
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
+        participant = Participant(prefix, key, 0, has_own_lease=bool(request.lease))
         txn_response = await self._queues.enter(
             call,
-            Participant(prefix, key, 0),
+            participant,
             rpc_pb2.TxnRequest(
                 compare=[created_at(key, 0)],
                 success=[put(key, request.value, lease_id)],
@@ -82,8 +83,8 @@ class ElectionService:
         leader = election_pb2.LeaderKey(name=request.name, key=key, rev=revision, lease=lease_id)
         if is_changed:
             await self._proclaim(call, leader, request.value)
-        participant = Participant(prefix, key, revision)
-        async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
+        participant = participant._replace(revision=revision)
+        async with self._queues.queued(call, participant):
             header = await self._queues.wait(call, participant)
         if header is None:
             raise errors.RequestError(NOT_LEADER)
@@ -124,8 +125,7 @@ class ElectionService:
         """Leave the election: delete the key that the request names, if it still has the given
         create revision (spec/concurrency.md E4)."""
         leader = await self._leader_of(call, request)
-        participant = Participant(b"", leader.key, leader.rev)
-        response = await self._client.txn(call, deletion(participant))
+        response = await self._client.txn(call, deletion(leader.key, leader.rev))
         return election_pb2.ResignResponse(header=response.header)
 
     async def _leader_of(

@@ -43,21 +43,22 @@ class LockService:
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
         first = read(oldest_participant(prefix, keys_only=True))
+        participant = Participant(prefix, key, 0, has_own_lease=bool(request.lease))
         txn_response = await self._queues.enter(
             call,
-            Participant(prefix, key, 0),
+            participant,
             rpc_pb2.TxnRequest(
                 compare=[created_at(key, 0)],
                 success=[put(key, b"", lease_id), first],
                 failure=[read(rpc_pb2.RangeRequest(key=key, keys_only=True)), first],
             ),
         )
-        participant = Participant(prefix, key, _create_revision(txn_response))
+        participant = participant._replace(revision=_create_revision(txn_response))
         holders = txn_response.responses[1].response_range.kvs
         if not holders or holders[0].create_revision == participant.revision:
             return lock_pb2.LockResponse(header=txn_response.header, key=key)
         del txn_response, holders  # not counted while the call waits
-        async with self._queues.queued(call, participant, has_own_lease=bool(request.lease)):
+        async with self._queues.queued(call, participant):
             header = await self._queues.wait(call, participant)
         if header is None:
             raise errors.RequestError(SESSION_EXPIRED)

@@ -2,10 +2,11 @@
 
 Each participant is a key under a common prefix, attached to a lease. The key with the lowest
 create_revision holds the lock or is the leader. Keys are written with ordinary requests, as the
-calling user. A participant's key is deleted when its call is cancelled or its wait fails.
+calling user. A participant's key is deleted when its call is cancelled or its wait fails, unless
+another call may have won with it (`_withdrawal`).
 
-Unlike in etcd, a call that is cancelled while its key is being created leaves no key, the clean-up
-works with authentication, and a compaction doesn't end a wait."""
+Unlike in etcd, a call that is cancelled while its key is being created is cleaned up too, the
+clean-up works with authentication, and a compaction doesn't end a wait."""
 
 from __future__ import annotations
 
@@ -44,6 +45,8 @@ class Participant(NamedTuple):
     key: bytes
     revision: int
     """The key's create_revision."""
+    has_own_lease: bool
+    """Whether the client named the lease. All its calls with that lease share the key."""
 
 
 def queue_prefix(name: bytes) -> bytes:
@@ -95,14 +98,33 @@ def put(key: bytes, value: bytes, lease_id: int) -> rpc_pb2.RequestOp:
     return rpc_pb2.RequestOp(request_put=request)
 
 
-def deletion(participant: Participant) -> rpc_pb2.TxnRequest:
+def deletion(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
     """Build a transaction that deletes a lock participant's key if the key still has its original
     create_revision."""
-    request = rpc_pb2.DeleteRangeRequest(key=participant.key)
+    request = rpc_pb2.DeleteRangeRequest(key=key)
     return rpc_pb2.TxnRequest(
-        compare=[created_at(participant.key, participant.revision)],
+        compare=[created_at(key, revision)],
         success=[rpc_pb2.RequestOp(request_delete_range=request)],
     )
+
+
+def _withdrawal(participant: Participant) -> rpc_pb2.TxnRequest:
+    """Build the transaction that cleans up after a failed call (spec/concurrency.md B5).
+
+    It can be applied arbitrarily late. A shared key that is first in the queue therefore stays: a
+    retry may have won with it, and deleting it would let a second client win."""
+    delete = deletion(participant.key, participant.revision)
+    if not participant.has_own_lease:
+        return delete
+    no_older_key = _Compare(
+        key=participant.prefix,
+        range_end=oldest_participant(participant.prefix).range_end,
+        target=_Compare.CREATE,
+        result=_Compare.GREATER,
+        create_revision=participant.revision - 1,
+    )
+    otherwise = rpc_pb2.RequestOp(request_txn=delete)
+    return rpc_pb2.TxnRequest(compare=[no_older_key], failure=[otherwise])
 
 
 class LockQueue:
@@ -123,7 +145,7 @@ class LockQueue:
         self, call: AnyCall, participant: Participant, request: rpc_pb2.TxnRequest
     ) -> rpc_pb2.TxnResponse:
         """Join a lock's queue by running `request`, the transaction that creates the participant's
-        key. If the call is cancelled meanwhile, the key is deleted again."""
+        key. If the call is cancelled meanwhile, the participant leaves again."""
         txn_task = asyncio.ensure_future(self.client.txn(call, request))
         try:
             return await asyncio.shield(txn_task)
@@ -138,35 +160,30 @@ class LockQueue:
             return
         response = txn_task.result()
         if response.succeeded:
-            revision = response.header.revision
-            self.leave(call, Participant(participant.prefix, participant.key, revision))
+            self.leave(call, participant._replace(revision=response.header.revision))
 
     @asynccontextmanager
-    async def queued(
-        self, call: AnyCall, participant: Participant, *, has_own_lease: bool
-    ) -> AsyncIterator[None]:
+    async def queued(self, call: AnyCall, participant: Participant) -> AsyncIterator[None]:
         """Remove `participant` from the lock's queue if the block fails or is cancelled."""
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, errors.RequestError) and error.message in REPEATED_TEXTS:
-                await self._leave_before_retry(call, participant, has_own_lease)
+                await self._leave_before_retry(call, participant)
             else:
                 self.leave(call, participant)
             raise
 
-    async def _leave_before_retry(
-        self, call: AnyCall, participant: Participant, has_own_lease: bool
-    ) -> None:
+    async def _leave_before_retry(self, call: AnyCall, participant: Participant) -> None:
         """Delete a lock participant's key after its call has failed, so that the client can safely
         retry.
 
         If the deletion fails and a retry might not find the remaining key again, raise an error
         that clients don't retry."""
         try:
-            await self.client.txn(call, deletion(participant))
+            await self.client.txn(call, _withdrawal(participant))
         except errors.RequestError as error:
-            if not has_own_lease or error.message not in REPEATED_TEXTS:
+            if not participant.has_own_lease or error.message not in REPEATED_TEXTS:
                 text = f"keydeck: the key may still be in the queue: {error.message}"
                 raise errors.RequestError(text) from None
 
@@ -196,14 +213,14 @@ class LockQueue:
                 return
 
     def leave(self, call: AnyCall, participant: Participant) -> None:
-        """Remove `participant` from the lock's queue by deleting its key in the background."""
+        """Withdraw `participant` from the lock's queue in the background."""
         task = asyncio.ensure_future(self._leave(call, participant))
         self._leaving.add(task)
         task.add_done_callback(self._leaving.discard)
 
     async def _leave(self, call: AnyCall, participant: Participant) -> None:
         with suppress(errors.RequestError):  # the key is then deleted with its lease
-            await self.client.txn(call, deletion(participant))
+            await self.client.txn(call, _withdrawal(participant))
 
 
 def task_method(
