@@ -158,7 +158,9 @@ SNAPSHOT_LOG_HOLD_SECONDS: Final = 30.0
 """How long the log is kept after a database was sent, so that the receiver can catch up from it.
 After a longer transfer, it is kept for as long as that took."""
 PEER_IDLE_SECONDS_MAX: Final = 4.0
-PEER_IDLE_PER_URL_MAX: Final = 8
+LEASE_FORWARDS_MAX: Final = 256
+"""The renewals that a follower forwards at a time, and likewise the TimeToLive requests."""
+PEER_IDLE_PER_URL_MAX: Final = LEASE_FORWARDS_MAX
 """Idle connections kept for short requests to other members, such as lease renewals."""
 PEER_PROBE_SECONDS: Final = 4.0
 PEER_PROBE_REPORT_SECONDS: Final = 30.0

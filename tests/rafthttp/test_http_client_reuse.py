@@ -66,10 +66,10 @@ async def test_consecutive_requests_share_a_connection() -> None:
     async with member_and_client(RESPONSE) as (member, client):
         assert [await post(client, member.url) for _ in range(5)] == ["ok"] * 5
         assert (len(member.connections), member.requests) == (1, 5)
-        await asyncio.gather(*(post(client, member.url) for _ in range(3)))
-        assert len(member.connections) == 3, "at the same time they cannot"
-        await asyncio.gather(*(post(client, member.url) for _ in range(3)))
-        assert len(member.connections) == 3
+        await asyncio.gather(*(post(client, member.url) for _ in range(20)))
+        assert len(member.connections) == 20, "at the same time they cannot"
+        await asyncio.gather(*(post(client, member.url) for _ in range(20)))
+        assert len(member.connections) == 20
 
 
 @pytest.mark.parametrize("is_announced", [True, False])

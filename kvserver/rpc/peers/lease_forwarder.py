@@ -4,7 +4,6 @@ spec/lease.md K6, T1). Used only on the event loop."""
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -12,7 +11,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
 from kvserver.errors import KeydeckError
-from kvserver.limits import LEADER_ASK_SECONDS
+from kvserver.limits import LEADER_ASK_SECONDS, LEASE_FORWARDS_MAX
 from kvserver.member.loop import MemberLoop
 from kvserver.proto import lease_pb2, rpc_pb2
 from kvserver.rafthttp.http_client import PeerResponse
@@ -22,6 +21,7 @@ M = TypeVar("M", bound=Message)
 PROTOBUF: Final = {"Content-Type": "application/protobuf"}
 LEADERLESS_SECONDS: Final = 1.0
 RENEW: Final = "/leases"
+TIME_TO_LIVE: Final = "/leases/internal"
 
 
 class LeaseForwarder:
@@ -31,9 +31,9 @@ class LeaseForwarder:
         """Create a forwarder with at most `connections_max` concurrent requests per member."""
         self._member = member
         self._network = network
-        self._slots: dict[int, asyncio.Semaphore] = defaultdict(
-            lambda: asyncio.Semaphore(connections_max)
-        )
+        slots = min(max(1, connections_max // 2), LEASE_FORWARDS_MAX)
+        self._slots = {RENEW: asyncio.Semaphore(slots), TIME_TO_LIVE: asyncio.Semaphore(slots)}
+        self._answered_at = member.loop.time()
 
     async def renew(self, lease_id: int) -> int | None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
@@ -48,7 +48,7 @@ class LeaseForwarder:
         self, request: rpc_pb2.LeaseTimeToLiveRequest
     ) -> rpc_pb2.LeaseTimeToLiveResponse | None:
         wrapped = lease_pb2.LeaseInternalRequest(LeaseTimeToLiveRequest=request)
-        answer = await self._request("/leases/internal", wrapped.SerializeToString())
+        answer = await self._request(TIME_TO_LIVE, wrapped.SerializeToString())
         if answer is None:
             return None
         if answer.status == 404:
@@ -59,9 +59,18 @@ class LeaseForwarder:
         """Send a lease request to the leader and return its response (HTTP 200 or 404). Returns
         None if this member has become the leader. Raises `NoLeader` or `Timeout`.
 
-        If the leader changes meanwhile, the request is sent to the new one."""
+        Waiting for a slot needs no timer, because the requests ahead time out first. The wait
+        counts towards the timeout only since the leader's last response. Otherwise a long queue
+        would give every slot to a request that is about to time out."""
+        arrived_at = self._member.loop.time()
+        async with self._slots[path]:
+            end = max(arrived_at, self._answered_at) + self._member.request_timeout_seconds
+            answer = await self._forward(path, body, end)
+        return answer
+
+    async def _forward(self, path: str, body: bytes, end: float) -> PeerResponse | None:
+        """Send a lease request to the leader, and to each new leader, until the time `end`."""
         member = self._member
-        end = member.loop.time() + member.request_timeout_seconds
         attempts: dict[int, asyncio.Task[PeerResponse]] = {}
         try:
             while (targets := self._targets(path)) != [member.member_id]:
@@ -109,11 +118,11 @@ class LeaseForwarder:
             known = self._member.membership.get(member_id)
             for url in known.peer_urls if known else ():
                 try:
-                    async with self._slots[member_id]:
-                        answer = await client.request(url, "POST", path, PROTOBUF, body)
+                    answer = await client.request(url, "POST", path, PROTOBUF, body)
                 except KeydeckError:
                     continue
                 if answer.status in (200, 404):
+                    self._answered_at = self._member.loop.time()
                     return answer
             await asyncio.sleep(LEADER_ASK_SECONDS)
 

@@ -1,0 +1,62 @@
+"""A follower that has more renewals to forward than connections (spec/lease.md K6)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from kvserver import errors
+from kvserver.proto import rpc_pb2 as rpc
+from kvserver.rpc.peers.lease_forwarder import LeaseForwarder
+from tests.support.sim.machine import Process
+from tests.support.sim.scripted import Scripted
+
+
+@pytest.fixture
+def scripted() -> Iterator[Scripted]:
+    with closing(Scripted()) as cluster:
+        cluster.ask(cluster.leader.name, rpc.LeaseGrantRequest(ID=1, TTL=60))
+        yield cluster
+
+
+def renew_many(follower: Process) -> list[asyncio.Task[int | None]]:
+    forwarder = LeaseForwarder(follower.core.member, follower.network, connections_max=1)
+    return [follower.loop.create_task(forwarder.renew(1)) for _ in range(50)]
+
+
+def test_queued_renewals_do_not_time_out_while_the_leader_responds(scripted: Scripted) -> None:
+    follower = scripted.followers[0]
+    scripted.fabric.slow[follower.name, scripted.leader.name] = 0.3
+    renewals = renew_many(follower)
+    scripted.until(lambda: all(task.done() for task in renewals))
+    assert {task.exception() or task.result() for task in renewals} == {60}
+
+
+def test_queued_renewals_do_not_poll_and_reach_a_new_leader(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait, polling = asyncio.wait, set()
+
+    def record(*arguments, **options):
+        polling.add(asyncio.current_task())
+        return wait(*arguments, **options)
+
+    monkeypatch.setattr(asyncio, "wait", record)
+    first, second = (renew_many(follower) for follower in scripted.followers)
+    scripted.leader.loop.pause()
+    scripted.run(0.5)
+    assert polling & {*first} == {first[0]}
+    scripted.until(lambda: all(task.done() for task in first + second))
+    assert {task.result() for task in first + second} == {60, None}
+
+
+def test_queued_renewals_time_out_together_without_a_leader(scripted: Scripted) -> None:
+    follower = scripted.followers[0]
+    scripted.isolate(follower.name)
+    renewals = renew_many(follower)
+    scripted.until(renewals[0].done)
+    scripted.run(0.1)
+    assert {type(task.exception()) for task in renewals} == {errors.NoLeader}
