@@ -98,6 +98,7 @@ class ClusterCalls(Calls):
         download = await self.transport.with_token(lambda _: result_of(in_thread(start)))
         try:
             await result_of(in_thread(lambda: file.writelines(download)))
+            await result_of(in_thread(file.flush))
         finally:
             download.cancel()
 

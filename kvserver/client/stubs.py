@@ -14,7 +14,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import grpc
-from google.protobuf.descriptor_pb2 import MethodDescriptorProto
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.client.config import ClientConfig, Endpoint
@@ -187,10 +186,7 @@ def renewal_at_proxy(stubs: Stubs) -> Any:
 
 
 def _method(channel: Any, method: Any, is_unary: bool = False) -> Any:
-    described = MethodDescriptorProto()
-    if not is_unary:
-        method.CopyToProto(described)
-    sides = described.client_streaming, described.server_streaming
+    sides = (False, False) if is_unary else (method.client_streaming, method.server_streaming)
     create = getattr(channel, "_".join("stream" if s else "unary" for s in sides))
     return create(
         f"/{method.containing_service.full_name}/{method.name}",

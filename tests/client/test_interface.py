@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
+import os
 import pickle
 import subprocess
 import sys
@@ -355,6 +356,7 @@ def test_maintenance_of_one_member(etcd: Client, server: ServerProcess, key: str
     assert not etcd.disarm_alarm(member.status().leader, "NOSPACE").alarms
     with (tmp_path / "backup.db").open("wb") as file:
         member.snapshot(file)
+        assert (tmp_path / "backup.db").stat().st_size == file.tell()
     assert backup_status(str(tmp_path / "backup.db")).revision == revision
 
 
@@ -564,3 +566,16 @@ async def test_polling_a_lease_lets_other_tasks_run(server) -> None:
     async with AsyncClient(server.client_url) as etcd, etcd.lease(600) as lease:
         asyncio.get_running_loop().call_soon((has_run := asyncio.Event()).set)
         assert not await lease.wait_lost(0) and has_run.is_set()
+
+
+def test_client_works_with_the_python_implementation_of_protobuf(server: ServerProcess) -> None:
+    """python-etcd3 needs it, and Alpine has no other."""
+    program = f"""
+from kvserver.client import Client
+with Client("{server.client_url}", timeout_seconds=60) as etcd:
+    with etcd.lock("pure-lock"), etcd.watch("pure") as events:
+        etcd.put("pure", "python")
+        assert events.get(60).kv.value == b"python"
+"""
+    variables = os.environ | {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
+    subprocess.run([sys.executable, "-c", program], env=variables, check=True)
