@@ -106,7 +106,8 @@ spec:
           image: keydeck:0.1.0
           imagePullPolicy: IfNotPresent
           # A member without data waits for a request, which is valid for one start. With the other
-          # flags, it can neither found nor join a cluster.
+          # flags, it can neither found nor join a cluster. The token and the directory's name keep out
+          # the disks of other installations, whose members have the same names.
           command:
             - sh
             - -ec
@@ -114,7 +115,7 @@ spec:
               trap exit TERM
               request=/tmp/initial-cluster-state
               rm -f $request # it was made while the previous server ran
-              member=/var/lib/etcd/$POD_NAME/member
+              member=/var/lib/etcd/$POD_NAME-of-3/member
               for found in /var/lib/etcd/keydeck-*/member; do
                 [ ! -e $found ] || [ -e $member ] || { echo "This is the disk of another member: $found"; exit 1; }
               done
@@ -123,14 +124,14 @@ spec:
               until has_data || [ -s $request ]; do sleep 1; done
               state=existing members=$POD_NAME=https://$POD_NAME.keydeck-members.keydeck.svc:2380
               if [ -s $request ]; then
-                read -r state < $request
+                read -r state token < $request
                 rm $request
                 members=keydeck-0=https://keydeck-0.keydeck-members.keydeck.svc:2380,keydeck-1=https://keydeck-1.keydeck-members.keydeck.svc:2380,keydeck-2=https://keydeck-2.keydeck-members.keydeck.svc:2380
               fi
-              exec etcd --initial-cluster-state="$state" --initial-cluster="$members" "$@"
+              exec etcd --initial-cluster-token="${token:-etcd-cluster}" --initial-cluster-state="$state" --initial-cluster="$members" "$@"
             - etcd
             - --name=$(POD_NAME)
-            - --data-dir=/var/lib/etcd/$(POD_NAME)
+            - --data-dir=/var/lib/etcd/$(POD_NAME)-of-3
             - --initial-advertise-peer-urls=https://$(POD_NAME).keydeck-members.keydeck.svc:2380
             - --advertise-client-urls=https://$(POD_NAME).keydeck-members.keydeck.svc:2379
             - --listen-peer-urls=https://0.0.0.0:2380

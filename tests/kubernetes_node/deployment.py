@@ -81,7 +81,8 @@ class Kubernetes:
     def data_directory(self, claim: str) -> Path:
         """Return the path, outside of the node, of the data directory on a member's volume."""
         number = self.get("pvc", claim)["spec"]["volumeName"].removeprefix("local-")
-        return self.node.directory / f"lib/volumes/{number}" / claim.removeprefix("data-")
+        name = f"{claim[5:]}-of-3" if claim.startswith("data-") else claim  # the StatefulSet's
+        return self.node.directory / f"lib/volumes/{number}" / name
 
     # Waiting
 

@@ -228,7 +228,7 @@ def test_commands_in_the_notes_work_with_one_namespace_and_any_user_id(
     )
     notes = node.helm("install", "keydeck", "deploy/chart", f"--set={values}")
     *commands, port_forward = re.findall("^  (.*kubectl .*)", notes, re.MULTILINE)
-    assert len(commands) == 4
+    assert len(commands) == 5
     node.kubectl("rollout", "status", "deployment/keydeck-operator", "deployment/keydeck-console")
     started = "until kubectl exec keydeck-0 -- true; do sleep 2; done"
     put = "until kubectl exec keydeck-0 -- etcdctl put greeting hello; do sleep 2; done"

@@ -181,14 +181,21 @@ def backup_problem(schedule: str, backups: Sequence[Any], now: float) -> str:
     return ". ".join([text, *(f"{name}: {found.get('message')}" for name, found in statuses[:1])])
 
 
-def claim_problem(objects: Objects, target: Mapping[str, Any], backups: Sequence[Any]) -> str:
-    """Explain that the target's volume was created again after all `backups`, or return ""."""
+def target_problem(objects: Objects, target: Mapping[str, Any], backups: Sequence[Any]) -> str:
+    """Explain that the target was changed or created again since the last completed one of
+    `backups` (newest first), or return ""."""
+    last = next((backup for backup in backups if phase_of(backup) == COMPLETED), None)
+    if last is None:
+        return ""
     name = target.get("persistentVolumeClaim")
     claim = objects.find(PersistentVolumeClaim, name) if name else None
-    times = [backup.status["completed"] for backup in backups if phase_of(backup) == COMPLETED]
-    if claim and times and datetime.fromisoformat(max(times)) < claim.metadata.creationTimestamp:
-        return f"PersistentVolumeClaim {name} is newer than the last backup"
-    return ""
+    completed = datetime.fromisoformat(last.status["completed"])
+    if last["spec"]["target"] == target and not (
+        claim and completed < claim.metadata.creationTimestamp
+    ):
+        return ""
+    newest = backups[0].metadata.name
+    return f"The target is newer than the last backup. To repeat it, delete EtcdBackup {newest}"
 
 
 def expired(backups: Sequence[Any], keep: int) -> list[str]:

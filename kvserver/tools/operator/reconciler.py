@@ -16,7 +16,7 @@ from kvserver.kubernetes.quantity import to_integer
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests, steps, tasks
-from kvserver.tools.operator.backups import backup_problem, claim_problem, scheduled_backups
+from kvserver.tools.operator.backups import backup_problem, scheduled_backups, target_problem
 from kvserver.tools.operator.certificates import certify, create_authorities, identities
 from kvserver.tools.operator.continuous_backup import continuous_problem
 from kvserver.tools.operator.manifests import (
@@ -387,7 +387,7 @@ class Reconciler:
         problems = [continuous_problem(self._objects, cluster, now)]
         if spec.backup:
             scheduled = scheduled_backups(self._objects, cluster)
-            problems.append(claim_problem(self._objects, spec.backup.target, scheduled))
+            problems.append(target_problem(self._objects, spec.backup.target, scheduled))
             problems.append(backup_problem(spec.backup.schedule, scheduled, now))
             try:
                 tasks.check_target(self._objects, spec.backup.target)

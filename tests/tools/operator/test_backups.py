@@ -150,7 +150,8 @@ def test_target_that_is_being_deleted_is_reported() -> None:
     assert "is being deleted" in str(api.status("EtcdCluster", "c")["conditions"])
 
 
-def test_target_that_was_created_again_is_reported() -> None:
+@pytest.mark.parametrize("is_other", [False, True])
+def test_target_that_was_changed_or_created_again_is_reported(is_other: bool) -> None:
     api = with_target()
     api.add_cluster("c", HEALTHY, backup={"schedule": "0 0 29 2 *", "target": TARGET})
     for _ in range(3):
@@ -158,8 +159,14 @@ def test_target_that_was_created_again_is_reported() -> None:
         api.finish_pods()
     api.reconcile_cluster("c")
     assert api.condition("c", "BackupFresh")["status"] == "True"
-    claim = api.stored["PersistentVolumeClaim", "backups"]
-    claim["metadata"]["creationTimestamp"] = "2999-01-01T00:00:00Z"
+    if is_other:
+        api.add("PersistentVolumeClaim", "old", {FOR_BACKUPS: "true"})
+        api.stored["EtcdCluster", "c"]["spec"]["backup"]["target"] = {
+            "persistentVolumeClaim": "old"
+        }
+    else:
+        claim = api.stored["PersistentVolumeClaim", "backups"]
+        claim["metadata"]["creationTimestamp"] = "2999-01-01T00:00:00Z"
     api.reconcile_cluster("c")
     assert "newer than the last backup" in api.condition("c", "BackupFresh")["message"]
 

@@ -154,3 +154,11 @@ def test_terminating_pod_of_a_deleted_cluster_does_not_keep_other_members_from_s
     api.add_cluster("shop")
     api.reconcile_cluster("shop")
     assert api.names("Pod") == ["shop-a", "shop-b"]
+
+
+def test_retained_objects_lack_the_label_by_which_argo_cd_prunes() -> None:
+    api = FakeApi()
+    api.add_volume(api.add_cluster("c"), "c-a")
+    api.reconcile_cluster("c")
+    for key in (("PersistentVolumeClaim", "c-a"), ("Secret", "c-ca")):
+        assert "app.kubernetes.io/instance" not in api.stored[key]["metadata"]["labels"]
