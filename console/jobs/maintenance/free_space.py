@@ -36,7 +36,10 @@ HEALTH_CHECKS_MAX = 120
 HEALTH_CHECK_SECONDS = 1.0
 TEST_LEASE_SECONDS = 10
 MAKE_ROOM = "Compact more of the history, delete keys, or raise --quota-backend-bytes."
-FULL_LEARNER = "A learner can't be defragmented: promote or remove it, then run this job again."
+FULL_LEARNER = (
+    "A Keydeck learner defragments itself by default. If the alarm stays, promote or remove the "
+    "learner, then run this job again."
+)
 
 
 class Requests:
