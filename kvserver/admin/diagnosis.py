@@ -510,8 +510,8 @@ def _check_endpoints(observation: Observation) -> Iterator[Finding]:
             "Another cluster responds",
             f"Another cluster than {observation.cluster_id:x} responds at "
             f"{', '.join(observation.foreign_endpoints)}.",
-            "Applications that use this address reach the wrong data. Stop that server, or remove "
-            "the address from their endpoints.",
+            "Unless you have restored or replaced the cluster, applications that use this address "
+            "reach the wrong data: stop that server, or remove the address from their endpoints.",
         )
 
 
