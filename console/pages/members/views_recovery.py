@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from datetime import datetime
 
 from django.http import HttpResponse
 from django.shortcuts import render
@@ -10,7 +11,7 @@ from django.utils.timezone import now
 
 from console.domain.roles import Role
 from console.models import Snapshot
-from console.monitoring.continuous_backup import backup_state
+from console.monitoring.continuous_backup import Span, backup_state
 from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
@@ -27,11 +28,9 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     running = [row for row in health.rows if row.is_running and not row.member.is_learner]
     survivors = running if health.is_quorum_lost else []
     survivor = _newest(survivors)
-    backup = (
-        Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
-        .order_by("-taken_at")
-        .first()
-    )
+    verified = Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
+    snapshots = list(verified.order_by("-taken_at"))
+    backup = snapshots[0] if snapshots else None
     spans = backup_state(request.cluster).spans
     # The newest period of each history. The earlier ones may be from before a member started empty.
     histories: dict[tuple[str, int], Period] = {}
@@ -41,12 +40,17 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     is_newer = bool(periods) and (backup is None or spans[0].end >= backup.taken_at)
     has_more = periods and backup and periods[0].last_revision > (backup.revision or 0)
     continuous = periods[0] if is_newer or has_more or periods[1:] else None
-    revision = continuous.last_revision if continuous else backup and backup.revision
+    revision = continuous.last_revision if continuous else backup.revision if backup else None
+    status = survivor.member.status if survivor else None
+    lowest = min(filter(None, [revision, status.revision if status else None]), default=0)
     context = page_context("overview", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
         "silent": down_voters,
         "finding": health.quorum_finding,
+        "other_cluster": next((f for f in health.findings if f.id == "other-cluster"), None),
+        "lowest_revision": lowest,
+        "higher_backups": _backups_above(lowest, snapshots, spans),
         "survivors": [row.member.label for row in survivors],
         "survivor": survivor,
         "survivor_commands": _continue_from(survivor),
@@ -56,7 +60,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "earlier": next((span for span in spans if span.period in periods[1:]), None),
         "download_commands": _download(continuous, periods[1:]) if continuous else [],
         "backup_commands": _restore(health, "moment.db" if continuous else "BACKUP-FILE"),
-        "changes_lost": _changes_lost(survivor, revision or None),
+        "changes_lost": max(0, status.revision - revision) if status and revision else None,
     }
     return render(request, "members/recovery.html", context)
 
@@ -66,6 +70,22 @@ def _newest(survivors: list[MemberHealth]) -> MemberHealth | None:
     if len(survivors) > 1 and not all(row.member.status for row in survivors):
         return None
     return min(survivors, key=lambda row: row.raft_lag, default=None)
+
+
+def _backups_above(
+    revision: int, snapshots: list[Snapshot], spans: list[Span]
+) -> list[tuple[datetime, int]]:
+    """Return the time and revision of each backup that exceeds `revision` and all later backups.
+
+    The latest backup may be from a stale member, and the highest from before a restore."""
+    backups = [(snapshot.taken_at, snapshot.revision or 0) for snapshot in snapshots]
+    backups += [(span.end, span.period.last_revision) for span in spans if span.period]
+    higher = []
+    for time, reached in sorted(backups, reverse=True):
+        if reached > revision:
+            higher.append((time, reached))
+            revision = reached
+    return higher
 
 
 def _continue_from(row: MemberHealth | None) -> list[tuple[str, str]]:
@@ -100,23 +120,16 @@ def _restore(health: Health, file: str) -> list[tuple[str, str]]:
     first = health.rows[0].member if health.rows else None
     name = first.name if first and first.name else "m1"
     peer = first.peer_urls[0] if first and first.peer_urls else "http://HOST:2380"
+    token = f"restore-{now():%Y%m%d-%H%M%S}"
     flags = [
         f"snapshot restore {file}",
         f"--name={name}",
-        f"--data-dir={name}.new",
+        f"--data-dir={name}.{token}",
         f"--initial-cluster={name}={peer}",
         f"--initial-advertise-peer-urls={peer}",
-        f"--initial-cluster-token=restore-{now():%Y%m%d-%H%M%S}",
+        f"--initial-cluster-token={token}",
         "--bump-revision=1000000000 --mark-compacted",
     ]
     return [
         (label, " \\\n  ".join([f"{tool} {flags[0]}", *flags[1:]])) for label, _, tool in PROGRAMS
     ]
-
-
-def _changes_lost(survivor: MemberHealth | None, revision: int | None) -> int | None:
-    """Return the number of revisions that restoring the backup would lose, or None if unknown."""
-    status = survivor.member.status if survivor else None
-    if status is None or revision is None:
-        return None
-    return max(0, status.revision - revision)

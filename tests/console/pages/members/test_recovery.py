@@ -1,4 +1,4 @@
-"""Which member's data is used after the quorum is lost."""
+"""Which data and which steps the console recommends after the quorum is lost."""
 
 from __future__ import annotations
 
@@ -6,13 +6,24 @@ import pytest
 from django.urls import reverse
 
 from console.jobs.backups.snapshot_job import source
+from console.models import Snapshot
 from console.monitoring.sampler import Poll, sampler
-from kvserver.admin.observation import Cause
-from tests.console.support.pages import states, text_of
+from kvserver.admin.diagnosis import diagnose
+from kvserver.admin.observation import Cause, Observation
+from tests.console.support.pages import select, states, text_of, texts
 from tests.support.observations import health_of, responding, silent
 
 OLD, NEW = responding(1, leader_id=0), responding(2, leader_id=0, raft_index=101)
 LOST = [silent(number) for number in (3, 4, 5)]
+
+
+@pytest.fixture
+def page_for(as_viewer, monkeypatch):
+    def get(health, query=""):
+        monkeypatch.setattr(sampler, "poll", lambda cluster: Poll(health, {}, {}))
+        return as_viewer.get(reverse("recovery", args=["one"]) + query)
+
+    return get
 
 
 @pytest.mark.parametrize(
@@ -24,15 +35,53 @@ LOST = [silent(number) for number in (3, 4, 5)]
         ([silent(1, Cause.NO_LEADER), silent(2, Cause.NO_LEADER)], None),
     ],
 )
-def test_survivor_is_named_only_if_none_can_be_newer(
-    as_viewer, monkeypatch, survivors, named
-) -> None:
-    poll = Poll(health_of(survivors + LOST), {}, {})
-    monkeypatch.setattr(sampler, "poll", lambda cluster: poll)
-    page = as_viewer.get(reverse("recovery", args=["one"]))
+def test_survivor_is_named_only_if_none_can_be_newer(page_for, survivors, named) -> None:
+    page = page_for(health_of(survivors + LOST))
     assert text_of(page, "#survivor").endswith(named or "one member")
     assert ("newest-unknown" in states(page)) == (named is None)
 
 
 def test_snapshot_without_a_quorum_is_taken_from_the_newest_member() -> None:
     assert source(health_of([OLD, NEW, *LOST])) == NEW
+
+
+@pytest.mark.parametrize(
+    ("survivor", "snapshots", "higher"),
+    [
+        (19, [2, 19], []),
+        (2, [10, 19], [19]),
+        (2, [19, 2], [19]),
+        (None, [19, 2], [19]),
+        (2, [900, 10, 19, 2], [19, 900]),
+    ],
+)
+def test_backups_ahead_of_the_recommended_data_are_named(
+    page_for, cluster, survivor, snapshots, higher
+) -> None:
+    for revision in snapshots:
+        cluster.snapshots.create(state=Snapshot.State.VERIFIED, revision=revision)
+    cluster.snapshots.create(state=Snapshot.State.REMOVED, revision=999)
+    member = responding(1, leader_id=0, revision=survivor) if survivor else silent(1)
+    page = page_for(health_of([member, *LOST]), "" if survivor else "?restore=all")
+    assert texts(page, "[data-fact=higher-revision]") == [str(revision) for revision in higher]
+
+
+def test_restore_confirms_the_new_cluster_before_it_adds_members(page_for) -> None:
+    steps = text_of(page_for(health_of([OLD, *LOST])), "[aria-labelledby=backup] ol")
+    assert steps.index("The cluster was restored or replaced") < steps.index("Add the others")
+
+
+def test_old_members_are_not_brought_back_while_another_cluster_responds(page_for) -> None:
+    seen = Observation(tuple(LOST), False, 60.0, {}, foreign_endpoints=("http://m3:2379",))
+    page = page_for(diagnose(seen))
+    assert not select(page, "#bring-back")
+    assert "was restored or replaced" in text_of(page, "[aria-labelledby=other-cluster]")
+
+
+@pytest.mark.parametrize("section", ["survivor", "backup"])
+def test_steps_cover_a_separate_wal_directory(page_for, section) -> None:
+    assert "--wal-dir" in text_of(page_for(health_of([OLD, *LOST])), f"[aria-labelledby={section}]")
+
+
+def test_restore_is_linked_if_no_member_responds(page_for) -> None:
+    assert select(page_for(health_of(LOST)), "main a[href^='?restore']")
