@@ -4,8 +4,10 @@ spec/maintenance.md, spec/auth.md)."""
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
+from io import UnsupportedOperation
 from typing import Any, BinaryIO
 
 from kvserver.client.calls import Calls
@@ -83,7 +85,7 @@ class ClusterCalls(Calls):
     async def snapshot(self, file: BinaryIO, *, timeout_seconds: float = 3600.0) -> None:
         """Write a backup of one member's database to `file`, and verify its digest. After an
         exception the file is incomplete. Without a quorum, choose a member with `with_options`."""
-        if iscoroutinefunction(file.writelines):
+        if iscoroutinefunction(file.write):
             raise TypeError("snapshot needs an ordinary file, which it writes in a thread")
         if self._endpoint or len(self.transport.config.endpoints) == 1:
             await self.status()  # waits until the member is reachable
@@ -96,9 +98,15 @@ class ClusterCalls(Calls):
             SnapshotDownload, self.transport, endpoint, min(timeout_seconds, SECONDS_MAX)
         )
         download = await self.transport.with_token(lambda _: result_of(in_thread(start)))
+
+        def copy() -> None:
+            for chunk in download:
+                file.write(chunk)
+            with suppress(UnsupportedOperation):  # as by an upload, which only `close` completes
+                file.flush()
+
         try:
-            await result_of(in_thread(lambda: file.writelines(download)))
-            await result_of(in_thread(file.flush))
+            await result_of(in_thread(copy))
         finally:
             download.cancel()
 

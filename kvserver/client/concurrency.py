@@ -495,7 +495,8 @@ class _Queued(_Holder):
 
     @property
     def key(self) -> bytes:
-        """The key that represents the holder. The lock is also lost if it is deleted."""
+        """The key that represents the holder. The lock is also lost if it is deleted. Write to it
+        only with `lease=lock.id`, or it stays after a crash."""
         return self._session.key
 
     @property

@@ -245,13 +245,19 @@ class Session:
 
     async def _revoke(self, seconds: float) -> CallFailed | None:
         """Revoke the lease once. Return the error if that must be repeated."""
-        try:
-            await self._client.with_options(timeout_seconds=seconds).revoke_lease(self.id)
-        except CallFailed as failure:
-            if is_temporary(failure) and not self._client.transport.is_closed:
-                return failure
-            if failure.code is not Code.NOT_FOUND:
-                log.warning("The lease %x stays until it expires: %s", self.id, failure)
+        deadline = monotonic() + seconds
+        requests: list[Callable[[KeyCalls], Any]] = [lambda c: c.revoke_lease(self.id)]
+        if self.key and self.is_held:  # a put by the holder may have detached it from the lease
+            requests.append(lambda c: c.delete(self.key))
+        for request in requests:
+            try:
+                await request(self._client.with_options(timeout_seconds=deadline - monotonic()))
+            except CallFailed as failure:
+                if is_temporary(failure) and not self._client.transport.is_closed:
+                    return failure
+                if failure.code is not Code.NOT_FOUND:
+                    log.warning("The lease %x stays until it expires: %s", self.id, failure)
+                    break
         self.revoked.put(None)
         return None
 

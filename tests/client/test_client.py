@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import io
 import os
 import socket
 import subprocess
@@ -9,6 +11,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -274,3 +277,13 @@ def test_another_etcd_client_can_be_imported_too(other: str, implementation: str
     variables = os.environ | {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": implementation}
     program = f"import {other}, kvserver.client"
     subprocess.run([sys.executable, "-c", program], env=variables, check=True)
+
+
+def test_snapshot_is_written_to_an_upload_that_cannot_be_flushed(client: Client) -> None:
+    def flush() -> None:
+        raise io.UnsupportedOperation
+
+    chunks: list[bytes] = []
+    client.snapshot(SimpleNamespace(write=chunks.append, flush=flush))
+    data = b"".join(chunks)
+    assert hashlib.sha256(data[:-32]).digest() == data[-32:]

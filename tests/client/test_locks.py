@@ -685,3 +685,9 @@ def test_thread_of_a_pool_waits_for_the_open_block_of_another_request(other: Cli
         lock.__exit__(None, None, None)
         second.result()
     lock.__exit__(None, None, None)
+
+
+def test_release_deletes_a_key_that_was_overwritten_without_its_lease(etcd, name) -> None:
+    with etcd.lock(name) as lock:
+        etcd.put(lock.key, "the holder's address")
+    assert queue_length(etcd, name) == 0
