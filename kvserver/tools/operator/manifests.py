@@ -427,7 +427,7 @@ def _object(spec: ClusterSpec, version: str, kind: str, name: str, content: Mani
 
 def _meta(spec: ClusterSpec, name: str, *, is_owned: bool = True) -> Manifest:
     # With `app.kubernetes.io/instance`, Argo CD would take retained volumes for its own, and prune.
-    labels = {CLUSTER: spec.name, "app.kubernetes.io/name": "etcd", **MANAGED}
+    labels = {CLUSTER: spec.name, **MANAGED}
     metadata: Manifest = {"name": name, "namespace": spec.namespace, "labels": labels}
     if is_owned:
         metadata["ownerReferences"] = [dict(spec.owner)]

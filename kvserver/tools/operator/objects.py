@@ -170,14 +170,11 @@ class Objects:
     def follow_reclaim(self, spec: ClusterSpec, volumes: Mapping[str, Any]) -> None:
         """Make the EtcdCluster an owner of its volumes and retained Secrets if and only if
         `storage.reclaim` is Delete."""
-        outdated = [
-            volume
-            for volume in volumes.values()
-            if bool(_cluster_owners(volume)) != spec.deletes_volumes
-        ]
-        secrets = [self.find(Secret, name) for name in retained_secrets(spec)] if outdated else []
-        outdated[:0] = [found for found in secrets if found and _belongs_to(found, spec.name)]
-        for found in outdated:
+        secrets = [self.find(Secret, name) for name in retained_secrets(spec)]
+        own = [found for found in secrets if found and _belongs_to(found, spec.name)]
+        for found in [*own, *volumes.values()]:
+            if bool(_cluster_owners(found)) == spec.deletes_volumes:
+                continue
             owners = found.metadata.ownerReferences or []
             wanted = [owner.to_dict() for owner in owners if owner.kind != "EtcdCluster"]
             wanted += [dict(spec.owner)] if spec.deletes_volumes else []

@@ -162,3 +162,18 @@ def test_retained_objects_lack_the_label_by_which_argo_cd_prunes() -> None:
     api.reconcile_cluster("c")
     for key in (("PersistentVolumeClaim", "c-a"), ("Secret", "c-ca")):
         assert "app.kubernetes.io/instance" not in api.stored[key]["metadata"]["labels"]
+
+
+def test_authority_is_retained_although_the_claims_are_gone() -> None:
+    api = FakeApi()
+    spec = api.add_cluster("c", storage={"reclaim": "Delete"})
+    api.reconcile_cluster("c")
+    api.objects.follow_reclaim(replace(spec, deletes_volumes=False), volumes={})
+    assert not api.stored["Secret", "c-ca"]["metadata"]["ownerReferences"]
+
+
+def test_pod_keeps_the_application_name_of_its_template() -> None:
+    api, labels = FakeApi(), {"app.kubernetes.io/name": "shop"}
+    api.add_volume(api.add_cluster("c", podTemplate={"labels": labels}), "c-a")
+    api.reconcile_cluster("c")
+    assert labels.items() <= api.stored["Pod", "c-a"]["metadata"]["labels"].items()
