@@ -227,7 +227,7 @@ def test_commands_in_the_notes_work_with_one_namespace_and_any_user_id(
         "console.clientCertificate=keydeck-client-tls"
     )
     notes = node.helm("install", "keydeck", "deploy/chart", f"--set={values}")
-    *commands, port_forward = re.findall("^  (.*kubectl .*)", notes, re.MULTILINE)
+    *commands, port_forward = re.findall("^  (token=.*|.*kubectl .*)", notes, re.MULTILINE)
     assert len(commands) == 5
     node.kubectl("rollout", "status", "deployment/keydeck-operator", "deployment/keydeck-console")
     started = "until kubectl exec keydeck-0 -- true; do sleep 2; done"
