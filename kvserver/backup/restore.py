@@ -249,7 +249,6 @@ class State:
         would never expire. A checkpoint of the remaining TTL is dropped, because renewals aren't
         recorded."""
         leases = {one.ID: one.TTL for one in map(lease_pb2.Lease.FromString, stored.values())}
-        snapshot_ttls = leases.copy()
         used = set(self.lease_of.values()) - {0}
         unused = leases.keys() - used
         sessions = {lease for key, lease in self.lease_of.items() if lock_name(key, lease)}
@@ -263,41 +262,18 @@ class State:
                 leases[lease] = UNKNOWN_LOCK_TTL_SECONDS
                 locks.append(lease)
             else:
+                leases[lease] = UNKNOWN_TTL_SECONDS
                 unknown.append(lease)
-        inferred = self._earlier_ttls(set(unknown), snapshot_ttls) if unknown else {}
-        unknown = [lease for lease in unknown if lease not in inferred]
-        leases |= inferred | dict.fromkeys(unknown, UNKNOWN_TTL_SECONDS)
         if unused and self._moment.time > self._moment.snapshot.time:
             taken = time_text(self._moment.snapshot.time)
             self.notes.append(f"Leases without keys are those of {taken}: {len(unused)}.")
         self._note_leases(unknown, "have an unknown TTL, and last a year unless you revoke them")
         self._note_leases(locks, "have an unknown TTL, and last a minute unless they are renewed")
-        self._note_leases(
-            sorted(inferred), "have an unknown TTL, and get that of their keys' earlier leases"
-        )
         self._note_leases(reused, "were granted with several TTLs, and get the longest")
         return {
             lease.to_bytes(8, signed=True): lease_pb2.Lease(ID=lease, TTL=ttl).SerializeToString()
             for lease, ttl in leases.items()
         }
-
-    def _earlier_ttls(self, unknown: set[int], snapshot_ttls: dict[int, int]) -> dict[int, int]:
-        """Return the longest earlier TTL for each lease whose keys were all used like locks: only
-        created with a lease, and deleted. An update may replace a short claim with lasting data."""
-        longest = {key: 0 for key, lease in self.lease_of.items() if lease in unknown}
-        data = set()
-        for position, kv in self.history():
-            if kv.key in longest and not is_tombstone(position):
-                ttls = self._ttls.get(kv.lease, ())
-                longest[kv.key] = max(longest[kv.key], snapshot_ttls.get(kv.lease, 0), *ttls)
-                if kv.version > 1 or not kv.lease:
-                    data.add(kv.key)
-        doubtful = {self.lease_of[key] for key, ttl in longest.items() if key in data or not ttl}
-        found = dict.fromkeys(unknown - doubtful, UNKNOWN_LOCK_TTL_SECONDS)
-        for key, ttl in longest.items():
-            if (lease := self.lease_of[key]) in found:
-                found[lease] = max(found[lease], ttl)
-        return found
 
     def _note_leases(self, leases: list[int], text: str) -> None:
         if leases:

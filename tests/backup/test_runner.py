@@ -425,26 +425,15 @@ def test_lock_with_an_unknown_ttl_lasts_a_minute(client, target, monkeypatch) ->
     assert f"last a minute unless they are renewed: {lock:x} of" in notes
 
 
-def test_plain_lock_with_an_unknown_ttl_gets_its_earlier_ttl(client, target, monkeypatch) -> None:
-    keys = ("lock", "updated", "shared", "permanent")
-    client.put("permanent", "")
-    with backing_up(client, target) as runner:
-        for ttl in (4000, 3000):
-            lease = client.grant_lease(ttl).ID
-            client.txn(then=[Delete(key) for key in keys])
-            client.txn(then=[Put(key, "", lease) for key in keys])
-        wait_restorable(runner)
-        wait_until(lambda: not runner._writer.unread_leases, SECONDS_MAX, "the TTLs are stored")
+def test_unknown_ttl_is_not_taken_from_an_earlier_lease_of_the_key(client, target, monkeypatch):
+    client.put("job", "claimed", lease=client.grant_lease(300).ID)
     monkeypatch.setattr(LeaseReader, "read_some", lambda reader, _: reader.give_up())
-    with backing_up(client, target) as runner:
-        leases = {key: client.grant_lease(9000).ID for key in keys}
-        client.txn(then=[Delete(key) for key in keys if key != "updated"])
-        client.txn(then=[Put(key, "", leases[key]) for key in keys])
-        client.compact(client.put("new", "", lease=leases["shared"]).header.revision - 4)
-        wait_restorable(runner)
+    with backing_up(client, target):
+        client.delete("job")
+        client.put("job", "result", lease=(lease := client.grant_lease(86400).ID))
     ttls, notes = restored_ttls(read_catalog(target).find())
-    assert [ttls[leases[key]] for key in keys] == [4000, *[UNKNOWN_TTL_SECONDS] * 3]
-    assert f"earlier leases: {leases['lock']:x} of 'lock'." in notes
+    assert ttls[lease] == UNKNOWN_TTL_SECONDS
+    assert f"unless you revoke them: {lease:x} of 'job'." in notes
 
 
 def test_stop_before_the_first_snapshot_warns(client, target, monkeypatch, caplog) -> None:
