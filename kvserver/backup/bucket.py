@@ -74,12 +74,12 @@ class Bucket:
                 yield from ((found["path"], found["size"]) for found in page)
 
     def read(self, name: str, file: BinaryIO) -> None:
-        file.writelines(self._chunks(name))
+        file.writelines(self.chunks(name))
 
-    def _chunks(self, name: str) -> Iterator[Any]:
+    def chunks(self, name: str) -> Iterator[bytes]:
         with self._explained(f"read {name} in"):
             try:
-                yield from self._reader.get(name).stream()
+                yield from map(bytes, self._reader.get(name).stream())
             except FileNotFoundError:
                 raise Damaged(f"{name} is missing in {self.url}") from None
         self._lister = self._reader  # the URL is right, and a failure would now waste a download

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 from kvserver.backup import format
-from kvserver.backup.catalog import Catalog, Period, Series, catalog_of, read_catalog
+from kvserver.backup.catalog import Catalog, Series, catalog_of, read_catalog
 from kvserver.backup.errors import Damaged, NotRestorable
 from kvserver.backup.format import StoredSnapshot, UsersFile, time_text
-from kvserver.backup.restore import open_state
 from kvserver.backup.target import PARTIAL, Target
 from kvserver.errors import BackupError
 
@@ -21,9 +22,6 @@ be on its way."""
 STOPPED_SECONDS = 60.0
 
 log = logging.getLogger(__name__)
-
-_damaged: set[StoredSnapshot] = set()
-"""Snapshots that aren't downloaded again, because retention may run every minute."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,17 +66,16 @@ def _held_histories(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[i
     return held
 
 
-def _has_intact_end(period: Period) -> bool:
-    if (last := period.snapshots[-1]) in _damaged:
-        return False
-    try:
-        with open_state(period.at_revision(last.revision)):
-            return True
-    except (BackupError, OSError) as error:
-        log.warning("nothing of history %d is deleted: %s", period.history, error)
-        if isinstance(error, Damaged):
-            _damaged.add(last)
-        return False
+@lru_cache
+def _is_intact(target: Target, snapshot: StoredSnapshot, _hour: float) -> bool:
+    """Check a snapshot's digest without a file, because the disk may be full. The result lasts for
+    the hour, because retention may run every minute."""
+    digest, stored = hashlib.sha256(), b""
+    for chunk in target.chunks(snapshot.name):
+        data = stored + chunk
+        digest.update(data[: -format.DIGEST_BYTES])
+        stored = data[-format.DIGEST_BYTES :]
+    return digest.digest() == stored and stored.hex().startswith(snapshot.digest)
 
 
 def apply_retention(
@@ -105,10 +102,14 @@ def apply_retention(
     expiring = {format.history_of(snapshot.series) for snapshot in old}
     for history in held & expiring:
         log.warning("nothing of history %d is deleted, because an object is missing", history)
-    for ended in list(last_periods.values())[:-1]:
-        is_single = not ended.series[-1].origin  # a runner must free a full disk without downloads
-        if ended.history in expiring and is_single and not _has_intact_end(ended):
-            held.add(ended.history)
+    for history in (expiring - held) & last_periods.keys():
+        last = last_periods[history].snapshots[-1]
+        try:
+            if not _is_intact(target, last, now // 3600):
+                raise Damaged(f"{last.name} is damaged")
+        except BackupError as error:
+            log.warning("nothing of history %d is deleted: %s", history, error)
+            held.add(history)
     old = [s for s in old if format.history_of(s.series) not in held][:count_max]
     for snapshot in old:
         target.delete(snapshot.name)

@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol
@@ -24,7 +24,7 @@ PARTIAL = re.compile(r".*/\.keydeck-partial-(\d+)-\w+")
 """The name of a file that is still being written, or was left by a crash, with its Unix time."""
 
 
-class Target(Protocol):
+class Target(Hashable, Protocol):
     """Stores objects under names such as `folder/name`. It is thread-safe, and its methods raise
     `TargetError`."""
 
@@ -38,6 +38,9 @@ class Target(Protocol):
     def read(self, name: str, file: BinaryIO) -> None:
         """Copy an object to `file`. Raises `Damaged` if it doesn't exist, and `OSError` if `file`
         can't be written."""
+
+    def chunks(self, name: str) -> Iterator[bytes]:
+        """Yield the content of an object. Raises `Damaged` if it doesn't exist."""
 
     def write(self, name: str, file: BinaryIO) -> None:
         """Store the content of `file` durably. Readers see all of it or nothing."""
@@ -97,9 +100,9 @@ class Directory:
                     yield name, (self._root / name).stat().st_size
 
     def read(self, name: str, file: BinaryIO) -> None:
-        file.writelines(self._chunks(name))
+        file.writelines(self.chunks(name))
 
-    def _chunks(self, name: str) -> Iterator[bytes]:
+    def chunks(self, name: str) -> Iterator[bytes]:
         with self._explained("read"):
             try:
                 with (self._root / name).open("rb") as stored:

@@ -395,6 +395,27 @@ def test_retention_deletes_the_rest(target, tmp_path: Path, retention, revisions
     assert len(files_in(tmp_path)) == files
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_retention_waits_while_the_last_snapshot_is_damaged(tmp_path: Path, has_ended: bool):
+    write_series(target := open_target(str(tmp_path)), 1000, range(2, 9), [2, 6])
+    first, last = read_catalog(target).snapshots
+    if has_ended:
+        write_series(target, 2000, range(2, 4), [2], history=2)
+    intact = (path := tmp_path / last.name).read_bytes()
+    path.write_bytes(b"x" + intact[1:])
+    before = files_in(tmp_path)
+    assert apply_retention(target, Retention(seconds=10), 5000) == []
+    assert files_in(tmp_path) == before
+    path.write_bytes(intact)
+    assert apply_retention(target, Retention(seconds=10), 9000) == [first]
+
+
+def test_retention_needs_no_temporary_space(tmp_path: Path, monkeypatch) -> None:
+    write_series(target := open_target(str(tmp_path)), 1000, range(2, 9), [2, 6])
+    monkeypatch.setattr("tempfile.tempdir", "/dev/full")
+    assert apply_retention(target, Retention(seconds=10), 9000)
+
+
 def test_retention_leaves_foreign_files(target: Target, tmp_path: Path) -> None:
     [series, _] = read_catalog(target).series
     folders = (".", "snapshots", "heads", "changes", f"changes/{series}")
