@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from typing import Any, BinaryIO
 
 from obstore.exceptions import BaseError, PermissionDeniedError, UnauthenticatedError
@@ -15,9 +15,9 @@ from obstore.store import from_url
 
 from kvserver.backup.errors import Damaged, TargetError
 
-RETRIES: Any = {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
-"""obstore would retry for three minutes. A command must fail sooner, and the runner retries."""
-READ_RETRIES: Any = {
+FIRST_RETRIES: Any = {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
+"""For listings before the first read: a command with a wrong URL must fail soon."""
+RETRIES: Any = {
     "max_retries": 6,
     "retry_timeout": timedelta(hours=24),
     "backoff": {
@@ -26,8 +26,8 @@ READ_RETRIES: Any = {
         "base": 2,
     },
 }
-"""One failed read ends a restore. The timeout counts from the start of a download, so only the
-number of retries is a useful limit."""
+"""One failed request ends a restore or the upload of a snapshot. The timeout counts from the start
+of a download, so only the number of retries is a useful limit."""
 OVERRIDE = "AWS_ENDPOINT_URL_S3"
 """obstore prefers this variable to an endpoint that it is given."""
 ENDPOINT_VARIABLES = (OVERRIDE, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
@@ -38,7 +38,7 @@ UPLOAD_BYTES_PER_SECOND_MIN = 12_000
 size."""
 PARALLEL_PARTS = 2
 SENT_BYTES_MAX = PARALLEL_PARTS * 5 * 1024 * 1024
-SMALL_BYTES_MAX = 128 * 1024
+WRITE_SECONDS_MIN = 30
 
 
 class Bucket:
@@ -58,20 +58,22 @@ class Bucket:
         with self._explained("open"):
             if bundle := os.environ.get("AWS_CA_BUNDLE"):
                 client["root_certificate"] = _read_certificates(bundle)
-            self._open = cache(
-                lambda **more: from_url(
-                    url, config=config, client_options=client | more, retry_config=RETRIES
+            store = partial(from_url, url, config=config, client_options=client)
+            self._lister = store(retry_config=FIRST_RETRIES)
+            self._reader = store(retry_config=RETRIES)
+            # With equal timeouts, a request that hangs is reported instead of repeated.
+            self._writer = cache(
+                lambda seconds: store(
+                    client_options=client | {"read_timeout": f"{seconds}s"},
+                    retry_config=RETRIES | {"retry_timeout": timedelta(seconds=seconds)},
                 )
-            )
-            self._store = self._lister = self._open()
-            self._reader = from_url(
-                url, config=config, client_options=client, retry_config=READ_RETRIES
             )
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         with self._explained("read"):
             for page in self._lister.list(folder, offset=after or None):
-                yield from ((found["path"], found["size"]) for found in page)
+                # Some servers ignore the offset.
+                yield from ((one["path"], one["size"]) for one in page if one["path"] > after)
 
     def read(self, name: str, file: BinaryIO) -> None:
         file.writelines(self.chunks(name))
@@ -86,16 +88,15 @@ class Bucket:
 
     def write(self, name: str, file: BinaryIO) -> None:
         size = file.seek(0, os.SEEK_END)
-        seconds = 30 + min(1 << size.bit_length(), SENT_BYTES_MAX) // UPLOAD_BYTES_PER_SECOND_MIN
+        seconds = min(1 << size.bit_length(), SENT_BYTES_MAX) // UPLOAD_BYTES_PER_SECOND_MIN
         file.seek(0)
         with self._explained("write to"):
-            is_small = size <= SMALL_BYTES_MAX
-            store = self._store if is_small else self._open(read_timeout=f"{seconds}s")
+            store = self._writer(WRITE_SECONDS_MIN + seconds)
             store.put(name, file, max_concurrency=PARALLEL_PARTS)
 
     def delete(self, name: str) -> None:
         with self._explained("delete from"), suppress(FileNotFoundError):
-            self._store.delete(name)
+            self._writer(WRITE_SECONDS_MIN).delete(name)
 
     @contextmanager
     def _explained(self, action: str) -> Iterator[None]:

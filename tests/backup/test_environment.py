@@ -21,7 +21,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from kvserver.backup import TargetError, bucket, open_target, source, target
+from kvserver.backup import Target, TargetError, bucket, open_target, source, target
 from kvserver.client import Client
 from kvserver.client.config import ClientConfig
 from kvserver.errors import BackupError
@@ -35,12 +35,16 @@ from tests.tools.cli.calling import call
 
 
 class SlowStore(BaseHTTPRequestHandler):
-    """Takes half a second to store a megabyte. Refuses three of four reads."""
+    """Takes half a second to store a megabyte. Refuses three of four reads, and of four writes to
+    `busy`. Ignores `start-after`."""
 
     statuses = itertools.cycle([503, 503, 503, 200])
 
     def do_GET(self) -> None:
-        body = b"<ListBucketResult/>" if "list-type" in self.path else b"x"
+        rest = "<Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>"
+        found = "".join(f"<Contents><Key>users/{n}</Key>{rest}</Contents>" for n in "123")
+        listing = f"<ListBucketResult>{found}</ListBucketResult>".encode()
+        body = listing if "list-type" in self.path else b"x"
         self.send_response(403 if "archived" in self.path else next(self.statuses))
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -50,7 +54,7 @@ class SlowStore(BaseHTTPRequestHandler):
         size = int(self.headers["Content-Length"])
         threading.Event().wait(size / 2e6)
         self.rfile.read(size)
-        self.send_response(200)
+        self.send_response(next(self.statuses) if "busy" in self.path else 200)
         self.send_header("ETag", "x")
         self.end_headers()
 
@@ -80,13 +84,32 @@ def test_upload_may_take_longer_than_a_download_may_stall(monkeypatch) -> None:
         upload("s3://bucket", 1_000_000)
 
 
-def test_download_outlasts_a_busy_store(monkeypatch) -> None:
-    monkeypatch.setitem(bucket.READ_RETRIES["backoff"], "init_backoff", timedelta(milliseconds=1))
+@pytest.fixture(autouse=True)
+def quick_retries(monkeypatch) -> None:
+    monkeypatch.setitem(bucket.RETRIES["backoff"], "init_backoff", timedelta(milliseconds=1))
+
+
+@pytest.fixture
+def store(monkeypatch) -> Iterator[Target]:
+    monkeypatch.setattr(SlowStore, "statuses", itertools.cycle([503, 503, 503, 200]))
     with slow_store() as port:
-        store = open_target(f"s3://bucket?endpoint=http://127.0.0.1:{port}", WRITER)
-        store.read("name", file := io.BytesIO())
-        assert list(store.list("users")) == []
+        yield open_target(f"s3://bucket?endpoint=http://127.0.0.1:{port}", WRITER)
+
+
+def test_download_outlasts_a_busy_store(store: Target) -> None:
+    store.read("name", file := io.BytesIO())
+    assert len(list(store.list("users"))) == 3
     assert file.getvalue() == b"x"
+
+
+@pytest.mark.parametrize("size", [1, 140_000])
+def test_upload_outlasts_a_busy_store(store: Target, size: int) -> None:
+    store.write("busy", io.BytesIO(bytes(size)))
+
+
+def test_listing_starts_after_a_name_if_the_store_ignores_it(store: Target, monkeypatch) -> None:
+    monkeypatch.setattr(SlowStore, "statuses", itertools.repeat(200))
+    assert list(store.list("users", after="users/2")) == [("users/3", 1)]
 
 
 def test_unreadable_object_is_named() -> None:
