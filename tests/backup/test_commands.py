@@ -28,9 +28,9 @@ from kvserver.client import Client
 from kvserver.testing.ports import free_port
 from kvserver.tools.kvutl.main import run as run_kvutl
 from tests.backup.helpers import SECONDS_MAX, backing_up, client_of, wait_restorable
-from tests.support.clusters import running_cluster
+from tests.support.clusters import cluster_of, running_cluster
 from tests.support.s3 import READER, WRITER, S3Server, running_s3, variables
-from tests.support.servers import KEYDECK, PROGRAMS, ServerProcess, wait_until
+from tests.support.servers import KEYDECK, PROGRAMS, ServerProcess, program, wait_until
 from tests.tools.cli.calling import Result, call
 
 
@@ -244,3 +244,23 @@ def test_s3_refusals_are_explained_without_credentials(client: Client, s3: S3Ser
         assert process.wait(SECONDS_MAX) == 1
         last_line = process.stderr.read().splitlines()[-1]
     assert last_line == "Error: can't write to s3://backups/x: the server answers AccessDenied"
+
+
+@pytest.mark.parametrize("files", [("old", "new"), ("new", "new")])
+def test_doctor_finds_members_restored_from_different_files(server, tmp_path, files) -> None:
+    for name in ("old", "new"):
+        call("--endpoints", server.client_url, "put", "k", name)
+        call("--endpoints", server.client_url, "snapshot", "save", str(tmp_path / name))
+    with cluster_of(tmp_path, *[program(KEYDECK)] * 2, starts=False) as cluster:
+        members = [member.process for member in cluster.members]
+        for member, name in zip(members, files, strict=True):
+            flags = [
+                f"--name={member.name}",
+                f"--data-dir={member.data_dir}",
+                f"--initial-cluster={member.initial_cluster}",
+                f"--initial-advertise-peer-urls={member.peer_url}",
+            ]
+            assert run_kvutl(["snapshot", "restore", str(tmp_path / name), *flags]) == 0
+        cluster.start()
+        result = call("--endpoints", members[0].client_url, "doctor")
+    assert ("data differs" in result.out) == ("old" in files)
