@@ -28,7 +28,7 @@ from google.protobuf.message import DecodeError
 
 from kvserver.errors import KeydeckError
 from kvserver.platform.durations import parse_duration
-from kvserver.tools.cli.terminal import escape_terminal_output
+from kvserver.tools.cli.terminal import escape_terminal_output, exit_on_closed_output
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 T = TypeVar("T", bound=Callable[..., Any] | click.Command)
@@ -384,7 +384,7 @@ def prepare_process() -> None:
     characters in terminal output."""
     escape_terminal_output()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    exit_on_closed_output()
 
 
 def _usage_message(error: click.UsageError) -> str:

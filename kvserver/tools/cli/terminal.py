@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import os
 import re
+import signal
 import sys
 from typing import Any, BinaryIO
 
@@ -62,6 +63,26 @@ def escape_terminal_output() -> None:
                 terminal, "utf-8", "surrogateescape", line_buffering=True, write_through=True
             )
             setattr(sys, name, text)
+
+
+class _Pipe(io.FileIO):
+    def write(self, data: Any) -> int:
+        try:
+            return super().write(data)
+        except BrokenPipeError:
+            os._exit(128 + signal.SIGPIPE)  # works from any thread
+
+
+def exit_on_closed_output() -> None:
+    """Exit quietly if the reader of stdout is gone, as after `| head`. SIGPIPE must stay ignored,
+    because a connection that a server has reset raises it too."""
+    stream = sys.stdout
+    if isinstance(stream, io.TextIOWrapper) and not stream.isatty():
+        pipe = _Pipe(stream.fileno(), "w", closefd=False)
+        buffer = pipe if stream.write_through else io.BufferedWriter(pipe)
+        sys.stdout = io.TextIOWrapper(
+            buffer, stream.encoding, stream.errors, write_through=stream.write_through
+        )
 
 
 def write_binary(data: bytes) -> None:

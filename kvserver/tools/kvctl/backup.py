@@ -182,7 +182,6 @@ def _stop_on_signals(runner: Runner) -> None:
         # In a thread, because the interrupted code may hold the lock that `stop` needs.
         threading.Thread(target=runner.stop).start()
 
-    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     signal.signal(signal.SIGINT, stop)
     signal.signal(signal.SIGTERM, stop)
 
