@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
+from itertools import chain
 from typing import Any, BinaryIO
 
 from obstore.exceptions import BaseError, PermissionDeniedError, UnauthenticatedError
@@ -71,9 +72,19 @@ class Bucket:
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         with self._explained("read"):
-            for page in self._lister.list(folder, offset=after or None):
-                # Some servers ignore the offset.
-                yield from ((one["path"], one["size"]) for one in page if one["path"] > after)
+            for retries_left in range(RETRIES["max_retries"], -1, -1):
+                offset = after
+                try:
+                    for one in chain.from_iterable(
+                        self._lister.list(folder, offset=offset or None)
+                    ):
+                        if one["path"] > offset:  # some servers ignore it
+                            after = one["path"]
+                            yield after, one["size"]
+                    return
+                except BaseError as error:  # obstore doesn't retry a page that breaks off
+                    if not retries_left or "list response body" not in str(error):
+                        raise
 
     def read(self, name: str, file: BinaryIO) -> None:
         file.writelines(self.chunks(name))

@@ -39,6 +39,8 @@ class SlowStore(BaseHTTPRequestHandler):
     `busy`. Ignores `start-after`."""
 
     statuses = itertools.cycle([503, 503, 503, 200])
+    cuts: Iterator[int] = iter(())
+    """The lengths at which the next responses break off."""
 
     def do_GET(self) -> None:
         rest = "<Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>"
@@ -48,7 +50,7 @@ class SlowStore(BaseHTTPRequestHandler):
         self.send_response(403 if "archived" in self.path else next(self.statuses))
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        self.wfile.write(body)
+        self.wfile.write(body[: next(self.cuts, None)])
 
     def do_PUT(self) -> None:
         size = int(self.headers["Content-Length"])
@@ -110,6 +112,14 @@ def test_upload_outlasts_a_busy_store(store: Target, size: int) -> None:
 def test_listing_starts_after_a_name_if_the_store_ignores_it(store: Target, monkeypatch) -> None:
     monkeypatch.setattr(SlowStore, "statuses", itertools.repeat(200))
     assert list(store.list("users", after="users/2")) == [("users/3", 1)]
+
+
+def test_listing_that_breaks_off_is_retried_six_times(store: Target, monkeypatch) -> None:
+    monkeypatch.setattr(SlowStore, "statuses", itertools.repeat(200))
+    monkeypatch.setattr(SlowStore, "cuts", itertools.repeat(20, 7 + 6))
+    with pytest.raises(TargetError):
+        list(store.list("users"))
+    assert len(list(store.list("users"))) == 3
 
 
 def test_unreadable_object_is_named() -> None:
