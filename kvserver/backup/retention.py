@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import pairwise
 
 from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Series, catalog_of, read_catalog
@@ -103,10 +104,15 @@ def apply_retention(
     for history in held & expiring:
         log.warning("nothing of history %d is deleted, because an object is missing", history)
     for history in (expiring - held) & last_periods.keys():
-        last = last_periods[history].snapshots[-1]
+        # Until it is deleted, a snapshot can replace the next one of its period.
+        pairs = (
+            pair for p in catalog.periods if p.history == history for pair in pairwise(p.snapshots)
+        )
+        bases = [later for earlier, later in pairs if earlier not in needed and later in needed]
         try:
-            if not _is_intact(target, last, now // 3600):
-                raise Damaged(f"{last.name} is damaged")
+            for kept in (*bases, last_periods[history].snapshots[-1]):
+                if not _is_intact(target, kept, now // 3600):
+                    raise Damaged(f"{kept.name} is damaged")
         except BackupError as error:
             log.warning("nothing of history %d is deleted: %s", history, error)
             held.add(history)

@@ -410,6 +410,14 @@ def test_retention_waits_while_the_last_snapshot_is_damaged(tmp_path: Path, has_
     assert apply_retention(target, Retention(seconds=10), 9000) == [first]
 
 
+def test_retention_waits_until_a_damaged_next_snapshot_expires(tmp_path: Path) -> None:
+    write_series(target := open_target(str(tmp_path)), 1000, range(2, 12), [2, 5, 8])
+    first, second, last = read_catalog(target).snapshots
+    (tmp_path / second.name).write_bytes(bytes(second.size_bytes))
+    assert apply_retention(target, Retention(seconds=100), second.time + 101) == []
+    assert apply_retention(target, Retention(seconds=100), last.time + 101) == [first, second]
+
+
 def test_retention_needs_no_temporary_space(tmp_path: Path, monkeypatch) -> None:
     write_series(target := open_target(str(tmp_path)), 1000, range(2, 9), [2, 6])
     monkeypatch.setattr("tempfile.tempdir", "/dev/full")
