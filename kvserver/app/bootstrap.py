@@ -281,7 +281,7 @@ def _reopen(
     backend: FileBackend,
     log: Logger,
 ) -> Recovered:
-    record = with_ids_of_log(record, point)
+    record = with_ids_of_log(record, point.contents.metadata)
     if record.lost_term:
         known = _resume_repair(point, record, new_cluster, log)
     else:
@@ -310,10 +310,10 @@ def _reopen(
     )
 
 
-def with_ids_of_log(record: MemberRecord, point: StoredLog) -> MemberRecord:
+def with_ids_of_log(record: MemberRecord, wal_metadata: bytes) -> MemberRecord:
     """Return `record` with the WAL's member ID and cluster ID. Raises `FatalError` if the WAL
     belongs to another member."""
-    metadata = decode_metadata(point.contents.metadata)
+    metadata = decode_metadata(wal_metadata)
     if record.member_id not in (0, metadata.node_id):
         raise FatalError(
             f"the log belongs to member {metadata.node_id:x}, but the data directory to member "

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
-from kvserver.app.bootstrap import map_bytes
+from kvserver.app.bootstrap import map_bytes, with_ids_of_log
 from kvserver.apply.command import Kind, decode_command
 from kvserver.errors import FatalError, RequestError
 from kvserver.limits import QUOTA_BYTES_DEFAULT
@@ -52,6 +52,7 @@ from kvserver.storage.bbolt.reader import Image, PageMap
 from kvserver.storage.bbolt.spool import ImageBuilder
 from kvserver.storage.datadir import DataDir, etcd_excluded, replacing_database, write_format
 from kvserver.storage.filesystem import FileSystem, closing_handle, file_bytes
+from kvserver.storage.member_record import read_record
 from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
 from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
 from kvserver.storage.wal.end_file import read_end
@@ -114,6 +115,8 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
     directory as the same member.
     """
     with _conversion(fs, layout, log) as (point, new):
+        if record := read_record(fs, layout.member):
+            with_ids_of_log(record, point.contents.metadata)
         with _open_backend(fs, layout.database) as backend:
             index = backend.applied_position.consistent_index
         with _open_backend(fs, _source(fs, layout, point, index)) as backend:

@@ -11,6 +11,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from kvserver.errors import FatalError
 from kvserver.limits import SECTOR_BYTES, SNAPSHOT_READ_BYTES
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.reader import Image
@@ -70,11 +71,11 @@ def open_snapshot_file(path: str) -> Iterator[SnapshotFile]:
 
 
 def _lock_shared(path: str, descriptor: int) -> None:
-    """Take a shared lock on a database file. Raise ImageError if a running etcd has locked the
+    """Take a shared lock on a database file. Raise FatalError if a running etcd has locked the
     file, because its pages could change while they are read."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        raise ImageError(
+        raise FatalError(
             f"{path!r} is in use by a running member: save a snapshot of it instead"
         ) from None

@@ -123,7 +123,7 @@ def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
     finally:
         for path, reason in snapshotter.damaged.items():
             print(f"! The snapshot file {path} is damaged, and isn't used: {reason}")
-    with_ids_of_log(record, log)
+    with_ids_of_log(record, log.contents.metadata)
     return log
 
 

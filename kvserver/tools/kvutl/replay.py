@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple
 
+from kvserver.app.bootstrap import with_ids_of_log
 from kvserver.apply.alarms import Alarms
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
@@ -25,6 +26,7 @@ from kvserver.storage.backend.api import Backend
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.member_record import read_record
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.wal.end_file import read_end
 from kvserver.storage.wal.errors import WalDamaged
@@ -46,7 +48,8 @@ class IntactLog(NamedTuple):
 
 def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) -> IntactLog:
     """Read the entries after the one with the index `after` and the given `term`, without changing
-    or locking a file. Raises `OSError` if the log may be intact, but can't be read."""
+    or locking a file. Raises `OSError` if the log may be intact, but can't be read, and
+    `FatalError` if it belongs to another member."""
     reader, end, problem = LogReader((after, None)), read_end(fs, layout.member), ""
     try:
         read = reader.read_files(fs, layout.wal, end)
@@ -57,6 +60,8 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
     except (WalDamaged, FileNotFoundError) as error:
         problem = str(error).split(". ")[0]  # without the advice
     contents = reader.contents
+    if contents.metadata and (record := read_record(fs, layout.member)):
+        with_ids_of_log(record, contents.metadata)
     known = max([contents.hard_state.commit, *(record.index for record in contents.snapshots)])
     if not problem and known > after + len(contents.entries):
         problem = f"the log lacks the entries up to {known}"

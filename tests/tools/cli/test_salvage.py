@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import os
 import random
 import shutil
@@ -21,6 +22,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.backend.check import check_file
 from kvserver.storage.datadir import DataDir, prepare
 from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.member_record import MemberRecord, write_record
 from kvserver.storage.wal.end_file import WalEnd, write_end
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.damage import KINDS, damage_file
@@ -223,3 +225,27 @@ def test_directory_that_cannot_be_seen_is_not_reported_as_damaged(
     assert kvutl(["salvage", str(source), f"--output={tmp_path / 'new'}"]) == 1
     out, err = capsys.readouterr()
     assert "✗" not in out and err.lower().count("permission denied") == 2
+
+
+@pytest.mark.parametrize("command", ["salvage --output=new", "migrate --to=etcd --data-dir"])
+def test_log_of_another_member_is_refused(
+    originals: Path, tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    copy_directory(originals / "whole", Path("data"))
+    write_record(RealFileSystem(), "data/member", MemberRecord(1, 1))
+    assert kvutl([*command.split(), "data"]) == 1
+    assert "the log belongs to member" in capsys.readouterr().err
+
+
+def test_check_of_a_running_etcd_reports_no_damage(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    data = tmp_path / "data"
+    copy_directory(originals / "whole", data)
+    assert kvutl(["migrate", "--to=etcd", f"--data-dir={data}"]) == 0
+    with open(data / DATABASE, "rb") as database:
+        fcntl.flock(database, fcntl.LOCK_EX)
+        assert kvutl(["check", str(data)]) == 1
+    printed = capsys.readouterr()
+    assert "✗" not in printed.out and "in use by a running member" in printed.err
