@@ -10,6 +10,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -27,6 +28,7 @@ from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
 )
+from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, failure_text
 
@@ -100,11 +102,22 @@ def write_keys(
         metadata = client.transport.metadata()
         put.future(request, timeout=PUT_SECONDS_MAX, metadata=metadata).add_done_callback(on_done)
 
-    for number, request in enumerate(requests):
-        free.acquire()
-        send(puts[number % len(puts)], request)
-    for _ in range(clients):
-        free.acquire()
+    def send_all() -> None:
+        for number, request in enumerate(requests):
+            if is_interrupted.is_set():
+                break
+            free.acquire()
+            send(puts[number % len(puts)], request)
+        for _ in range(clients):
+            free.acquire()
+
+    # A signal must not interrupt the sender: a put that arrives after the clean-up would stay.
+    is_interrupted = threading.Event()
+    with ThreadPoolExecutor(1) as sender, unwinding_on_signals():
+        try:
+            sender.submit(send_all).result()
+        finally:
+            is_interrupted.set()
     results.elapsed_seconds = monotonic() - start
     return results
 

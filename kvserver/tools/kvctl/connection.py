@@ -43,7 +43,7 @@ from kvserver.tools.cli.output import FORMATS, Output
 KEEPALIVE_SECONDS_MIN = 10.0
 """The shortest keepalive ping interval that a gRPC client allows (spec/wire-api.md §3.3)."""
 SEND_BYTES_MAX = 2 * 1024 * 1024
-RECEIVE_BYTES_MAX = 2**31 - 1
+GRPC_BYTES_MAX = 2**31 - 1
 
 
 def _option(*names: str, kind: type[GlobalOption] = GlobalOption, **settings: Any) -> GlobalOption:
@@ -277,6 +277,8 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
     elif authority is None and any(endpoint.is_tls for endpoint in parsed):
         authority = system_certificates()
     user, password = credentials(settings.user, settings.password, "Password")
+    if user and password:  # so that the command's next connection doesn't ask again
+        settings.user, settings.password = user, password
     return ClientConfig(
         parsed,
         tls_ca=authority,
@@ -290,8 +292,8 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
         timeout_seconds=settings.command_timeout,
         waits_for_ready=True,
         connect_seconds=settings.dial_timeout,
-        receive_bytes_max=settings.max_recv_bytes or RECEIVE_BYTES_MAX,
-        send_bytes_max=settings.max_request_bytes or SEND_BYTES_MAX,
+        receive_bytes_max=min(settings.max_recv_bytes or GRPC_BYTES_MAX, GRPC_BYTES_MAX),
+        send_bytes_max=min(settings.max_request_bytes or SEND_BYTES_MAX, GRPC_BYTES_MAX),
         keepalive_seconds=max(settings.keepalive_time, KEEPALIVE_SECONDS_MIN),
         keepalive_timeout_seconds=settings.keepalive_timeout,
     )

@@ -37,7 +37,7 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     kind = format_of(key, before)
     with draft(before, kind) as path, call_errors():
         after = edited(path, before, kind)
-        if after == before and found:
+        if after == before:
             print("not changed")
             return
         change = Change(key, revision, after, keeps_lease=bool(found))

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from kvserver.admin.fan_out import EndpointResult
+from kvserver.client import CallFailed
 from kvserver.client.stubs import MethodSelector
 from kvserver.platform.durations import format_duration
 from kvserver.proto import rpc_pb2
@@ -66,14 +67,8 @@ def _report_failures(
 )
 def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     texts = member_endpoints(settings)
-    connection = Connection(settings, texts)
-    request = rpc_pb2.RangeRequest(key=b"health")
-    results = connection.fan_out(lambda stubs: stubs.kv.Range, request)
-    alarms = connection.fan_out(lambda stubs: stubs.maintenance.Alarm, rpc_pb2.AlarmRequest())
-    found = [
-        (text, format_duration(round(result.round_trip_seconds, 9)), _health_error(result, alarm))
-        for text, result, alarm in zip(texts, results, alarms, strict=True)
-    ]
+    connection = Connection(settings, texts, signs_in=False)
+    found = _check_health(connection)
     for text, _, problem in found:
         if problem and connection.output.format == "simple":
             print(f"{text} is unhealthy: failed to commit proposal: {problem}", file=sys.stderr)
@@ -105,6 +100,21 @@ def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     )
     if any(problem for _, _, problem in found):
         raise CommandFailed("unhealthy cluster")
+
+
+def _check_health(connection: Connection) -> list[tuple[str, str, str]]:
+    """Return each endpoint with the duration of its read and its problem, if it has one."""
+    try:
+        connection.client.transport.metadata()  # signing in needs a quorum
+    except CallFailed as failure:
+        return [(text, "", failure_text(failure)) for text in connection.endpoints]
+    request = rpc_pb2.RangeRequest(key=b"health")
+    results = connection.fan_out(lambda stubs: stubs.kv.Range, request)
+    alarms = connection.fan_out(lambda stubs: stubs.maintenance.Alarm, rpc_pb2.AlarmRequest())
+    return [
+        (text, format_duration(round(result.round_trip_seconds, 9)), _health_error(result, alarm))
+        for text, result, alarm in zip(connection.endpoints, results, alarms, strict=True)
+    ]
 
 
 def _health_error(result: EndpointResult, alarm: EndpointResult) -> str:

@@ -6,7 +6,9 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import stat
+import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -20,8 +22,8 @@ from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.kvctl.edit import edited
 from kvserver.tools.kvctl.mirror import Mirror
 from kvserver.tools.kvctl.watch import run_program
-from tests.support.servers import PROGRAMS
-from tests.tools.cli.calling import Result
+from tests.support.servers import PROGRAMS, ServerProcess
+from tests.tools.cli.calling import Result, call
 
 Run = Callable[..., Result]
 Done = Callable[..., str]
@@ -75,6 +77,7 @@ def test_edit_drops_only_the_line_ending_that_editors_add(
 
 
 def test_edit_command_creates_a_missing_key(done: Done, editor: Callable[[str], str]) -> None:
+    assert done("edit", "edit/new", VISUAL=editor("true")) == "not changed\n"
     done("edit", "edit/new", VISUAL=editor("printf hello > $1"))
     assert done("get", "edit/new") == "edit/new\nhello\n"
 
@@ -381,3 +384,30 @@ def test_undelete_of_a_prefix_names_the_compaction(kvctl: Run, done: Done) -> No
     done("compaction", str(compacted))
     done("del", "partly/k")
     assert "are compacted" in kvctl("undelete", "--prefix", "--yes", "partly/").err
+
+
+def test_password_is_asked_for_once(done: Done, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = ["secret"]
+    monkeypatch.setattr("click.prompt", lambda *_, **__: answers.pop())
+    done("--user=u", "endpoint", "status", "--cluster")
+
+
+def test_health_lists_the_endpoints_if_signing_in_fails() -> None:
+    flags = ("--endpoints=127.0.0.1:1", "--user=u:p", "--command-timeout=0.2s", "-w=json")
+    result = call(*flags, "endpoint", "health")
+    assert result.code == 1
+    assert [row["health"] for row in json.loads(result.out)] == [False]
+
+
+def test_size_limits_may_exceed_those_of_grpc(done: Done) -> None:
+    done(f"--max-recv-bytes={2**32}", f"--max-request-bytes={2**32}", "get", "k")
+
+
+def test_interrupted_check_deletes_its_keys(server: ServerProcess, done: Done) -> None:
+    command = [PROGRAMS / "kvctl", f"--endpoints={server.client_url}", "check", "perf"]
+    with subprocess.Popen([*command, "--prefix=perf/"]) as process:
+        while process.poll() is None and not done("get", "perf/", "--prefix", "--hex"):
+            pass
+        process.send_signal(signal.SIGINT)
+    assert process.returncode == 128 + signal.SIGINT
+    assert not done("get", "perf/", "--prefix", "--hex")
