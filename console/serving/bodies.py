@@ -83,6 +83,10 @@ class BodyRequest(WebRequest):
     kept_body: IO[bytes] | None = None
     _limit_task: asyncio.Task[None] | None = None
 
+    def __init__(self, *args: Any) -> None:
+        # Django parses forms. Twisted would do so too, in memory and on the event loop.
+        super().__init__(*args, parsePOSTFormSubmission=False)
+
     def gotLength(self, length: int | None) -> None:
         super().gotLength(length)
         if length == 0:

@@ -71,7 +71,7 @@ def post(
     served: ServeProcess, path: str, size: int, *, is_chunked: bool = False, cookie: str = ""
 ) -> tuple[int, str]:
     """POST `size` bytes that aren't a valid form, one mebibyte at a time."""
-    headers = {"Content-Type": "application/octet-stream", "Cookie": cookie}
+    headers = {"Content-Type": "multipart/form-data; boundary=a", "Cookie": cookie}
     if not is_chunked:
         headers["Content-Length"] = str(size)
     blocks = (bytes(min(MIB, size - at)) for at in range(0, size, MIB))
