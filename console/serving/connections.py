@@ -1,4 +1,4 @@
-"""Limits the memory and the open files of HTTP connections that haven't sent a whole request."""
+"""Limits the memory and the open files of HTTP connections that wait for their client."""
 
 from __future__ import annotations
 
@@ -13,6 +13,14 @@ from kvserver.platform.process_limits import raise_limit
 
 WAITING_MAX = 1024
 WAITING_HEADER_BYTES_MAX = 16 * MIB
+BLOCKED_MAX = 128
+"""Each connection whose send buffer is full holds a response and a thread."""
+
+HEADER_NAME_BYTES_MAX = 256
+"""Twisted caches 10,000 header names and never frees them."""
+
+CONTENT_TYPE_BYTES_MAX = 1024
+"""Django joins all Content-Type headers and parses them on the event loop, in quadratic time."""
 
 URL_BYTES_MAX = 256 * 1024
 """URLs contain keys. By default, twisted drops the connection without a response if a request line
@@ -28,7 +36,7 @@ TOO_LONG = (
 
 
 class WaitingConnections:
-    """The connections that are idle or in the middle of sending a request. At a limit, one of them
+    """Connections that wait for their client to send or to read data. At a limit, one of them
     is closed. Rejecting new connections instead would let one client lock out all others."""
 
     def __init__(self, count_max: int) -> None:
@@ -72,12 +80,37 @@ class Connection(HTTPChannel):
             super().dataReceived(data)  # type: ignore[no-untyped-call]
             self._report()
 
+    def lineReceived(self, line: bytes) -> None:
+        if line.startswith((b" ", b"\t")):  # obsolete line folding takes quadratic time
+            self._respondToBadRequestAndDisconnect()  # type: ignore[no-untyped-call]
+        else:
+            super().lineReceived(line)  # type: ignore[no-untyped-call]
+
+    def headerReceived(self, line: bytes) -> bool:
+        if self._is_expensive(line):
+            self._respondToBadRequestAndDisconnect()  # type: ignore[no-untyped-call]
+            return False
+        return bool(super().headerReceived(line))  # type: ignore[no-untyped-call]
+
+    def pauseProducing(self) -> None:
+        super().pauseProducing()  # type: ignore[no-untyped-call]
+        self.factory.blocked.update(self, 0)
+
+    def resumeProducing(self) -> None:
+        self.factory.blocked.discard(self)
+        super().resumeProducing()  # type: ignore[no-untyped-call]
+
+    def stopProducing(self) -> None:
+        self.factory.blocked.discard(self)  # `connectionLost` isn't called for a WebSocket
+        super().stopProducing()  # type: ignore[no-untyped-call]
+
     def requestDone(self, request: Any) -> None:
         super().requestDone(request)  # type: ignore[no-untyped-call]
         self._report()
 
     def connectionLost(self, reason: Any = None) -> None:
         self.factory.waiting.discard(self)
+        self.factory.blocked.discard(self)
         super().connectionLost(reason)  # type: ignore[no-untyped-call]
         # A reference cycle would keep this memory until the next garbage collection.
         self._buffer = self._path = self._HTTPChannel__header = b""
@@ -88,6 +121,13 @@ class Connection(HTTPChannel):
         self._is_refused = True
         self.transport.write(TOO_LONG)
         self.setTimeout(1)  # type: ignore[no-untyped-call]
+
+    def _is_expensive(self, header: bytes) -> bool:
+        name, _, value = header.partition(b":")
+        if name.lower() == b"content-type":
+            is_repeated: bool = self.requests[-1].requestHeaders.hasHeader(name)
+            return is_repeated or len(value) > CONTENT_TYPE_BYTES_MAX
+        return len(name) > HEADER_NAME_BYTES_MAX
 
     def _report(self) -> None:
         if self._handlingRequest:  # stays true for a WebSocket
@@ -103,6 +143,7 @@ class ConnectionFactory(HTTPFactory):
         super().__init__(server)
         # With a socket and a body file each, waiting connections use at most half of the files.
         self.waiting = WaitingConnections(min(WAITING_MAX, raise_limit() // 4))
+        self.blocked = WaitingConnections(BLOCKED_MAX)
 
     def buildProtocol(self, addr: Any) -> Any:
         protocol = super().buildProtocol(addr)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import http.client
 import re
+import select
 import socket
 import struct
 import termios
@@ -198,3 +199,32 @@ def test_small_form_is_accepted_while_uploads_fill_the_limit(
         for size_mib in (UPLOAD_MIB, UPLOAD_MIB, 2):
             uploads.enter_context(all_but_the_end(served, UPLOAD, size_mib * MIB, cookie=session))
         assert post(served, "/login", 1000)[0] == 403  # no CSRF token
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        b"a" * 1000 + b": b",
+        b"content-type: " + b";" * 2000,
+        b"Content-Type: a\r\nContent-Type: b",
+        b"A: b\r\n c",
+    ],
+    ids=["long name", "long type", "repeated type", "folded"],
+)
+def test_expensive_header_is_rejected(served: ServeProcess, header: bytes) -> None:
+    with socket.create_connection(("127.0.0.1", served.console_port), timeout=60) as client:
+        client.sendall(b"GET /healthz HTTP/1.1\r\n%b\r\nHost: localhost\r\n\r\n" % header)
+        assert client.recv(65536).split()[1] == b"400"
+
+
+def test_too_many_connections_with_unread_responses_are_closed(served: ServeProcess) -> None:
+    closed = select.poll()
+    with ExitStack() as open_connections:
+        for _ in range(140):
+            client = open_connections.enter_context(socket.socket())
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)  # for small buffers
+            client.connect(("127.0.0.1", served.console_port))
+            client.sendall(b"GET /static/vendor/codemirror.js HTTP/1.1\r\n\r\n" * 20)
+            closed.register(client, select.POLLHUP)
+        assert closed.poll(30_000)
+        assert request(served, "GET", "/healthz")[0] == 200
