@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from kvserver.admin.diagnosis import Health, MemberHealth, State, quorum
@@ -81,14 +82,29 @@ def start_flags(
         for url in member.peer_urls
     ]
     new_member = [f"{name}={url}" for url in peer_urls]
-    urls = ",".join(peer_urls)
-    return {
+    flags = {
         "name": name,
         "initial-cluster": ",".join([*others, *new_member]),
         "initial-cluster-state": "existing",
-        "initial-advertise-peer-urls": urls,
-        "listen-peer-urls": urls,
+        "initial-advertise-peer-urls": ",".join(peer_urls),
+        "listen-peer-urls": ",".join(map(_listen_url, peer_urls)),
     }
+    # One member that exceeds its quota stops all writes. 0 is unknown, and less is unlimited.
+    if quotas := {member.status.db_quota_bytes for member in members if member.status} - {0}:
+        flags["quota-backend-bytes"] = str(-1 if min(quotas) < 0 else max(quotas))
+    return flags
+
+
+def _listen_url(url: str) -> str:
+    """Replace a host name, on which a member can't listen, with a placeholder. 0.0.0.0 would open
+    the peer port on all networks."""
+    parts = urlsplit(url)
+    try:
+        ip_address(parts.hostname or "")
+    except ValueError:
+        if parts.hostname != "localhost":
+            return f"{parts.scheme}://ITS-IP-ADDRESS:{parts.port}"
+    return url
 
 
 def bad_peer_urls(urls: Sequence[str]) -> str:
@@ -165,7 +181,7 @@ def plan_add(
             )
         )
         points.append(
-            "A learner receives the data but doesn't vote, so it can't reduce availability. "
+            "A learner receives the data but doesn't vote, so the quorum stays the same. "
             "Promote it when it has caught up."
         )
     points += _size_advice(before.voters + 1)

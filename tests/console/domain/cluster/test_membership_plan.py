@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from console.domain.cluster.membership_plan import (
@@ -166,6 +168,23 @@ def test_start_flags_for_a_new_member_list_all_members() -> None:
     flags = start_flags("m4", added.peer_urls, [member(1), member(2), added], added)
     assert flags["initial-cluster"] == "m1=http://h1:2380,m2=http://h2:2380,m4=http://h4:2380"
     assert flags["initial-cluster-state"] == "existing"
+
+
+@pytest.mark.parametrize(("quotas", "flag"), [([2, 8, 0], "8"), ([8, -1], "-1"), ([0], None)])
+def test_start_flags_have_the_largest_known_quota(quotas: list[int], flag: str | None) -> None:
+    old, added = member(1), member(4, started=False)
+    assert old.status
+    members = [replace(old, status=replace(old.status, db_quota_bytes=quota)) for quota in quotas]
+    flags = start_flags("m4", added.peer_urls, [*members, added], added)
+    assert flags.get("quota-backend-bytes") == flag
+
+
+@pytest.mark.parametrize(
+    ("host", "bound"), [("h4", "ITS-IP-ADDRESS"), ("[::1]", "[::1]"), ("localhost", "localhost")]
+)
+def test_start_flags_do_not_listen_on_a_host_name(host: str, bound: str) -> None:
+    flags = start_flags("m4", [f"https://{host}:2380"], [], member(4, started=False))
+    assert flags["listen-peer-urls"] == f"https://{bound}:2380"
 
 
 def test_next_step_of_a_member_replacement_follows_from_the_member_list() -> None:
