@@ -15,7 +15,8 @@ from console.monitoring.continuous_backup import Span, backup_state
 from console.pages.overview.context import health_now
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
-from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.diagnosis import MemberHealth
+from kvserver.admin.observation import Member
 from kvserver.backup import Period, time_text
 
 PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
@@ -43,6 +44,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     revision = continuous.last_revision if continuous else backup.revision if backup else None
     status = survivor.member.status if survivor else None
     lowest = min(filter(None, [revision, status.revision if status else None]), default=0)
+    restored = next((row.member for row in (*running, *health.rows) if row.member.name), None)
     context = page_context("overview", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
@@ -59,7 +61,8 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "has_newer_backup": backup and not is_newer,
         "earlier": next((span for span in spans if span.period in periods[1:]), None),
         "download_commands": _download(continuous, periods[1:]) if continuous else [],
-        "backup_commands": _restore(health, "moment.db" if continuous else "BACKUP-FILE"),
+        "restored": restored,
+        "backup_commands": _restore(restored, "moment.db" if continuous else "BACKUP-FILE"),
         "changes_lost": max(0, status.revision - revision) if status and revision else None,
     }
     return render(request, "members/recovery.html", context)
@@ -115,10 +118,9 @@ def _download(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
     ]
 
 
-def _restore(health: Health, file: str) -> list[tuple[str, str]]:
+def _restore(first: Member | None, file: str) -> list[tuple[str, str]]:
     """Return the commands that restore a backup as the first member of a new cluster."""
-    first = health.rows[0].member if health.rows else None
-    name = first.name if first and first.name else "m1"
+    name = first.name if first else "ITS-NAME"
     peer = first.peer_urls[0] if first and first.peer_urls else "http://HOST:2380"
     token = f"restore-{now():%Y%m%d-%H%M%S}"
     flags = [

@@ -41,6 +41,12 @@ def test_survivor_is_named_only_if_none_can_be_newer(page_for, survivors, named)
     assert ("newest-unknown" in states(page)) == (named is None)
 
 
+def test_restore_command_is_for_a_running_member_and_names_it(page_for) -> None:
+    page = page_for(health_of([*LOST, NEW]))
+    assert f"--initial-cluster=m2={NEW.peer_urls[0]}" in text_of(page, "#backup-1")
+    assert text_of(page, "#restored-member") == "m2"
+
+
 def test_snapshot_without_a_quorum_is_taken_from_the_newest_member() -> None:
     assert source(health_of([OLD, NEW, *LOST])) == NEW
 
