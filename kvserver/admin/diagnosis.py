@@ -412,8 +412,8 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
                 Severity.DANGER,
                 "Data corrupt",
                 f"CORRUPT on {alarm.member}: the members' data differs, and writes are rejected.",
-                "Compare the hashes to find the member that differs from the others. Remove it, "
-                "then add it with an empty data directory.",
+                "Compare the hashes to find the member that differs from the others; the alarm "
+                "may name an intact one. Replace the member that differs, then disarm the alarm.",
                 "kvctl endpoint hashkv --cluster",
             )
     if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
