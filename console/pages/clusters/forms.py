@@ -95,7 +95,8 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
             self.add_error(
                 "etcd_password",
                 "Enter the password again, or remove it. A stored password"
-                " can't be reused after the endpoints or TLS settings change.",
+                " can't be reused after the endpoints or TLS settings change. If the console"
+                " generated it, first set a new one under Access, or enter another user.",
             )
         if bool(data.get("tls_certificate")) != self._has_key(data):
             self.add_error("tls_certificate", "Enter both the client certificate and its key.")
