@@ -35,6 +35,7 @@ Certificate = create_namespaced_resource("cert-manager.io", "v1", "Certificate",
 FIELD_MANAGER = "keydeck-operator"
 FORBIDDEN, NOT_FOUND, CONFLICT, TOO_MANY_REQUESTS = 403, 404, 409, 429
 INVALID = (400, 422)
+APPLY_ATTEMPTS = 5
 
 
 class Refused(Exception):
@@ -124,20 +125,42 @@ class Objects:
         return self._client.create(resource, dry_run=True)
 
     def apply(self, manifest: Manifest) -> None:
-        """Create or update an object. Raises `Refused` if another owner uses the name."""
+        """Create or update an object. Raises `Refused` if another owner uses the name, or if the
+        object's cluster has been deleted."""
         resource: Any = from_dict(manifest)
-        self._refuse_foreign(type(resource), manifest["metadata"])
         if isinstance(resource, Certificate):  # cert-manager would overwrite the Secret
             self._refuse_foreign(Secret, manifest["metadata"])
-        self._client.apply(resource, force=True)
+        for attempts_left in reversed(range(APPLY_ATTEMPTS)):
+            metadata = dict(manifest["metadata"])
+            if (found := self._refuse_foreign(type(resource), metadata)) is not None:
+                metadata["resourceVersion"] = found.metadata.resourceVersion
+                for owner in metadata.get("ownerReferences", ()):
+                    self._check_adoption(found, owner)
+            resource = from_dict({**manifest, "metadata": metadata})
+            try:
+                self._client.apply(resource, force=True)
+                return
+            except ApiError as error:
+                if error.status.code != CONFLICT or not attempts_left:
+                    raise
 
-    def _refuse_foreign(self, kind: Any, metadata: Manifest) -> None:
+    def _check_adoption(self, found: Any, owner: Mapping[str, Any]) -> None:
+        """Raise `Refused` if `found` would get a deleted owner, as after `--cascade=orphan`.
+        Kubernetes would then delete it."""
+        if owner["uid"] not in _cluster_owners(found):
+            metadata = (self.find(EtcdCluster, owner["name"]) or {}).get("metadata", {})
+            if metadata.get("uid") != owner["uid"] or metadata.get("deletionTimestamp"):
+                raise Refused(f"EtcdCluster {owner['name']} has been deleted")
+
+    def _refuse_foreign(self, kind: Any, metadata: Manifest) -> Any | None:
+        """Return the existing object, if there is one."""
         found = self.find(kind, metadata["name"])
         if found is not None and not _belongs_to(found, metadata.get("labels", {}).get(CLUSTER)):
             raise Refused(
                 f"{kind.__name__} {metadata['name']} already exists and belongs to something else."
                 " Delete it, or choose another name"
             )
+        return found
 
     def patch(self, kind: Any, name: str, changes: Manifest) -> None:
         """Change an object with a JSON merge patch."""
@@ -177,7 +200,9 @@ class Objects:
                 continue
             owners = found.metadata.ownerReferences or []
             wanted = [owner.to_dict() for owner in owners if owner.kind != "EtcdCluster"]
-            wanted += [dict(spec.owner)] if spec.deletes_volumes else []
+            if spec.deletes_volumes:
+                self._check_adoption(found, spec.owner)
+                wanted.append(dict(spec.owner))
             self.patch(type(found), found.metadata.name, {"metadata": {"ownerReferences": wanted}})
 
     def label(self, kind: Any, name: str, labels: Mapping[str, str | None]) -> None:

@@ -40,6 +40,7 @@ from kvserver.tools.operator.objects import (
     EtcdCluster,
     Objects,
     Refused,
+    address_of,
 )
 from kvserver.tools.operator.observer import ClusterObserver, ObservedCluster
 from kvserver.tools.operator.plan import plan, serving
@@ -162,7 +163,8 @@ class Reconciler:
         wall, seconds = self._clock.wall(), self._settings.certificate_seconds
         with self._isolated(spec):
             if needed:
-                create_authorities(self._objects, spec, wall, is_new=not observed.state.is_formed)
+                exists = observed.state.is_formed or any(map(address_of, observed.pods.values()))
+                create_authorities(self._objects, spec, wall, is_new=not exists)
                 self._objects.delete_certificates(spec, keep=needed)
         for name, identity in needed.items():
             with self._isolated(spec):

@@ -135,6 +135,7 @@ class FakeApi:
         new = deepcopy(resource.to_dict())
         meta = new["metadata"]
         meta |= {"uid": str(uuid.uuid4()), "creationTimestamp": "2020-01-01T00:00:00Z"}
+        meta["resourceVersion"] = "1"
         key = (type(resource).__name__, meta.setdefault("name", meta["uid"]))
         for prefix, code in self.rejected.items():
             if key[1].startswith(prefix):
@@ -152,6 +153,9 @@ class FakeApi:
     def apply(self, resource: Any, force: bool) -> None:
         if (type(resource).__name__, resource.metadata.name) not in self.stored:
             self.create(resource)
+        stored = self._find(type(resource), resource.metadata.name)["metadata"]
+        if resource.metadata.resourceVersion not in (None, stored["resourceVersion"]):
+            raise _error(409, "the object has been modified")
         self.patch(type(resource), resource.metadata.name, resource.to_dict())
 
     def patch(self, kind: Any, name: str, changes: Any, **_: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from copy import deepcopy
 from dataclasses import replace
+from itertools import count
 from typing import Any
 
 import pytest
@@ -177,3 +178,37 @@ def test_pod_keeps_the_application_name_of_its_template() -> None:
     api.add_volume(api.add_cluster("c", podTemplate={"labels": labels}), "c-a")
     api.reconcile_cluster("c")
     assert labels.items() <= api.stored["Pod", "c-a"]["metadata"]["labels"].items()
+
+
+@pytest.mark.parametrize("reads_before", range(1, 16))
+@pytest.mark.parametrize("is_gone", [False, True])
+def test_objects_that_are_orphaned_during_a_reconciliation_get_no_owner(
+    reads_before: int, is_gone: bool
+) -> None:
+    def get_and_orphan(*arguments: Any, **options: Any) -> Any:
+        found = FakeApi.get(api, *arguments, **options)
+        if next(reads) == reads_before:
+            orphans.extend(each["metadata"] for each in api.stored.values())
+            for metadata in orphans:
+                metadata |= {"ownerReferences": [], "resourceVersion": "2"}
+            api.stored["EtcdCluster", "c"]["metadata"]["deletionTimestamp"] = "2020-01-01T00:00:00Z"
+            if is_gone:
+                del api.stored["EtcdCluster", "c"]
+        return found
+
+    api, reads, orphans = FakeApi(), count(1), []
+    api.add_cluster("c", storage={"reclaim": "Delete"})
+    api.reconcile_cluster("c")
+    api.get = get_and_orphan
+    while not orphans:
+        api.reconcile_cluster("c")
+    assert not [metadata["name"] for metadata in orphans if metadata["ownerReferences"]]
+
+
+def test_running_member_prevents_a_new_authority() -> None:
+    api = FakeApi()
+    spec = api.add_cluster("c")
+    api.objects.create(manifests.pod(spec, "c-a", manifests.Start(), ""))
+    api.stored["Pod", "c-a"]["status"] = {"phase": "Running", "podIP": "127.0.0.1"}
+    api.reconcile_cluster("c")
+    assert "c-ca" not in api.names("Secret")
