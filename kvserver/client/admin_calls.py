@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
-from io import UnsupportedOperation
+from io import RawIOBase, UnsupportedOperation
 from typing import Any, BinaryIO
 
 from kvserver.client.calls import Calls
@@ -101,8 +101,10 @@ class ClusterCalls(Calls):
 
         def copy() -> None:
             for chunk in download:
-                file.write(chunk)
-            with suppress(UnsupportedOperation):  # as by an upload, which only `close` completes
+                written = file.write(chunk)
+                while isinstance(file, RawIOBase) and written is not None and written < len(chunk):
+                    written += file.write(chunk[written:])
+            with suppress(AttributeError, UnsupportedOperation):  # only `close` completes an upload
                 file.flush()
 
         try:

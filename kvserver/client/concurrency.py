@@ -497,7 +497,9 @@ class _Queued(_Holder):
     def key(self) -> bytes:
         """The key that represents the holder. The lock is also lost if it is deleted. Write to it
         only with `lease=lock.id`, or it stays after a crash."""
-        return self._session.key
+        session = self._session
+        session.is_key_exposed = True
+        return session.key
 
     @property
     def revision(self) -> int:
@@ -652,7 +654,7 @@ class _Queued(_Holder):
         return is_certain is not None or monotonic() < deadline
 
     async def _proclaim(self, value: Text) -> None:
-        put = Put(self.key, value, self.id)
+        put = Put(self._session.key, value, self.id)
         if not (await self._client.txn([self.guard], [put])).succeeded:
             self._report_loss()
 

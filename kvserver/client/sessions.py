@@ -99,6 +99,8 @@ class Session:
         self.id = secrets.randbelow(2**63 - 1) + 1
         self.ttl_seconds = ttl_seconds
         self.key = b""
+        self.is_key_exposed = False
+        """Whether the application knows the key, and may have put it without the lease."""
         self.revision = 0
         self.expires_at = math.inf
         self.ended = Inbox[None]()
@@ -112,7 +114,7 @@ class Session:
         self._client = client
         self._keeper = client.transport.shared(Keeper)
         self._process = os.getpid()
-        self._must_check_key = False
+        self._must_check_key = self._is_revocation_answered = False
         self._caller_gave_up = Inbox[None]()
         self._watch: ResumableWatch | None = None
 
@@ -246,10 +248,7 @@ class Session:
     async def _revoke(self, seconds: float) -> CallFailed | None:
         """Revoke the lease once. Return the error if that must be repeated."""
         deadline = monotonic() + seconds
-        requests: list[Callable[[KeyCalls], Any]] = [lambda c: c.revoke_lease(self.id)]
-        if self.key and self.is_held:  # a put by the holder may have detached it from the lease
-            requests.append(lambda c: c.delete(self.key))
-        for request in requests:
+        for request in (self._revoke_lease, self._delete_key):
             try:
                 await request(self._client.with_options(timeout_seconds=deadline - monotonic()))
             except CallFailed as failure:
@@ -257,9 +256,17 @@ class Session:
                     return failure
                 if failure.code is not Code.NOT_FOUND:
                     log.warning("The lease %x stays until it expires: %s", self.id, failure)
-                    break
+            self._is_revocation_answered = True
         self.revoked.put(None)
         return None
+
+    async def _revoke_lease(self, client: KeyCalls) -> None:
+        if not self._is_revocation_answered:
+            await client.revoke_lease(self.id)
+
+    async def _delete_key(self, client: KeyCalls) -> None:
+        if self.is_key_exposed:
+            await client.delete(self.key)
 
     def _retry_at(self) -> float:
         seconds = min(len(self._keeper.jobs) / RETRIES_PER_SECOND, self.ttl_seconds / 10)

@@ -287,3 +287,14 @@ def test_snapshot_is_written_to_an_upload_that_cannot_be_flushed(client: Client)
     client.snapshot(SimpleNamespace(write=chunks.append, flush=flush))
     data = b"".join(chunks)
     assert hashlib.sha256(data[:-32]).digest() == data[-32:]
+
+
+def test_snapshot_is_complete_after_short_writes(client: Client, tmp_path: Path) -> None:
+    class Socket(io.FileIO):
+        def write(self, data) -> int:
+            return super().write(data[:1000])
+
+    with Socket(tmp_path / "backup.db", "w") as file:
+        client.snapshot(file)
+    data = (tmp_path / "backup.db").read_bytes()
+    assert hashlib.sha256(data[:-32]).digest() == data[-32:]

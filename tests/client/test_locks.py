@@ -691,3 +691,22 @@ def test_release_deletes_a_key_that_was_overwritten_without_its_lease(etcd, name
     with etcd.lock(name) as lock:
         etcd.put(lock.key, "the holder's address")
     assert queue_length(etcd, name) == 0
+
+
+@pytest.mark.parametrize(("reads_key", "deletes"), [(False, 0), (True, 2)])
+def test_release_repeats_only_the_request_that_failed(
+    etcd, name, monkeypatch, reads_key: bool, deletes: int
+) -> None:
+    sent, write = Counter[str](), Transport.write
+
+    async def fail_first_delete(self, method, request, *arguments, **options):
+        sent[kind := type(request).__name__] += 1
+        if (kind, sent[kind]) == ("DeleteRangeRequest", 1):
+            raise self.unavailable()
+        return await write(self, method, request, *arguments, **options)
+
+    monkeypatch.setattr("kvserver.client.sessions.ATTEMPT_SECONDS", SECONDS_MAX)
+    with etcd.lock(name) as lock:
+        assert not reads_key or lock.key
+        monkeypatch.setattr(Transport, "write", fail_first_delete)
+    assert (sent["LeaseRevokeRequest"], sent["DeleteRangeRequest"]) == (1, deletes)
