@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import os
 import re
+import select
 import signal
 import sys
 from typing import Any, BinaryIO
@@ -67,10 +68,16 @@ def escape_terminal_output() -> None:
 
 class _Pipe(io.FileIO):
     def write(self, data: Any) -> int:
-        try:
-            return super().write(data)
-        except BrokenPipeError:
-            os._exit(128 + signal.SIGPIPE)  # works from any thread
+        """Write all of `data`. With PYTHONUNBUFFERED, no other layer completes a short write."""
+        rest = memoryview(data)
+        while rest:
+            try:
+                rest = rest[os.write(self.fileno(), rest) :]
+            except BlockingIOError:
+                select.select([], [self], [])
+            except BrokenPipeError:
+                os._exit(128 + signal.SIGPIPE)  # works from any thread
+        return len(data)
 
 
 def exit_on_closed_output() -> None:
@@ -81,7 +88,7 @@ def exit_on_closed_output() -> None:
         pipe = _Pipe(stream.fileno(), "w", closefd=False)
         buffer = pipe if stream.write_through else io.BufferedWriter(pipe)
         sys.stdout = io.TextIOWrapper(
-            buffer, stream.encoding, stream.errors, write_through=stream.write_through
+            buffer, stream.encoding, "surrogateescape", write_through=stream.write_through
         )
 
 

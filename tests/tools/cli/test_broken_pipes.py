@@ -28,3 +28,18 @@ def test_write_to_a_closed_socket_raises() -> None:
 def test_write_to_a_closed_output_exits_quietly(code: str) -> None:
     result = run_without_reader(code)
     assert (result.returncode, result.stderr) == (141, b"")
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_non_blocking_pipe_gets_all_output(unbuffered: str) -> None:
+    code = "import os; os.set_blocking(1, False); print(end='x' * 10**7)"
+    assert len(output_of(code, PYTHONUNBUFFERED=unbuffered)) == 10**7
+
+
+def test_pipe_gets_binary_keys_in_a_strict_locale() -> None:
+    assert output_of(r"print('\udcff')", PYTHONIOENCODING="utf-8:strict") == b"\xff\n"
+
+
+def output_of(code: str, **variables: str) -> bytes:
+    command = [sys.executable, "-c", PREPARE + code]
+    return subprocess.check_output(command, env=os.environ | variables, timeout=60)
