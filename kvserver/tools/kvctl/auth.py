@@ -115,7 +115,10 @@ def add_user(
 def _new_password(name: str, *, is_interactive: bool) -> str:
     """Prompt twice for a new password or, if not interactive, read it from standard input."""
     if not is_interactive:
-        return next(iter(sys.stdin.readline().split()), "")
+        words = sys.stdin.readline().split()
+        if not words:
+            bad_arguments("empty password")
+        return words[0]
     first: str = click.prompt(
         f"Password of {name}", hide_input=True, default="", show_default=False
     )

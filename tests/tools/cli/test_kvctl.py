@@ -411,3 +411,7 @@ def test_interrupted_check_deletes_its_keys(server: ServerProcess, done: Done) -
         process.send_signal(signal.SIGINT)
     assert process.returncode == 128 + signal.SIGINT
     assert not done("get", "perf/", "--prefix", "--hex")
+
+
+def test_empty_password_on_standard_input_is_refused(kvctl: Run) -> None:
+    assert "empty password" in kvctl("user", "add", "empty", "--interactive=false").err
