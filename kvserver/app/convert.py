@@ -57,6 +57,7 @@ from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
 from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
 from kvserver.storage.wal.end_file import read_end
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
+from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.segment import has_segments
 
 PROGRESS_SECONDS = 5.0
@@ -247,11 +248,29 @@ def _import(
     index = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
     membership = Membership(backend) if has_member_table else _replay(backend, point, index, limits)
     membership.restore()
+    if has_member_table:
+        _refuse_other_log(membership, point)
     membership.remove_v2_keys("", is_recursive=True)
     term = int.from_bytes(meta.get(TERM, b"")) or _term_at(point, index)  # written since 3.5
     # Not the recorded confState: after a restore, it names the voters of the saved cluster.
     backend.set_applied_position(index, term, encode_conf_state(_conf_state(membership, point)))
     importer.flush()
+
+
+def _refuse_other_log(membership: Membership, point: StartingPoint) -> None:
+    """Raise an error if the log names none of the database's members. The log's owner alone doesn't
+    decide that, because a new member isn't in its database until it has caught up."""
+    named = {decode_metadata(point.contents.metadata).node_id}
+    if point.snapshot is not None:
+        named.update(point.snapshot.conf_state.voters)
+    for entry in point.contents.entries:
+        if entry.type != EntryType.NORMAL:
+            change = decode_conf_change(entry)
+            if isinstance(change, ConfChange):
+                named.add(change.node_id)
+    stored = {member.id for member in membership.members()}
+    if stored and stored.isdisjoint(named):
+        raise FatalError("the log belongs to another cluster. Is --wal-dir right?")
 
 
 def _replay(tables: Tables, point: StartingPoint, index: int, limits: Limits) -> Membership:

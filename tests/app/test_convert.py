@@ -208,3 +208,15 @@ async def test_root_does_not_change_the_owner_of_files_behind_a_symlink(
         os.lchown(path, *SERVICE_USER)
     kvutl(["defrag", f"--data-dir={data}"])
     assert secret.stat().st_uid == 0
+
+
+async def test_etcds_database_with_the_log_of_another_cluster_is_refused(tmp_path: Path) -> None:
+    ours, other = tmp_path / "ours", tmp_path / "other"
+    async with running(ours, initial_cluster_token="ours") as member:
+        await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
+    await create_data_dir(other)
+    run_conversion(ours, RealFileSystem())
+    layout = DataDir.at(str(ours), str(other / "member/wal"))
+    with pytest.raises(FatalError, match="belongs to another cluster"):
+        convert.from_etcd(RealFileSystem(), layout, Limits(), SystemClock().monotonic)
+    assert is_in_etcd_format(ours)
