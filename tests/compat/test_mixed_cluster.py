@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.proto import rpc_pb2_grpc
 from tests.compat.members import check_writes
 from tests.support.clusters import (
     CALL_SECONDS_MAX,
@@ -150,6 +151,20 @@ def test_etcd_sends_its_database_to_a_keydeck_learner(
         joiner.process.wait_ready()
         revision = joiner.put(b"by", b"the new voter")
         check_database(cluster, joiner, revision)
+
+
+@pytest.mark.parametrize("release", releases("3.7"), indirect=True)
+def test_promotion_through_a_follower_reaches_an_etcd_leader_with_the_token(mixed: Cluster) -> None:
+    mixed.lead(mixed[1])
+    channel = mixed[0].stubs()
+    auth = rpc_pb2_grpc.AuthStub(channel)
+    auth.UserAdd(rpc.AuthUserAddRequest(name="root", password="secret"))
+    auth.UserGrantRole(rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+    auth.AuthEnable(rpc.AuthEnableRequest())
+    login = auth.Authenticate(rpc.AuthenticateRequest(name="root", password="secret"))
+    voter = rpc.MemberPromoteRequest(ID=login.header.member_id)
+    with pytest.raises(grpc.RpcError, match="can only promote a learner"):
+        rpc_pb2_grpc.ClusterStub(channel).MemberPromote(voter, metadata=[("token", login.token)])
 
 
 class Load(threading.Thread):

@@ -86,14 +86,15 @@ class MemberChanges:
             changed = Member(number, urls, is_learner=known.is_learner)
             await self._propose(ConfChangeType.UPDATE_NODE, number, encode_conf_context(changed))
 
-    async def promote(self, number: int) -> None:
-        """Promote the learner whose member ID is `number`. A follower asks the leader to do it."""
+    async def promote(self, number: int, token: str = "") -> None:
+        """Promote the learner whose member ID is `number`. A follower asks the leader to do it,
+        with the caller's auth token, which an etcd leader checks."""
         end = self._member.loop.time() + self._member.request_timeout_seconds
         while True:
             if self._member.is_leader:
                 await self.promote_here(number)
                 return
-            if self._member.leader and await self._ask_leader_to_promote(number):
+            if self._member.leader and await self._ask_leader_to_promote(number, token):
                 return
             if self._member.loop.time() > end:
                 raise errors.Timeout
@@ -158,16 +159,19 @@ class MemberChanges:
         ):
             raise errors.LearnerNotReady
 
-    async def _ask_leader_to_promote(self, number: int) -> bool:
+    async def _ask_leader_to_promote(self, number: int, token: str) -> bool:
         """Ask the leader to promote the learner with the member ID `number`. Return False if the
         leader didn't respond or is no longer the leader."""
         leader = self._membership.get(self._member.leader)
+        # Without authentication the token is unchecked, and a line break would end the header.
+        headers = {"Authorization": token} if token and token.isprintable() else {}
         for url in leader.peer_urls if leader else ():
             try:
                 answer = await self._network.client.request(
                     url,
                     "POST",
                     f"/members/promote/{number}",
+                    headers,
                     timeout_seconds=PROMOTE_ANSWER_SECONDS,
                     is_repeatable=False,
                 )

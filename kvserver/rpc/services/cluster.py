@@ -9,6 +9,7 @@ from google.protobuf.message import Message
 from kvserver.member.loop import MemberLoop
 from kvserver.membership.member import Member
 from kvserver.proto import rpc_pb2
+from kvserver.rpc.access import BEARER
 from kvserver.rpc.call_tasks import CallTasks, Work
 from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall
@@ -56,23 +57,24 @@ class ClusterService:
     def _change(self, message: type[Message], change: Work) -> UnaryHandler:
         """Build the RPC handler of a membership change. Cancelling doesn't stop the change."""
         return lambda call, body: self._tasks.start(
-            call, change, parse(message, body), outlives_call=True
+            call, change, call, parse(message, body), outlives_call=True
         )
 
-    async def _add(self, request: rpc_pb2.MemberAddRequest) -> bytes:
+    async def _add(self, call: AnyCall, request: rpc_pb2.MemberAddRequest) -> bytes:
         added = _member_message(await self._changes.add(request.peerURLs, request.isLearner))
         return self._reply(rpc_pb2.MemberAddResponse(member=added, members=self._members()))
 
-    async def _remove(self, request: rpc_pb2.MemberRemoveRequest) -> bytes:
+    async def _remove(self, call: AnyCall, request: rpc_pb2.MemberRemoveRequest) -> bytes:
         await self._changes.remove(request.ID)
         return self._reply(rpc_pb2.MemberRemoveResponse(members=self._members()))
 
-    async def _update(self, request: rpc_pb2.MemberUpdateRequest) -> bytes:
+    async def _update(self, call: AnyCall, request: rpc_pb2.MemberUpdateRequest) -> bytes:
         await self._changes.update(request.ID, request.peerURLs)
         return self._reply(rpc_pb2.MemberUpdateResponse(members=self._members()))
 
-    async def _promote(self, request: rpc_pb2.MemberPromoteRequest) -> bytes:
-        await self._changes.promote(request.ID)
+    async def _promote(self, call: AnyCall, request: rpc_pb2.MemberPromoteRequest) -> bytes:
+        token = call.metadata.get("token") or call.metadata.get("authorization", "")
+        await self._changes.promote(request.ID, str(token).removeprefix(BEARER))
         return self._reply(rpc_pb2.MemberPromoteResponse(members=self._members()))
 
     def _reply(self, response: Message) -> bytes:
