@@ -220,6 +220,14 @@ class Lessor:
             return []
         return self._deadlines.due(now, count_max, self._retry_seconds)
 
+    def take_if_due(self, lease_id: int, now: float) -> bool:
+        """Like `due` for one lease, even if others have expired before it."""
+        lease = self._leases.get(lease_id)
+        if lease is None or max(lease.deadline, lease.queued_at) > now:
+            return False
+        self._deadlines.queue(lease_id, lease, now + self._retry_seconds)
+        return True
+
     def due_checkpoints(self, now: float, count_max: int) -> list[tuple[int, int]]:
         """Return (ID, remaining seconds) of the leases whose TTL should be written to the raft
         log."""

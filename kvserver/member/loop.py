@@ -14,6 +14,7 @@ from functools import partial
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
+from kvserver.apply.command import Kind
 from kvserver.auth.checker import Checker
 from kvserver.limits import GRPC_OVERHEAD_BYTES, MISSED_TICKS_MAX, REMOVED_STOP_SECONDS
 from kvserver.member.applying.apply_loop import ApplyLoop, Boundary
@@ -25,7 +26,7 @@ from kvserver.member.entry_forms import EntryForms
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
-from kvserver.member.proposals import ProposalQueue
+from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.member.runtime import Runtime
 from kvserver.member.sliced_reads import SlicedReads
@@ -35,6 +36,7 @@ from kvserver.membership.member import Member
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.platform import failpoints
 from kvserver.platform.scheduler import Job
+from kvserver.proto import rpc_pb2
 from kvserver.raft.plan import (
     AppendEntries,
     ApplyEntries,
@@ -110,6 +112,7 @@ class MemberLoop:
         self.is_leader = False
         self.is_learner = node.id in node.conf_state.learners
         self.is_stopped = False
+        self.revokes_in_flight = 0
         self.membership_updates = 0
         """A number that grows with every applied conf change, even a refused one, and snapshot."""
         self._is_conf_change_committed = False
@@ -488,6 +491,24 @@ class MemberLoop:
             await self.reads.readable()
         if self.node.is_leader and self.node.term == term:
             self._has_stalled = False
+
+    # -- expired leases
+
+    def revoke_expired(self, lease_id: int) -> None:
+        """Propose to revoke an expired lease. If that fails, it becomes due again later."""
+        request = rpc_pb2.LeaseRevokeRequest(ID=lease_id)
+        waiter = CallbackWaiter(self._revoked)
+        root = self.applier.auth.store.internal_root  # spec/auth.md §3
+        self.revokes_in_flight += 1
+        try:
+            self.proposals.propose_as_leader(Kind.LEASE_REVOKE, request, waiter, root)
+        except errors.RequestError as error:
+            self._revoked(error)
+
+    def _revoked(self, error: errors.RequestError | None) -> None:
+        self.revokes_in_flight -= 1
+        if error is None:
+            self.counters.leases_expired += 1
 
     # -- time
 

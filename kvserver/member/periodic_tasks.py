@@ -97,7 +97,6 @@ class PeriodicTasks:
         self._compactor = make_compactor(runtime.config, runtime.clock.monotonic())
         self._heartbeat_seconds = runtime.config.heartbeat_seconds
         self._handles: dict[Callable[[], None], asyncio.TimerHandle] = {}
-        self._revokes_in_flight = 0
 
     def start(self) -> None:
         self.lag.start()
@@ -134,25 +133,9 @@ class PeriodicTasks:
         if not member.is_leader or member.is_stopped:
             return
         # None is kept for later, when a new term may have extended it.
-        count_max = LEASE_REVOKES_PER_ROUND_MAX - self._revokes_in_flight
+        count_max = LEASE_REVOKES_PER_ROUND_MAX - member.revokes_in_flight
         for lease_id in member.lessor.due(self._clock.monotonic(), count_max):
-            request = rpc_pb2.LeaseRevokeRequest(ID=lease_id)
-            self._revokes_in_flight += 1
-            try:
-                member.proposals.propose_as_leader(
-                    Kind.LEASE_REVOKE,
-                    request,
-                    CallbackWaiter(self._revoked),
-                    member.applier.auth.store.internal_root,  # spec/auth.md §3
-                )
-            except errors.RequestError:
-                self._revokes_in_flight -= 1
-                return
-
-    def _revoked(self, error: errors.RequestError | None) -> None:
-        self._revokes_in_flight -= 1
-        if error is None:
-            self._member.counters.leases_expired += 1
+            member.revoke_expired(lease_id)
 
     def _checkpoint_leases(self) -> None:
         """Write the remaining TTLs of leases to the raft log, so that a new leader doesn't reset

@@ -33,6 +33,16 @@ def test_renewal_of_an_unknown_lease_returns_zero(lessor: Lessor) -> None:  # ca
     assert lessor.renew(0, 0.0) == 0
 
 
+def test_lease_that_is_revoked_out_of_turn_is_due_only_once(lessor: Lessor) -> None:  # K4
+    lessor.grant(5, 10, 0.0)
+    lessor.grant(6, 10, 0.0)
+    lessor.renew(6, 1.0)
+    assert not lessor.take_if_due(6, 10.5)
+    assert lessor.take_if_due(6, 12.0)
+    assert lessor.due(12.0, 10) == [5]
+    assert not lessor.take_if_due(5, 12.0) and not lessor.take_if_due(6, 12.0)
+
+
 def test_expired_lease_is_never_renewed(lessor: Lessor) -> None:  # case 34, K4
     lessor.grant(5, 10, 0.0)
     assert lessor.renew(5, 10.01) is None

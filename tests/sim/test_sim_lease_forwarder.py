@@ -60,3 +60,17 @@ def test_queued_renewals_time_out_together_without_a_leader(scripted: Scripted) 
     scripted.until(renewals[0].done)
     scripted.run(0.1)
     assert {type(task.exception()) for task in renewals} == {errors.NoLeader}
+
+
+def test_renewal_of_an_expired_lease_does_not_hold_its_slot_during_a_backlog_of_expiries(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:  # K4
+    monkeypatch.setattr("kvserver.member.periodic_tasks.LEASE_REVOKES_PER_ROUND_MAX", 0)
+    scripted.ask(scripted.leader.name, rpc.LeaseGrantRequest(ID=2, TTL=2))
+    scripted.run(3.0)
+    follower = scripted.followers[0]
+    forwarder = LeaseForwarder(follower.core.member, follower.network, connections_max=1)
+    renewals = [follower.loop.create_task(forwarder.renew(lease_id)) for lease_id in (2, 1)]
+    scripted.run(0.5)
+    assert [task.result() for task in renewals if task.done()] == [0, 60]
+    assert scripted.leader.core.member.counters.leases_expired == 1

@@ -111,6 +111,9 @@ class FakeMember:
         events = self.store.commit(*changes)
         self.hub.notify(self.store.revision, events)
 
+    def revoke_expired(self, lease_id: int) -> None:
+        """Do nothing: the test decides when the revocation is applied."""
+
     def is_blocked(self, now: float) -> bool:
         return False
 

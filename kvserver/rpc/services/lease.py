@@ -284,6 +284,9 @@ class LeaseService:
         waiter = FutureWaiter()
         if member.lessor.is_expired(lease_id, member.clock.monotonic()):
             member.lessor.when_ended(lease_id, lambda: waiter.reply(b""))
+            # Renewals of live leases wait behind this one, in its stream or at a follower.
+            if member.lessor.take_if_due(lease_id, member.clock.monotonic()):
+                member.revoke_expired(lease_id)
         else:
             request = internal_pb2.LeaseCheckpointRequest()
             request.checkpoints.add(ID=lease_id, remaining_TTL=0)
