@@ -16,6 +16,9 @@ WAITING_HEADER_BYTES_MAX = 16 * MIB
 BLOCKED_MAX = 128
 """Each connection whose send buffer is full holds a response and a thread."""
 
+PIPELINED_BYTES_MAX = 256 * 1024
+"""Twisted buffers input that arrives during a response, without a limit if that isn't read."""
+
 HEADER_NAME_BYTES_MAX = 256
 """Twisted caches 10,000 header names and never frees them."""
 
@@ -85,6 +88,12 @@ class Connection(HTTPChannel):
             self._respondToBadRequestAndDisconnect()  # type: ignore[no-untyped-call]
         else:
             super().lineReceived(line)  # type: ignore[no-untyped-call]
+
+    def rawDataReceived(self, data: bytes) -> None:
+        super().rawDataReceived(data)
+        if sum(map(len, self._dataBuffer)) > PIPELINED_BYTES_MAX:
+            self._dataBuffer.clear()
+            self.transport.abortConnection()
 
     def headerReceived(self, line: bytes) -> bool:
         if self._is_expensive(line):

@@ -228,3 +228,16 @@ def test_too_many_connections_with_unread_responses_are_closed(served: ServeProc
             closed.register(client, select.POLLHUP)
         assert closed.poll(30_000)
         assert request(served, "GET", "/healthz")[0] == 200
+
+
+def test_connection_that_sends_without_reading_is_closed(served: ServeProcess) -> None:
+    with socket.socket() as client:
+        client.settimeout(60)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)  # for small buffers
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        client.connect(("127.0.0.1", served.console_port))
+        client.sendall(b"GET /static/vendor/codemirror.js HTTP/1.1\r\n\r\n" * 20)
+        client.recv(1)
+        assert request(served, "GET", "/healthz")[0] == 200  # the send buffer fills meanwhile
+        with pytest.raises(ConnectionError):
+            client.sendall(bytes(64 * MIB))
