@@ -1,13 +1,26 @@
-"""Django's ASGI handler, changed to read request bodies from their files (bodies.py)."""
+"""Django's ASGI handler, changed to read request bodies from their files (bodies.py), and to
+accept only common charsets."""
 
 from __future__ import annotations
 
+import codecs
+from types import SimpleNamespace
 from typing import Any
 
 from django.core.exceptions import RequestAborted
 from django.core.handlers.asgi import ASGIHandler
+from django.http import request
+from django.utils import http
 
 SCOPE_KEY = "keydeck.body"
+
+CHARSETS = {name: codecs.lookup(name) for name in ("utf-8", "us-ascii", "iso-8859-1")}
+
+# Django looks up every charset that a request or a part of its form names, and has no setting for
+# that. Python caches unknown names forever, and some codecs take quadratic time.
+request.codecs = http.codecs = SimpleNamespace(  # type: ignore[attr-defined]
+    lookup=lambda name: CHARSETS[name.lower()]
+)
 
 
 class _Received:
