@@ -113,6 +113,13 @@ class MemberHealth:
     is_leader: bool
     raft_lag: int = 0
     notes: tuple[str, ...] = ()
+    is_cut_off: bool = False
+    """Whether the member responds, but has no leader although the cluster has a quorum."""
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the member responds and isn't cut off."""
+        return self.member.status is not None and not self.is_cut_off
 
     @property
     def severity(self) -> Severity:
@@ -130,7 +137,7 @@ class MemberHealth:
     def is_dependable(self) -> bool:
         """Whether the member is known to follow a leader closely, so that it could stand in for
         another. A connection to the others doesn't show that."""
-        return self.has_caught_up and not _reports_no_leader(self.member)
+        return self.is_usable and self.has_caught_up and not _reports_no_leader(self.member)
 
     @property
     def has_caught_up(self) -> bool:
@@ -263,8 +270,10 @@ def _member_health(
     member: Member, observation: Observation, leader: Member | None, alarms: Sequence[Alarm]
 ) -> MemberHealth:
     status, is_leader = member.status, member is leader
+    is_cut_off = observation.has_quorum and _lacks_leader(member, observation, leader)
     if status is None:
-        return MemberHealth(member, _silent_state(member, observation, leader), is_leader)
+        state = _silent_state(member, observation, leader)
+        return MemberHealth(member, state, is_leader, is_cut_off=is_cut_off)
     newest = max(other.status.raft_index for other in observation.members if other.status)
     raft_lag = newest - status.raft_index
     own_alarms = {alarm.kind for alarm in alarms if alarm.member_id == member.id}
@@ -276,13 +285,21 @@ def _member_health(
     states = {
         State.CORRUPT: "CORRUPT" in own_alarms,
         State.NOSPACE: "NOSPACE" in own_alarms,
-        State.NO_LEADER: not status.leader_id,
+        State.NO_LEADER: is_cut_off or not status.leader_id,
         State.BEHIND: _is_behind(status, raft_lag),
         State.NEAR_QUOTA: is_near_quota,
         State.ERRORS: bool(notes),
     }
     state = next((state for state, applies in states.items() if applies), State.HEALTHY)
-    return MemberHealth(member, state, is_leader, raft_lag, tuple(notes))
+    return MemberHealth(member, state, is_leader, raft_lag, tuple(notes), is_cut_off)
+
+
+def _lacks_leader(member: Member, observation: Observation, leader: Member | None) -> bool:
+    """Whether the member has no leader. A learner never campaigns, so it keeps reporting a leader
+    that it has lost; only the peer connections show that."""
+    is_witnessed = bool(member.status and leader and leader.status and observation.peers)
+    is_disconnected = is_witnessed and not observation.peers.get(member.id)
+    return _reports_no_leader(member) or (member.is_learner and is_disconnected)
 
 
 def _silent_state(member: Member, observation: Observation, leader: Member | None) -> State:
@@ -584,8 +601,8 @@ def _check_raft(
     read_log = "Check its log for the cause."
     for row in rows:
         name, status = row.member.label, row.member.status
-        if observation.has_quorum and _reports_no_leader(row.member):
-            summary = f"{name} reports no leader, although the cluster has a quorum."
+        if row.is_cut_off:
+            summary = f"{name} has no leader, although the cluster has a quorum."
             yield Finding("member-cut-off", Severity.WARN, f"{name}: no leader", summary, read_log)
         if status and not row.has_caught_up:
             summary = f"{name} is {row.raft_lag + status.applied_lag} entries behind."

@@ -117,7 +117,7 @@ class Observer:
         # The member that confirmed the read has the current list.
         list_failure = self._read_member_list([confirmer] if confirmer else responding, seconds)
         members = tuple(self._with_status(member, results, leaderless) for member in self._members)
-        needs_peers = confirmer is None or not all(member.status for member in members)
+        needs_peers = confirmer is None or any(m.is_learner or not m.status for m in members)
         return Observation(
             members,
             has_quorum=confirmer is not None,
@@ -315,6 +315,10 @@ class Observer:
         return replace(member, failure=progress, cause=Cause.REPAIRING)
 
     def _read_peers(self, endpoints: Sequence[Endpoint], seconds: float) -> dict[int, bool]:
+        """Return which members are connected. A voter that serves metrics counts as connected; a
+        learner needs a connection. Either end may report it, because a request that times out
+        after a partition has ended can leave one end's metric at 0."""
+        learners = {member.hex_id for member in self._members if member.is_learner}
         peers: dict[int, bool] = {}
         for endpoint in endpoints:
             with suppress(OSError):
@@ -322,8 +326,10 @@ class Observer:
                 for sample in read_metrics(
                     self._transport.config, endpoint, seconds, *names
                 ).samples:
-                    peer_id = int(sample.labels.get("Remote") or sample.labels["server_id"], 16)
-                    peers[peer_id] = peers.get(peer_id, False) or sample.value > 0
+                    for label, hex_id in sample.labels.items():
+                        if label in ("Remote", "Local" if hex_id in learners else "server_id"):
+                            peer_id = int(hex_id, 16)
+                            peers[peer_id] = peers.get(peer_id, False) or sample.value > 0
         return peers
 
 

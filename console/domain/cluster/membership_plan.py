@@ -20,7 +20,7 @@ VOTERS_USUAL_MAX = 7
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """The number of voters, and how many of them are known to be running."""
+    """The number of voters, and how many of them are known to be running and not cut off."""
 
     voters: int
     up: int
@@ -66,7 +66,7 @@ class Plan:
 
 def quorum_of(rows: Iterable[MemberHealth]) -> Quorum:
     voters = [row for row in rows if not row.member.is_learner]
-    running = [row for row in voters if row.is_running]
+    running = [row for row in voters if row.is_running and not row.is_cut_off]
     return Quorum(len(voters), len(running), sum(not row.is_dependable for row in running))
 
 
@@ -190,17 +190,12 @@ def plan_add(
 
 def plan_promote(health: Health, row: MemberHealth) -> Plan:
     before = quorum_of(health.rows)
-    is_up = row.member.status is not None
-    after = Quorum(before.voters + 1, before.up + is_up, before.unsure)
+    after = Quorum(before.voters + 1, before.up + row.is_usable, before.unsure)
     share = _synced_percent(health, row)
     checks = (
         *_leadership(health),
         Check("is-learner", row.member.is_learner, f"{row.member.label} is a learner"),
-        Check(
-            "is-up",
-            is_up,
-            f"{row.member.label} responds" if is_up else f"{row.member.label} is {row.state}",
-        ),
+        _is_usable(row),
         Check(
             "caught-up",
             share >= IN_SYNC_PERCENT,
@@ -216,7 +211,7 @@ def plan_promote(health: Health, row: MemberHealth) -> Plan:
 def plan_remove(health: Health, row: MemberHealth) -> Plan:
     member = row.member
     before = quorum_of(health.rows)
-    is_up = row.is_running
+    is_up = row.is_running and not row.is_cut_off
     after = quorum_of(other for other in health.rows if other.member.id != member.id)
     others_down = [
         other.member.label
@@ -300,11 +295,7 @@ def plan_move(health: Health, row: MemberHealth) -> Plan:
         *_leadership(health),
         Check("is-not-leader", not row.is_leader, f"{member.label} isn't the leader yet"),
         Check("is-voter", not member.is_learner, f"{member.label} is a voter"),
-        Check(
-            "is-up",
-            member.status is not None,
-            f"{member.label} responds" if member.status else f"{member.label} is {row.state}",
-        ),
+        _is_usable(row),
         Check("caught-up", row.state is not State.BEHIND, f"{member.label} has caught up"),
     )
     points = (
@@ -327,6 +318,12 @@ def _leadership(health: Health) -> list[Check]:
         )
         checks.append(Check("leader-is-up", False, text, is_required=False))
     return checks
+
+
+def _is_usable(row: MemberHealth) -> Check:
+    problem = "is cut off from the leader" if row.is_cut_off else f"is {row.state}"
+    text = f"{row.member.label} {'responds' if row.is_usable else problem}"
+    return Check("is-up", row.is_usable, text)
 
 
 def _has_quorum(quorum: Quorum) -> Check:

@@ -47,7 +47,7 @@ def successor(health: Health, leader: Member) -> Member | None:
         for row in health.rows
         if row.member.id != leader.id
         and not row.member.is_learner
-        and row.member.status
+        and row.is_usable
         and row.state in {State.HEALTHY, State.NEAR_QUOTA, State.NOSPACE}
     ]
     return min(candidates, key=lambda row: row.raft_lag).member if candidates else None
@@ -60,7 +60,7 @@ def problems(health: Health) -> dict[str, str]:
     for row in health.rows:
         if row.member.status is None or row.state is State.BEHIND:
             found[row.member.hex_id or "unknown"] = f"{row.member.label} is {row.state}"
-        elif row.state is State.NO_LEADER and health.leader:
+        elif row.is_cut_off or (row.state is State.NO_LEADER and health.leader):
             found[row.member.hex_id or "unknown"] = f"{row.member.label} has no leader"
     if any(alarm.kind == "CORRUPT" for alarm in health.alarms):
         found["corrupt"] = "the members' data differs"
@@ -70,7 +70,7 @@ def problems(health: Health) -> dict[str, str]:
 def stops_writes(health: Health, member: Member) -> bool:
     """Whether the cluster has no quorum while this member is defragmented."""
     others = [r for r in health.rows if not r.member.is_learner and r.member.id != member.id]
-    return sum(row.is_running for row in others) < health.quorum
+    return sum(row.is_running and not row.is_cut_off for row in others) < health.quorum
 
 
 @dataclass(frozen=True, slots=True)

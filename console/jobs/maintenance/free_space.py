@@ -222,7 +222,8 @@ class FreeSpace(Worker):
 
     def _disarm(self) -> str:
         health = self._requests.read_health()
-        for member in sorted((row.member for row in health.rows), key=lambda m: m.is_learner):
+        usable = [row.member for row in health.rows if row.is_usable]
+        for member in sorted(usable, key=lambda m: m.is_learner):
             space = Space.of(member.status) if member.status else None
             if space and space.stays_full(space.sizes.size_bytes):
                 advice = FULL_LEARNER if member.is_learner else MAKE_ROOM

@@ -66,8 +66,8 @@ class Usage:
 
     @cached_property
     def fullest(self) -> Space | None:
-        """The database with the most in use, among the members that respond."""
-        members = [row.member for row in self.health.rows if row.member.status]
+        """The database with the most in use, among the usable members."""
+        members = [row.member for row in self.health.rows if row.is_usable]
         spaces = filter(None, map(self.space_of, members))
         return max(spaces, key=lambda s: s.sizes.in_use_bytes / (s.quota_bytes or 1), default=None)
 
@@ -107,7 +107,7 @@ class SpaceForm(Form):
         members = [
             row.member
             for row in in_order(self._usage.health.rows)
-            if row.member.status and (chosen["defragment"] or row.member.hex_id == chosen["member"])
+            if row.is_usable and (chosen["defragment"] or row.member.hex_id == chosen["member"])
         ]
         return SpacePlan(self._usage, chosen["revision"], members, bool(chosen["member"]))
 
@@ -176,9 +176,9 @@ class SpacePlan:
 
     @property
     def left_out(self) -> list[MemberHealth]:
-        """The members that should be defragmented too, but don't respond."""
+        """The members that should be defragmented too, but don't respond or are cut off."""
         rows = self.usage.health.rows if self.members and not self.is_one_member else ()
-        return [row for row in in_order(rows) if row.member.status is None]
+        return [row for row in in_order(rows) if not row.is_usable]
 
     @property
     def stops_writes(self) -> bool:

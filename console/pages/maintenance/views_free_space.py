@@ -67,7 +67,7 @@ def _commands(cluster: Cluster, plan: SpacePlan) -> str:
 
 
 def _nothing_to_do(request: WriteRequest) -> HttpResponse:
-    text = "No step was chosen, or the members to defragment are learners or don't respond."
+    text = "No step was chosen, or the members are learners, have no leader or don't respond."
     return plain(request, "Nothing to do", text, 409, back=page_url(request.cluster, "maintenance"))
 
 

@@ -155,7 +155,7 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
 def _removal_endpoint(health: Health, row: MemberHealth) -> Any:
     """Return the member to send a removal to: the leader or another reachable member, but never the
     member that is being removed."""
-    others = [r for r in health.rows if r.member.id != row.member.id and r.member.reached_at]
+    others = [r for r in health.rows if r.member.id != row.member.id and r.is_usable]
     others.sort(key=lambda other: not other.is_leader)
     return others[0].member if others else None
 

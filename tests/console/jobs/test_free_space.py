@@ -44,6 +44,7 @@ class FakeCluster:
     down: set[int] = field(default_factory=set)
     at: dict = field(default_factory=dict)
     full_learner: int = 0
+    full_and_cut_off: int = 0
     pauses: int = 0
     moves: list[tuple[int, int]] = field(default_factory=list)
     meanwhile: object = None
@@ -59,6 +60,9 @@ class FakeCluster:
         member_status = status(self.leader, is_learner=is_learner)
         if is_learner:
             member_status = replace(member_status, db_quota_bytes=10 * MIB)
+        if i == self.full_and_cut_off:
+            alarms = (f"memberID:{i} alarm:NOSPACE",)
+            member_status = replace(status(0), db_quota_bytes=MIB, errors=alarms)
         address = f"http://m{i}:2379"
         member = Member(i, f"m{i}", is_learner, (address,), member_status, reached_at=address)
         return replace(member, status=None, failure="gone") if i in self.down else member
@@ -137,6 +141,21 @@ def test_full_learner_is_left_out_and_named(cluster, operator, fake, monkeypatch
     browser.post(url, {"defragment": "on", "members": "1 2 3", "disarms": "True"})
     assert (fake.touched, fake.moves) == ([2, 1], [(1, 2)])
     assert Job.objects.get().detail == f"m3 is still 100 % full. {FULL_LEARNER}"
+
+
+def test_full_member_that_is_cut_off_is_left_out(cluster, operator, fake, monkeypatch) -> None:
+    fake.full_and_cut_off = 3
+    fake.disarm = lambda alarm: setattr(fake, "full_and_cut_off", 0)
+    fake.test_write = lambda: None
+    usage = Usage(Poll(fake.read_health(), {}, {}), {1: 20 * MIB, 2: 20 * MIB, 3: MIB})
+    monkeypatch.setattr(Usage, "read", lambda request: usage)
+    monkeypatch.setattr(work, "launch", lambda job: run(job, fake))
+    browser, url = browser_of(operator), reverse("free_space", args=["far"])
+    page = browser.get(url, {"defragment": "on"})
+    assert {"left-out", "despite", "stops-writes", "disarms"} <= set(states(page))
+    assert [member.id for member in page.context["plan"].members] == [2, 1]
+    browser.post(url, {"defragment": "on", "members": "1 2", "despite": "3", "disarms": "True"})
+    assert (Job.objects.get().state, fake.moves) == ("done", [(1, 2)])
 
 
 def test_space_that_a_member_frees_itself_during_the_job_is_counted(

@@ -17,8 +17,8 @@ from console.domain.cluster.membership_plan import (
     start_flags,
 )
 from console.domain.cluster.replacement import follow
-from kvserver.admin.diagnosis import Health, MemberHealth
-from kvserver.admin.observation import Member
+from kvserver.admin.diagnosis import Health, MemberHealth, diagnose
+from kvserver.admin.observation import Member, Observation
 from tests.console.support.health import INDEX, health, member
 from tests.console.support.pages import numbers
 
@@ -81,6 +81,23 @@ def test_learner_can_be_promoted_after_it_has_caught_up(index: int, is_ready: bo
     plan = plan_promote(found, row(found, 3))
     assert plan.is_ready is is_ready
     assert plan.after == Quorum(3, 3)
+
+
+@pytest.mark.parametrize(
+    ("peers", "is_ready"),
+    [({1: True, 2: True}, True), ({}, True), ({1: True, 2: False}, False), ({1: True}, False)],
+)
+def test_learner_without_a_peer_connection_cannot_be_promoted(peers, is_ready: bool) -> None:
+    found = diagnose(Observation((member(1), member(2, learner=True)), True, peers=peers))
+    assert plan_promote(found, row(found, 2)).is_ready is is_ready
+    assert found.has_finding("member-cut-off") is not is_ready
+
+
+def test_cut_off_voter_cannot_lead_and_is_removed_first() -> None:
+    found = health(member(1), member(2), member(3, leader=0))
+    assert unmet(plan_move(found, row(found, 3))) == ["is-up"]
+    assert "keeps-quorum" in unmet(plan_remove(found, row(found, 2)))
+    assert plan_remove(found, row(found, 3)).is_ready
 
 
 def test_voter_or_unresponsive_learner_cannot_be_promoted() -> None:
