@@ -82,7 +82,7 @@ class Peer:
             identity=context.identity,
             urls=urls,
             on_up=self.up,
-            on_failed=self._lose_messages,
+            on_failed=self._lose_post,
             on_removed=context.raft.report_removed,
             stats=stats,
         )
@@ -149,7 +149,8 @@ class Peer:
             stream.send_heartbeat()
             if stream.stuck_heartbeats >= self._context.stuck_heartbeats_max:
                 stream.close()
-                self._lose_messages("write timeout")
+                self.down("write timeout")
+                self._report_dropped()
 
     def up(self) -> None:
         """Mark this peer as reachable, because a connection or a request to it has succeeded."""
@@ -175,8 +176,10 @@ class Peer:
             self._warned.add(reason)
             self._log.warn("failed to reach a peer", peer_id=format_id(self.id), error=reason)
 
-    def _lose_messages(self, reason: str) -> None:
-        self.down(reason)
+    def _lose_post(self, reason: str) -> None:
+        # An open stream is newer than the POST, and nothing would mark the peer as reachable again.
+        if MESSAGE not in self._streams:
+            self.down(reason)
         self._report_dropped()
 
     def _report_dropped(self) -> None:

@@ -10,6 +10,7 @@ import pytest
 from kvserver.limits import PEER_HEARTBEAT_SECONDS, PEER_IO_SECONDS_MIN
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
+from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.frames import EntryCache
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.identity import Identity
@@ -140,3 +141,21 @@ async def test_snapshot_upload_that_the_peer_does_not_read_times_out() -> None:
         client.stop()
         server.close()
         await server.wait_closed()
+
+
+@pytest.mark.parametrize("has_stream", [True, False])
+async def test_failed_post_deactivates_the_peer_only_without_a_newer_stream(has_stream) -> None:
+    loop, raft = asyncio.get_running_loop(), Raft()
+    shared = (Identity(1, 2), HttpClient(loop), raft, Logger(()), EntryCache(), asyncio.Event())
+    context = PeerContext(loop, SystemClock(), *shared, WAIT_SECONDS, 3)
+    peer = Peer(context, 3, PeerUrls(("http://127.0.0.1:1",)), PeerStats())
+    for reader in peer._readers:
+        reader.stop()
+    peer.up()
+    peer.send(Message(MessageType.HEARTBEAT, 3, 1))
+    if has_stream:
+        peer.attach_stream(MESSAGE)
+    await asyncio.wait_for(raft.unreachable.get(), WAIT_SECONDS)
+    is_active = peer.active_since is not None
+    peer.stop()
+    assert is_active is has_stream
