@@ -65,7 +65,7 @@ spec:
                       properties:
                         endpoint: {description: "The URL of a server other than Amazon's, such as https://minio:9000.", type: string, pattern: '^https?://\S+$'}
                         bucket: {description: The name of an existing bucket., type: string, minLength: 1}
-                        prefix: {description: The directory in the bucket., type: string}
+                        prefix: {description: The directory in the bucket., type: string, pattern: '^[^#?]*$'}
                         region: {description: The bucket's region. The default is us-east-1., type: string}
                         secret:
                           description: A Secret with the label keydeck.dev/backups=true. It has accessKey and secretKey unless the ServiceAccount provides credentials, and ca.crt for a private CA.

@@ -106,7 +106,7 @@ class ClusterObserver:
         health, report, problem = self._diagnose(spec, pods, found, last, passwords)
         now, since = self._clock.wall(), unhealthy_since(last)
         members = tuple(_member(spec, health, row, since, now) for row in health.rows)
-        is_formed = bool(last.get("formed")) or any(i.has_joined and i.has_volume for i in found)
+        is_formed = bool(last.get("formed")) or any(map(_has_cluster_data, found))
         is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
         foreign_url = _foreign_url(spec, found, volumes)
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
@@ -275,6 +275,12 @@ def _password(content: bytes) -> str:
         return content.decode() if len(content) <= PASSWORD_BYTES_MAX else ""
     except UnicodeDecodeError:
         return ""
+
+
+def _has_cluster_data(instance: Instance) -> bool:
+    """A deleted volume counts for as long as its member keeps running."""
+    runs = instance.pod is not None and not (instance.pod.is_terminating or instance.is_retired)
+    return instance.has_joined and (instance.has_volume or runs)
 
 
 def _foreign_url(spec: ClusterSpec, found: Sequence[Instance], volumes: Mapping[str, Any]) -> str:

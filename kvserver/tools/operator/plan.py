@@ -73,6 +73,17 @@ def plan(state: ClusterState) -> Step:
     return Step()
 
 
+def restart_despite_rejections(state: ClusterState) -> Step | None:
+    """Return a step that restarts a member other than those in `state.rejected_pods`."""
+    step = plan(state)
+    if isinstance(step, UpdatePod):
+        found = state.instance(step.name)
+        if found and found.pod and found.pod.has_ended:
+            return StopPod(step.name, "it has ended")
+    is_other = isinstance(step, StartPod | StopPod) and step.name not in state.rejected_pods
+    return step if is_other else None
+
+
 def disagreement(state: ClusterState) -> str:
     """Return the evidence that the members form more than one cluster, or that the member list is
     not the one that the operator has made; "" if there is none (spec/operator.md R17)."""
@@ -256,6 +267,8 @@ def _start_pods(state: ClusterState) -> Step | None:
     ended or must not run (spec/operator.md R4)."""
     for instance in state.instances:
         pod = instance.pod
+        if instance.name in state.rejected_pods:
+            continue
         if pod is None:
             joins = any(learner.name == instance.name for learner in state.learners)
             if _may_start(state, instance) and (step := _start(state, instance)):
@@ -334,6 +347,8 @@ def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
 def _may_update(state: ClusterState, pod: Pod) -> bool:
     """Whether an unready pod gets the spec's settings. Settings that have worked are exchanged for
     untried ones only on pods that fail, and on no more than a trial needs (spec/operator.md R8)."""
+    if any(not (found.pod or found.settings) for found in _expected(state)):
+        return False  # the API server may be rejecting the pod of the last update
     if not state.has_worked(pod.revision) or state.has_worked(state.revision):
         return pod.is_stuck or bool(pod.problem)
     pods = [(found, found.pod) for found in _expected(state) if found.pod]

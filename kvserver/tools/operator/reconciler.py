@@ -43,7 +43,7 @@ from kvserver.tools.operator.objects import (
     address_of,
 )
 from kvserver.tools.operator.observer import ClusterObserver, ObservedCluster
-from kvserver.tools.operator.plan import plan, serving
+from kvserver.tools.operator.plan import plan, restart_despite_rejections, serving
 from kvserver.tools.operator.pods import requested_image
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState
@@ -51,6 +51,8 @@ from kvserver.tools.operator.status import new_status
 from kvserver.tools.operator.steps import Step, Wait
 
 BUSY_SECONDS, IDLE_SECONDS = 1.0, 15.0
+QUOTA_LAG_SECONDS = 30.0
+"""How long a ResourceQuota may still count a deleted pod."""
 TOO_EARLY = ("unhealthy cluster", "in sync with leader")
 """Parts of the errors with which a cluster postpones a membership change for a few seconds."""
 FAILURES = Counter(
@@ -99,6 +101,8 @@ class Reconciler:
         self._observer = ClusterObserver(self._objects, clock)
         self._errors: list[str] = []
         """The errors of the current reconciliation that didn't end it."""
+        self._starting_since: dict[str, float] = {}
+        """The monotonic time of the first attempt to create each missing pod."""
         self._applied: object = None
         self._apply_again = 0.0
         """The monotonic time at which the operator next re-applies even unchanged manifests."""
@@ -182,7 +186,8 @@ class Reconciler:
 
     def _attempt(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> Step:
         """Execute a step and return it. If it fails, return a `Wait` with the error, so that the
-        status is still updated. A password that the members reject doesn't delay other steps."""
+        status is still updated. A rejected password doesn't delay other steps, nor does a rejected
+        pod delay other members' restarts."""
         try:
             is_restart = isinstance(step, steps.StartPod) and not step.forces_new_cluster
             if not (is_restart or self._observer.is_current(spec, observed)):
@@ -195,6 +200,11 @@ class Reconciler:
                 return Wait("Waiting for the cluster to accept the next membership change")
             FAILURES.labels(spec.namespace, spec.name).inc()
             text, state = f"{type(step).__name__} failed: {error}", observed.state
+            if isinstance(step, steps.StartPod):
+                state = replace(state, rejected_pods=state.rejected_pods | {step.name})
+                if other := restart_despite_rejections(state):
+                    self._errors.append(text)
+                    return self._attempt(spec, replace(observed, state=state), other)
             if not (isinstance(step, steps.EnableAuth | steps.ChangePassword) and state.is_formed):
                 return Wait(text, True)
             self._errors.append(text)
@@ -283,17 +293,23 @@ class Reconciler:
         start = Start(peers, step.founds_cluster, step.forces_new_cluster, step.converts_to_etcd)
         current = replace(spec, image=step.image)
         spec = current.with_settings(instance.settings)
-        if spec != current and self._rejection(spec, name):
+        now = self._clock.monotonic()
+        is_late = now - self._starting_since.setdefault(name, now) >= QUOTA_LAG_SECONDS
+        if spec != current and self._rejection(spec, name, counts_quota=is_late):
             spec = current
+        is_update = spec.settings != instance.settings
+        if is_update and (error := self._rejection(spec, name, counts_quota=True)):
+            raise error  # the member must not keep settings that it never had
         image = step.image if instance.image in ("", step.image) else SEVERAL_IMAGES
         noted = {LAST_IMAGE: image, LAST_SETTINGS: spec.settings}
         self._objects.annotate(PersistentVolumeClaim, name, noted)
         self._objects.create(manifests.pod(spec, name, start, manifests.revision(spec)))
+        del self._starting_since[name]
 
     def _update_pod(self, spec: ClusterSpec, state: ClusterState, name: str) -> None:
         """Delete a pod, and the record of its settings. Raises `ApiError` instead if the new pod
         would be rejected, which the CRD can't rule out."""
-        if error := self._rejection(spec, name):
+        if error := self._rejection(spec, name, counts_quota=False):  # the old pod still uses it
             raise error
         # Only the budget can decide between this step and a drain. If it lacks a voter, it allows
         # neither, and the plan has decided that this repair can't wait. A smaller cluster loses its
@@ -306,14 +322,14 @@ class Reconciler:
         with _unless_gone():
             self._objects.annotate(PersistentVolumeClaim, name, {LAST_SETTINGS: None})
 
-    def _rejection(self, spec: ClusterSpec, name: str) -> ApiError | None:
+    def _rejection(self, spec: ClusterSpec, name: str, *, counts_quota: bool) -> ApiError | None:
         """Return the error with which the API server would reject a member's pod."""
         try:
             self._objects.dry_run(manifests.pod(spec, f"{name}-new", Start(), ""))
         except ApiError as error:
             if error.status.code not in (*INVALID, FORBIDDEN):
                 raise
-            if "exceeded quota" not in str(error):  # a quota has room once the old pod is gone
+            if counts_quota or "exceeded quota" not in str(error):
                 return error
         return None
 

@@ -154,6 +154,8 @@ class ClusterState:
     stays empty if the operator merely can't connect."""
     foreign_url: str = ""
     """The peer URL of a volume that was made in another namespace, or with another `tls.mode`."""
+    rejected_pods: frozenset[str] = frozenset()
+    """The members whose pods couldn't be created in this reconciliation."""
     is_paused: bool = False
     deletes_volumes: bool = False
     """Whether `storage.reclaim` is Delete."""

@@ -41,7 +41,8 @@ class FakeApi:
         self.rejected: dict[str, int] = {}
         """The HTTP status with which to reject new objects, by the beginning of their name."""
         self.rejected_cpu = ""
-        """A request of CPU that a LimitRange forbids."""
+        """A request of CPU that is forbidden, with the message `cpu_rejection`."""
+        self.cpu_rejection = "below the minimum cpu usage"
         self.allows_eviction = True
         self.objects = Objects(self._client, "n", SystemClock())
 
@@ -144,7 +145,7 @@ class FakeApi:
             raise _error(409, "already exists")
         if key[0] == "Pod":
             if f'"cpu": "{self.rejected_cpu}"' in json.dumps(new):
-                raise _error(403, "below the minimum cpu usage")
+                raise _error(403, self.cpu_rejection)
             new.setdefault("status", {"phase": "Pending"})
         if not dry_run:
             self.stored[key] = new

@@ -296,3 +296,54 @@ def test_rules_that_keep_members_apart_ignore_the_other_pods_of_the_operator() -
         assert rule["labelSelector"] == {"matchLabels": labels, "matchExpressions": no_task}
     assert {TASK, "app"} <= set(check["metadata"]["labels"])
     assert check["spec"]["affinity"] == nodes and "topologySpreadConstraints" not in check["spec"]
+
+
+LARGE = {"resources": {"requests": {"cpu": "8"}}}
+
+
+def with_update_beyond_a_resource_quota() -> FakeApi:
+    api = with_outdated_pods()
+    api.rejected_cpu, api.cpu_rejection = "8", "exceeded quota"
+    api.stored["EtcdCluster", "c"]["spec"]["podTemplate"] = LARGE
+    assert is_updated(api)
+    api.reconcile_cluster("c")
+    assert api.names("Pod") == ["c-b", "c-c"]
+    return api
+
+
+def test_update_beyond_a_resource_quota_can_be_taken_back() -> None:
+    api = with_update_beyond_a_resource_quota()
+    del api.stored["EtcdCluster", "c"]["spec"]["podTemplate"]
+    api.reconcile_cluster("c")
+    assert "c-a" in api.names("Pod")
+
+
+def test_rejected_pod_does_not_keep_another_member_from_restarting() -> None:
+    api = with_update_beyond_a_resource_quota()
+    api.stored["Pod", "c-b"]["status"] = {"phase": "Failed", "reason": "Evicted"}
+    for _ in range(2):
+        api.reconcile_cluster("c")
+        assert "exceeded quota" in api.status("EtcdCluster", "c")["reason"]
+    assert api.stored["Pod", "c-b"]["status"]["phase"] == "Pending"
+
+
+@pytest.mark.parametrize("is_lasting", [False, True])
+def test_member_gets_new_settings_if_a_resource_quota_keeps_rejecting_its_own(
+    monkeypatch, is_lasting: bool
+) -> None:
+    if is_lasting:
+        monkeypatch.setattr("kvserver.tools.operator.reconciler.QUOTA_LAG_SECONDS", 0)
+    api = FakeApi()
+    api.rejected_cpu, api.cpu_rejection = "8", "exceeded quota"
+    api.add_member(api.add_cluster("c", podTemplate=LARGE), "c-a")
+    del api.stored["EtcdCluster", "c"]["spec"]["podTemplate"]
+    api.reconcile_cluster("c")
+    assert bool(api.names("Pod")) is is_lasting
+
+
+def test_no_cluster_is_founded_next_to_a_running_member_whose_claim_is_deleted() -> None:
+    api = with_outdated_pods(replicas=1)
+    claim = api.stored["PersistentVolumeClaim", "c-a"]
+    claim["metadata"]["deletionTimestamp"] = "2020-01-01T00:00:00Z"
+    api.reconcile_cluster("c")
+    assert api.names("PersistentVolumeClaim") == api.names("Pod") == ["c-a"]
