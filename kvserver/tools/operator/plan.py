@@ -73,17 +73,6 @@ def plan(state: ClusterState) -> Step:
     return Step()
 
 
-def restart_despite_rejections(state: ClusterState) -> Step | None:
-    """Return a step that restarts a member other than those in `state.rejected_pods`."""
-    step = plan(state)
-    if isinstance(step, UpdatePod):
-        found = state.instance(step.name)
-        if found and found.pod and found.pod.has_ended:
-            return StopPod(step.name, "it has ended")
-    is_other = isinstance(step, StartPod | StopPod) and step.name not in state.rejected_pods
-    return step if is_other else None
-
-
 def disagreement(state: ClusterState) -> str:
     """Return the evidence that the members form more than one cluster, or that the member list is
     not the one that the operator has made; "" if there is none (spec/operator.md R17)."""

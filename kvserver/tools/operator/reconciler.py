@@ -43,7 +43,7 @@ from kvserver.tools.operator.objects import (
     address_of,
 )
 from kvserver.tools.operator.observer import ClusterObserver, ObservedCluster
-from kvserver.tools.operator.plan import plan, restart_despite_rejections, serving
+from kvserver.tools.operator.plan import plan, serving
 from kvserver.tools.operator.pods import requested_image
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState
@@ -186,8 +186,7 @@ class Reconciler:
 
     def _attempt(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> Step:
         """Execute a step and return it. If it fails, return a `Wait` with the error, so that the
-        status is still updated. A rejected password doesn't delay other steps, nor does a rejected
-        pod delay other members' restarts."""
+        status is still updated. A rejected password or pod doesn't delay other steps."""
         try:
             is_restart = isinstance(step, steps.StartPod) and not step.forces_new_cluster
             if not (is_restart or self._observer.is_current(spec, observed)):
@@ -202,7 +201,7 @@ class Reconciler:
             text, state = f"{type(step).__name__} failed: {error}", observed.state
             if isinstance(step, steps.StartPod):
                 state = replace(state, rejected_pods=state.rejected_pods | {step.name})
-                if other := restart_despite_rejections(state):
+                if (other := plan(state)).is_action and other != step:
                     self._errors.append(text)
                     return self._attempt(spec, replace(observed, state=state), other)
             if not (isinstance(step, steps.EnableAuth | steps.ChangePassword) and state.is_formed):

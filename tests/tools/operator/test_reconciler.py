@@ -11,6 +11,7 @@ from prometheus_client import REGISTRY
 
 from kvserver.admin.diagnosis import diagnose
 from kvserver.platform.clock import SystemClock
+from kvserver.tools.operator import reconciler, steps
 from kvserver.tools.operator.manifests import (
     CLUSTER,
     INITIAL_CLUSTER,
@@ -347,3 +348,21 @@ def test_no_cluster_is_founded_next_to_a_running_member_whose_claim_is_deleted()
     claim["metadata"]["deletionTimestamp"] = "2020-01-01T00:00:00Z"
     api.reconcile_cluster("c")
     assert api.names("PersistentVolumeClaim") == api.names("Pod") == ["c-a"]
+
+
+def test_learner_whose_pod_is_rejected_is_removed_when_the_cluster_is_made_smaller(
+    monkeypatch,
+) -> None:
+    class Observer(ClusterObserver):
+        def observe(self, spec: Any, last: Any) -> Any:
+            found = super().observe(spec, last)
+            members = (Member(1, "c-a"), Member(2, "c-b", is_learner=True, is_healthy=False))
+            return replace(found, state=replace(found.state, members=members))
+
+    api, sent = with_outdated_pods(replicas=1), []
+    api.add_member(ClusterSpec.parse(api.stored["EtcdCluster", "c"]), "c-b")
+    api.rejected["c-b"] = 403
+    monkeypatch.setattr(reconciler, "ClusterObserver", Observer)
+    monkeypatch.setattr(reconciler.Reconciler, "_change_members", lambda *a: sent.append(a[-1]))
+    api.reconcile_cluster("c")
+    assert sent == [steps.RemoveMember("c-b", 2, "the cluster was made smaller")]
