@@ -497,6 +497,7 @@ def _scale(state: ClusterState) -> Step | None:
 
     member = min(state.voters, key=order)
     updated = {i.name for i in state.instances if i.pod and i.pod.revision == state.revision}
+    updated |= {i.name for i in state.instances if not (i.pod or i.settings)}
     is_trial = member.name in updated and not state.has_worked(state.revision)
     if is_trial and not (state.works(member.name) or loss(state, member)):
         return None  # without this member, the next one would get the settings that fail

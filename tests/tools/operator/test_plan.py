@@ -506,3 +506,17 @@ def test_recovery_names_the_error_of_a_ready_member_and_does_not_advise_retiring
     chosen = replace(state.instances[0], is_recovering=True, pod=pod)
     text = str(plan(replace(state, instances=(chosen,), members=None, problem="wrong password")))
     assert "wrong password" in text and "retired" not in text
+
+
+def test_member_whose_update_is_rejected_is_not_removed_by_scaling_down() -> None:
+    state = settled().observe()
+    first, *others = state.instances
+    state = replace(
+        state,
+        replicas=1,
+        revision="new",
+        instances=(replace(first, pod=None, settings=""), *others),
+        members=tuple(replace(m, is_healthy=m.name != first.name) for m in state.members),
+        rejected_pods=frozenset({first.name}),
+    )
+    assert not plan(state).is_action
