@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.tls import tls_context
+from kvserver.client.tls import connect_tls, tls_context
 
 LATENCIES = {
     "fsync": "etcd_disk_wal_fsync_duration_seconds",
@@ -82,10 +82,9 @@ def read_metrics(
     """Fetch a member's metrics whose names start with one of `prefixes`. Raises OSError."""
     try:
         with closing(http.client.HTTPConnection(endpoint.host, endpoint.port, seconds)) as session:
-            session.connect()
             if endpoint.is_tls:
                 name = config.tls_server_name or endpoint.host
-                session.sock = tls_context(config).wrap_socket(session.sock, server_hostname=name)
+                session.sock = connect_tls(tls_context(config), endpoint, name, seconds)
             session.request("GET", "/metrics")
             response = session.getresponse()
             lines = [

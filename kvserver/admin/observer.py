@@ -7,7 +7,6 @@ proves a quorum, because members check permissions only after confirming the rea
 from __future__ import annotations
 
 import re
-import socket
 import ssl
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -33,7 +32,7 @@ from kvserver.client.errors import (
     is_token_expired,
 )
 from kvserver.client.hedged_read import HedgedRead
-from kvserver.client.tls import CLIENT_REJECTED, explained
+from kvserver.client.tls import CLIENT_REJECTED, connect_tls, explained
 from kvserver.client.transport import REQUIRE_LEADER
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code, NoLeader, UserEmpty
@@ -379,10 +378,7 @@ def certificate_end(endpoint: Endpoint, seconds: float) -> float | None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
-        with (
-            socket.create_connection((endpoint.host, endpoint.port), seconds) as connection,
-            context.wrap_socket(connection, server_hostname=endpoint.host) as tls,
-        ):
+        with connect_tls(context, endpoint, endpoint.host, seconds) as tls:
             certificate = x509.load_der_x509_certificate(tls.getpeercert(binary_form=True) or b"")
     except (OSError, ValueError):
         return None

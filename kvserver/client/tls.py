@@ -7,7 +7,7 @@ import re
 import socket
 import ssl
 import tempfile
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import CallFailed, TlsFailed
@@ -44,6 +44,31 @@ def tls_context(config: ClientConfig) -> ssl.SSLContext:
     return context
 
 
+def connect_tls(
+    context: ssl.SSLContext, endpoint: Endpoint, server_name: str | None, seconds: float
+) -> ssl.SSLSocket:
+    """Connect and complete the handshake. Raises `OSError`. The socket is wrapped before it
+    connects, because `wrap_socket` doesn't close one that the server has already reset."""
+    addresses = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+    while True:
+        family, _, _, _, address = addresses.pop(0)
+        with ExitStack() as on_failure:
+            try:
+                plain = on_failure.enter_context(socket.socket(family))
+                tls = context.wrap_socket(
+                    plain, server_hostname=server_name, do_handshake_on_connect=False
+                )
+                on_failure.enter_context(tls).settimeout(seconds)
+                tls.connect(address)
+            except OSError:
+                if addresses:
+                    continue
+                raise
+            tls.do_handshake()
+            on_failure.pop_all()
+            return tls
+
+
 def may_be_tls(endpoint: Endpoint, failure: CallFailed) -> bool:
     return not endpoint.is_socket and MAYBE_TLS.search(failure.message) is not None
 
@@ -58,10 +83,7 @@ def explained(config: ClientConfig, endpoint: Endpoint, failure: CallFailed) -> 
 def tls_problem(config: ClientConfig, endpoint: Endpoint) -> str | None:
     """Connect to the endpoint and return what is wrong with TLS; None if nothing is known to be."""
     try:
-        with _connect(config, endpoint) as connection:
-            if not endpoint.is_tls:
-                return _offer_tls(connection)
-            return _handshake(config, endpoint, connection)
+        return _handshake(config, endpoint) if endpoint.is_tls else _offer_tls(config, endpoint)
     except ssl.SSLCertVerificationError as error:
         return f"the server's certificate is not trusted: {error.verify_message}"
     except OSError as error:
@@ -75,24 +97,21 @@ def tls_problem(config: ClientConfig, endpoint: Endpoint) -> str | None:
     return None
 
 
-def _connect(config: ClientConfig, endpoint: Endpoint) -> socket.socket:
-    return socket.create_connection((endpoint.host, endpoint.port), config.connect_seconds)
-
-
 def _answers_without_tls(config: ClientConfig, endpoint: Endpoint) -> bool:
-    with suppress(OSError), _connect(config, endpoint) as connection:
+    address = endpoint.host, endpoint.port
+    with suppress(OSError), socket.create_connection(address, config.connect_seconds) as connection:
         connection.sendall(HTTP2_PREFACE)
         return connection.recv(4)[3:] == SETTINGS_FRAME
     return False
 
 
-def _handshake(config: ClientConfig, endpoint: Endpoint, connection: socket.socket) -> str | None:
+def _handshake(config: ClientConfig, endpoint: Endpoint) -> str | None:
     context = tls_context(config)
     context.set_alpn_protocols(["h2"])
     name = config.tls_server_name or endpoint.host
     messages: list[int] = []
     context._msg_callback = lambda *details: messages.append(details[4])  # type: ignore[attr-defined]
-    with context.wrap_socket(connection, server_hostname=name) as tls:
+    with connect_tls(context, endpoint, name, config.connect_seconds) as tls:
         if kind := _unsupported_key(tls):
             return (
                 f"the server's certificate has a key that gRPC for Python can't use ({kind}); "
@@ -115,8 +134,8 @@ def _unsupported_key(tls: ssl.SSLSocket) -> str | None:
     return "Ed25519" if ED25519_KEY in certificate else None
 
 
-def _offer_tls(connection: socket.socket) -> str:
+def _offer_tls(config: ClientConfig, endpoint: Endpoint) -> str:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.wrap_socket(connection).close()
+    connect_tls(context, endpoint, None, config.connect_seconds).close()
     return "the endpoint requires TLS; use https://"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import select
 import socket
 import ssl
+import struct
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -195,3 +197,22 @@ def test_user_without_a_token_does_not_act_as_the_certificate(
         auth.AuthDisable(rpc_pb2.AuthDisableRequest())
         for name in ("root", "ada"):
             auth.UserDelete(rpc_pb2.AuthUserDeleteRequest(name=name))
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_connection_that_is_reset_before_the_handshake_is_closed(monkeypatch, scheme: str) -> None:
+    """An unclosed socket fails the test with a ResourceWarning."""
+    connect = socket.socket.connect
+
+    def connect_and_reset(connection: socket.socket, address: Any) -> None:
+        connect(connection, address)
+        with listener.accept()[0] as accepted:
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        select.select([connection], [], [])
+
+    monkeypatch.setattr(socket.socket, "connect", connect_and_reset)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        Client(f"{scheme}://127.0.0.1:{listener.getsockname()[1]}") as client,
+    ):
+        assert tls_problem(client.config, client.config.endpoints[0]) is None
