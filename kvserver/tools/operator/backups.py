@@ -29,6 +29,7 @@ from kvserver.tools.operator.objects import (
     Refused,
 )
 from kvserver.tools.operator.spec import ClusterSpec
+from kvserver.tools.operator.status import condition_message
 from kvserver.tools.operator.tasks import COMPLETED, FAILED, PENDING, Task, Unfinished, phase_of
 
 SCHEDULED = "keydeck.dev/scheduled"
@@ -59,6 +60,8 @@ def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -
         due = _due_name(name, cluster_id, spec.backup.schedule, created) if spec.backup else ""
         if not due or cluster_id != status["clusterID"] or metadata["name"] < due:
             raise Unfinished(FAILED, "Its time has passed; the files of earlier runs are unchanged")
+        if condition_message(status, "Split"):
+            raise Unfinished(PENDING, f"Waiting until the members of {name} agree")
     tasks.start(objects, backup, spec, backup_task(objects, backup, spec, status))
 
 
