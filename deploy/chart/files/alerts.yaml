@@ -63,7 +63,7 @@ groups:
           summary: "The continuous backup at {{ $labels.instance }} is behind or failing"
           description: Its log says why.
       - alert: KeydeckBackupDown
-        expr: avg_over_time(up{job=~".*keydeck-backup"}[10m]) < 0.5
+        expr: avg_over_time(up{job=~".*keydeck-backup"}[10m]) < 0.5 and up
         for: 2m
         labels: {severity: critical}
         annotations:
