@@ -254,7 +254,8 @@ def _hold(state: ClusterState) -> Step | None:
 def _start_pods(state: ClusterState) -> Step | None:
     """Return a step that starts a member's missing pod on its volume, or deletes a pod that has
     ended or must not run (spec/operator.md R4)."""
-    for instance in state.instances:
+    # New settings come last, because they may need a restarting member's room in a ResourceQuota.
+    for instance in sorted(state.instances, key=lambda found: not (found.pod or found.settings)):
         pod = instance.pod
         if instance.name in state.rejected_pods:
             continue
@@ -428,7 +429,7 @@ def lost_since(state: ClusterState, before: Mapping[str, float]) -> Mapping[str,
 def _replace_lost(state: ClusterState) -> Step | None:
     """Return a step that removes a lost member, after a delay. `_scale` then adds a new member
     (spec/operator.md R6)."""
-    for member in state.voters:
+    for member in sorted(state.voters, key=lambda member: state.is_ready(member.name)):
         since = state.lost_since.get(member.name)
         if since is not None and state.now - since >= state.replace_after_seconds:
             for learner in state.learners:
@@ -507,7 +508,10 @@ def _scale(state: ClusterState) -> Step | None:
 def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     """Return a step that removes `member`, unless the others would then lack a quorum."""
     others = [m for m in state.voters if m is not member and m.is_healthy and m.has_caught_up]
-    if len(others) < quorum(len(state.voters) - 1) or not others:
+    staying = {m.name for m in others}
+    if state.instance(member.name) is None:  # it has no copy, so members that only vote suffice
+        staying |= {m.name for m in state.voters if state.is_ready(m.name)}
+    if len(staying) < quorum(len(state.voters) - 1) or not others:
         text = f"{member.name} stays ({reason}): without it there would be no quorum"
         return Wait(text, True)
     if member.id == state.leader:

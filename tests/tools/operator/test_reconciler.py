@@ -322,9 +322,9 @@ def test_update_beyond_a_resource_quota_can_be_taken_back() -> None:
 def test_rejected_pod_does_not_keep_another_member_from_restarting() -> None:
     api = with_update_beyond_a_resource_quota()
     api.stored["Pod", "c-b"]["status"] = {"phase": "Failed", "reason": "Evicted"}
-    for _ in range(2):
+    for _ in range(3):
         api.reconcile_cluster("c")
-        assert "exceeded quota" in api.status("EtcdCluster", "c")["reason"]
+    assert "exceeded quota" in api.status("EtcdCluster", "c")["reason"]
     assert api.stored["Pod", "c-b"]["status"]["phase"] == "Pending"
 
 
