@@ -172,13 +172,9 @@ class ClusterState:
     """Whether authentication has to be enabled."""
     wants_new_password: bool = False
     """Whether root's password differs from the one in the user's Secret."""
-    _by_name: dict[str, Instance] = field(default_factory=dict, compare=False, repr=False)
-
-    def __post_init__(self) -> None:
-        self._by_name.update({instance.name: instance for instance in self.instances})
 
     def instance(self, name: str) -> Instance | None:
-        return self._by_name.get(name)
+        return next((found for found in self.instances if found.name == name), None)
 
     def is_ready(self, name: str) -> bool:
         return any(i.name == name and i.pod and i.pod.is_ready for i in self.instances)

@@ -494,9 +494,7 @@ def test_ready_pod_whose_settings_lock_the_operator_out_gets_corrected_ones(repl
     members = tuple(replace(m, is_healthy=m.name != first.name) for m in state.voters)
     state = replace(state, members=members if others else None)
     assert not plan(replace(state, revision="new")).is_action
-    state = replace(
-        state, instances=(replace(first, pod=Pod("bad", ready_seconds=60)), *others), _by_name={}
-    )
+    state = replace(state, instances=(replace(first, pod=Pod("bad", ready_seconds=60)), *others))
     assert plan(state) == steps.UpdatePod(first.name)
 
 
@@ -536,6 +534,7 @@ def test_member_that_is_gone_is_removed_before_a_lost_one_that_still_votes() -> 
         state,
         instances=(leader, replace(voting, has_data=False, has_volume=False)),
         members=tuple(replace(m, is_healthy=m.name == leader.name) for m in state.members),
+        leader=next(m.id for m in state.members if m.name == leader.name),
         lost_since={voting.name: -inf, gone.name: -inf},
     )
     step = plan(state)
