@@ -8,6 +8,7 @@ import os
 import click
 
 from kvserver.storage.bbolt.writer import ImageWriter
+from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.cli.arguments import (
     CommandFailed,
     Switch,
@@ -123,16 +124,16 @@ def write_compact_copy(path: str, output: str, *, is_synced: bool) -> None:
 
 
 def _write_image(database: BboltDatabase, descriptor: int) -> None:
-    writer = ImageWriter(database.page_bytes)
+    fs, writer = RealFileSystem(), ImageWriter(database.page_bytes)
     offset = 0
     for bucket in database.buckets():
         writer.begin(bucket.encode())
         for pairs in database.items(bucket):
             writer.add(pairs)
             pages = writer.take()
-            os.pwrite(descriptor, pages, offset)
+            fs.write(descriptor, pages, offset, sync=False)
             offset += len(pages)
         writer.end()
     metas = writer.finish()
-    os.pwrite(descriptor, writer.take(), offset)
-    os.pwrite(descriptor, metas, 0)
+    fs.write(descriptor, writer.take(), offset, sync=False)
+    fs.write(descriptor, metas, 0, sync=False)

@@ -430,3 +430,11 @@ def test_kvutl_prefers_compiled_modules(tmp_path: Path, monkeypatch: pytest.Monk
     command = [sys.executable, "-m", "kvserver.tools.kvutl", "version"]
     result = subprocess.run(command, capture_output=True, text=True, cwd=compiled.PACKAGE.parent)
     assert f"ImportError: {empty}" in result.stderr
+
+
+def test_compact_completes_short_writes(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, pwrite = saved(workdir), os.pwrite
+    assert run(["compact", file, "-o", "whole"]) == 0
+    monkeypatch.setattr(os, "pwrite", lambda handle, data, at: pwrite(handle, data[:100], at))
+    assert run(["compact", file, "-o", "short"]) == 0
+    assert (workdir / "short").read_bytes() == (workdir / "whole").read_bytes()
