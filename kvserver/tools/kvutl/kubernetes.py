@@ -32,7 +32,7 @@ from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import aligned, human_size
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvutl.database import Database, open_database
-from kvserver.tools.kvutl.maintenance import hash_history
+from kvserver.tools.kvutl.maintenance import check_revision, hash_history
 from kvserver.tools.kvutl.options import one_file
 
 FILE = "<data-dir|file>"
@@ -47,6 +47,7 @@ kubernetes = Group("kubernetes", help="Read the objects that Kubernetes has stor
 def versions(database: Database, revision: int = 0) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
     """Yield every stored version of every key up to `revision` (0: no limit), newest first. Each
     item is (the encoded revision under which the version is stored, its `KeyValue`)."""
+    check_revision(database, revision)
     for revision_key, record in database.newest_first(KEY):
         if not revision or main_of(revision_key) <= revision:
             yield revision_key, kv_pb2.KeyValue.FromString(record)

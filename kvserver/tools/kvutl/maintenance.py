@@ -127,8 +127,9 @@ class KeyTableScanner:
         return taken
 
 
-def hash_history(database: Database, revision: int) -> KVHash:
-    """Compute the HashKV at `revision`. Raises CommandFailed for a compacted or future revision."""
+def check_revision(database: Database, revision: int) -> tuple[int, int]:
+    """Return the revision of the last compaction and the newest one. Raises CommandFailed if
+    `revision` is compacted or in the future."""
     compacted = database.get(META, SCHEDULED_COMPACT_REVISION)
     compact_revision = main_of(compacted) if compacted else -1
     newest = next((main_of(revision_key) for revision_key, _ in database.newest_first(KEY)), 1)
@@ -137,6 +138,12 @@ def hash_history(database: Database, revision: int) -> KVHash:
         raise CommandFailed(errors.FutureRev.message.removeprefix("etcdserver: "))
     if 0 < revision < compact_revision:
         raise CommandFailed(errors.Compacted.message.removeprefix("etcdserver: "))
+    return compact_revision, newest
+
+
+def hash_history(database: Database, revision: int) -> KVHash:
+    """Compute the HashKV at `revision`. Raises CommandFailed for a compacted or future revision."""
+    compact_revision, newest = check_revision(database, revision)
     revision = revision or newest
     scan = HashScan(
         KeyTableScanner(database),  # type: ignore[arg-type]

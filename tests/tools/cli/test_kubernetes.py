@@ -65,6 +65,7 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Get]
         endpoints = f"--endpoints={server.client_url}"
         for key, content in OBJECTS:
             assert call(endpoints, "put", key, stdin=encode(content)).code == 0
+        assert call(endpoints, "compaction", "2").code == 0
         snapshot = str(directory / "snapshot.db")
         assert call(endpoints, "snapshot", "save", snapshot).code == 0
 
@@ -169,3 +170,9 @@ def test_kubernetes_checksum_of_a_snapshot_equals_that_of_its_data_directory(
     sources: dict[str, Get],
 ) -> None:
     assert sources["snapshot"]("checksum").out == sources["directory"]("checksum").out
+
+
+@pytest.mark.parametrize("command", ["get pods", "analyze", "extract -k k"])
+def test_revision_that_a_file_lacks_is_refused(sources: dict[str, Get], command: str) -> None:
+    assert "compacted" in sources["snapshot"](*command.split(), "--revision=1").err
+    assert "future" in sources["snapshot"](*command.split(), "--revision=100").err
