@@ -28,7 +28,11 @@ from google.protobuf.message import DecodeError
 
 from kvserver.errors import KeydeckError
 from kvserver.platform.durations import parse_duration
-from kvserver.tools.cli.terminal import escape_terminal_output, exit_on_closed_output
+from kvserver.tools.cli.terminal import (
+    escape_terminal_output,
+    exit_on_closed_output,
+    make_input_blocking,
+)
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 T = TypeVar("T", bound=Callable[..., Any] | click.Command)
@@ -385,6 +389,7 @@ def prepare_process() -> None:
     escape_terminal_output()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     exit_on_closed_output()
+    make_input_blocking()
 
 
 def _usage_message(error: click.UsageError) -> str:

@@ -92,6 +92,32 @@ def exit_on_closed_output() -> None:
         )
 
 
+class _Input(io.RawIOBase):
+    def readinto(self, buffer: Any) -> int:
+        while True:
+            try:
+                return os.readv(self.fileno(), [buffer])
+            except BlockingIOError:
+                select.select([self], [], [])
+
+    def readable(self) -> bool:
+        return True
+
+    def isatty(self) -> bool:
+        return os.isatty(self.fileno())
+
+    def fileno(self) -> int:
+        return 0
+
+
+def make_input_blocking() -> None:
+    """Make reads of stdin wait, because Python takes an empty non-blocking pipe for the end of the
+    input. The descriptor's mode stays: other processes share it."""
+    if stream := sys.stdin:
+        buffer = io.BufferedReader(_Input())
+        sys.stdin = io.TextIOWrapper(buffer, stream.encoding, stream.errors, newline="\n")
+
+
 def write_binary(data: bytes) -> None:
     """Write bytes to standard output without escaping, for a binary format chosen by the user."""
     stream = getattr(sys.stdout.buffer, "unescaped", sys.stdout.buffer)

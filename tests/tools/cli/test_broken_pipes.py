@@ -43,3 +43,10 @@ def test_pipe_gets_binary_keys_in_a_strict_locale() -> None:
 def output_of(code: str, **variables: str) -> bytes:
     command = [sys.executable, "-c", PREPARE + code]
     return subprocess.check_output(command, env=os.environ | variables, timeout=60)
+
+
+@pytest.mark.parametrize("read", ["sys.stdin.buffer.read()", "sys.stdin.readline()"])
+def test_non_blocking_input_is_read_to_its_end(read: str) -> None:
+    code = f"import os, sys; os.set_blocking(0, False); print(len({read}))"
+    command = [sys.executable, "-c", PREPARE + code]
+    assert int(subprocess.check_output(command, input=bytes(10**7), timeout=60)) == 10**7
