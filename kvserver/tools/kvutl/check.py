@@ -4,7 +4,6 @@ It reads them with the server's functions, so that the two reject the same direc
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterator
 
@@ -17,7 +16,7 @@ from kvserver.app.bootstrap import (
     refuse_unmounted,
     with_ids_of_log,
 )
-from kvserver.errors import DamagedDatabase, DamagedLog, FatalError
+from kvserver.errors import DamagedDatabase, DamagedLog
 from kvserver.proto import kv_pb2, lease_pb2
 from kvserver.storage.backend.check import has_content
 from kvserver.storage.backend.tables import (
@@ -40,7 +39,13 @@ from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.segment import has_segments
 from kvserver.tools.cli.arguments import EXIT_FAILED, CommandFailed
 from kvserver.tools.cli.printing import quoted
-from kvserver.tools.kvutl.database import BboltDatabase, Database, data_directory, open_database
+from kvserver.tools.kvutl.database import (
+    BboltDatabase,
+    Database,
+    data_directory,
+    open_database,
+    refuse_wrong_wal_dir,
+)
 from kvserver.tools.kvutl.options import one_file, utl_command
 
 PROBLEMS_MAX = 20
@@ -110,10 +115,7 @@ def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
     if not holds_etcd_database(fs, layout):
         has_format(fs, layout)
         record, end = read_record(fs, layout.member) or record, read_end(fs, layout.member)
-    earlier = os.path.abspath(os.path.join(layout.member, record.wal_dir))
-    is_elsewhere = record.member_id and earlier != os.path.abspath(layout.wal)
-    if is_elsewhere and not has_segments(fs, layout.wal):
-        raise FatalError(f"{layout.wal} has no log. The member last ran with --wal-dir {earlier}")
+    refuse_wrong_wal_dir(fs, layout, record)
     refuse_unmounted(fs, layout.member, record, layout.wal)
     if not has_segments(fs, layout.wal):
         raise DamagedLog(f"{layout.wal} has no log: is --wal-dir right?")

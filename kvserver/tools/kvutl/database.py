@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple, Protocol
 
+from kvserver.errors import FatalError
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.file_reader import FileReader, open_file
 from kvserver.storage.bbolt.digest import open_snapshot_file
@@ -22,7 +23,9 @@ from kvserver.storage.datadir import (
     reject_old_database,
     reject_old_format,
 )
-from kvserver.storage.filesystem import RealFileSystem, read_or_empty
+from kvserver.storage.filesystem import FileSystem, RealFileSystem, read_or_empty
+from kvserver.storage.member_record import MemberRecord
+from kvserver.storage.wal.segment import has_segments
 from kvserver.tools.cli.arguments import CommandFailed
 
 
@@ -63,6 +66,17 @@ def data_directory(path: str, wal_dir: str = "") -> DataDir:
     reject_old_format(RealFileSystem(), layout)
     reject_old_database(RealFileSystem(), path)
     return layout
+
+
+def refuse_wrong_wal_dir(
+    fs: FileSystem, layout: DataDir, record: MemberRecord, *, may_have_moved: bool = True
+) -> None:
+    """Raise `FatalError` if the member last kept its log elsewhere. With `may_have_moved`, a log
+    in `layout` is accepted, although it may be an old copy."""
+    earlier = os.path.abspath(os.path.join(layout.member, record.wal_dir))
+    is_elsewhere = record.member_id and earlier != os.path.abspath(layout.wal)
+    if is_elsewhere and not (may_have_moved and has_segments(fs, layout.wal)):
+        raise FatalError(f"the member last ran with --wal-dir {earlier}, not {layout.wal}")
 
 
 def database_path(path: str) -> str:

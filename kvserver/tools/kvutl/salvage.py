@@ -26,11 +26,12 @@ from kvserver.storage.bbolt.importer import Bump, Importer
 from kvserver.storage.bbolt.restore import refuse_used_target, restore
 from kvserver.storage.datadir import LOCK_NAME, DataDir, data_files, holds_etcd_database
 from kvserver.storage.filesystem import FileSystem, RealFileSystem, closing_handle
+from kvserver.storage.member_record import read_record
 from kvserver.storage.mvcc.revision import main_of
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import quoted
-from kvserver.tools.kvutl.database import data_directory
+from kvserver.tools.kvutl.database import data_directory, refuse_wrong_wal_dir
 from kvserver.tools.kvutl.options import one_file, utl_command
 from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
 from kvserver.tools.kvutl.snapshot import new_cluster
@@ -57,6 +58,8 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
     members = ",".join(f"{name}={url}" for url in urls.split(","))
     cluster = new_cluster(name, members, "etcd-cluster", urls)
     _check_directories(fs, source, target)
+    if record := read_record(fs, source.member):
+        refuse_wrong_wal_dir(fs, source, record, may_have_moved=bool(wal_dir))
     kept = [path for path in data_files(fs, source) if path.endswith(DAMAGED_SUFFIX)]
     if kept:
         print(
@@ -153,9 +156,11 @@ def _replay(log: IntactLog, backend: Backend) -> Iterator[str]:
     replay = Replay(backend)
     replay.apply([entry for entry in log.entries if entry.index <= log.commit])
     rest = [entry for entry in log.entries if entry.index > log.commit]
-    if sum(not member.is_learner for member in replay.state.membership.members()) <= 1:
+    voters = sum(not member.is_learner for member in replay.state.membership.members())
+    if voters <= 1:
         replay.apply(rest)  # the only voter commits an entry by writing it
     elif any(entry.data for entry in rest):
         yield f"The last {len(rest)} entries of the log are left out: they may not be committed"
-    if log.problem:
-        yield f"Writes after revision {replay.state.store.revision} may be lost: {log.problem}"
+    if log.problem or voters > 2:  # with two voters, both have every committed entry
+        reason = log.problem or "the other members may have continued without this one"
+        yield f"Writes after revision {replay.state.store.revision} may be lost: {reason}"

@@ -249,3 +249,29 @@ def test_check_of_a_running_etcd_reports_no_damage(
         assert kvutl(["check", str(data)]) == 1
     printed = capsys.readouterr()
     assert "✗" not in printed.out and "in use by a running member" in printed.err
+
+
+async def test_salvage_needs_the_wal_directory_of_the_last_run(
+    tmp_path: Path, capsys: Capture
+) -> None:
+    data, wal = tmp_path / "data", tmp_path / "wal"
+    async with running(data, wal_dir=str(wal)) as member:
+        await put(member, LOGGED)
+    command = ["salvage", str(data), f"--output={tmp_path / 'new'}"]
+    copy_directory(wal, data / "member/wal")  # left by a move of the log
+    for flags in ([], [f"--wal-dir={tmp_path / 'typo'}"]):
+        assert kvutl([*command, *flags]) == 1
+        assert f"last ran with --wal-dir {wal}" in capsys.readouterr().err
+    shutil.rmtree(wal)
+    assert kvutl([*command, f"--wal-dir={wal}"]) == 0
+    assert "may be lost" in capsys.readouterr().out
+
+
+async def test_one_of_several_voters_may_lack_writes(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    members = "--initial-cluster=default=http://localhost:2380,b=http://b:1,c=http://c:1"
+    restore = ["snapshot", "restore", str(originals / "backup"), "--skip-hash-check", members]
+    assert kvutl([*restore, f"--data-dir={tmp_path / 'old'}"]) == 0
+    out, _, revision = await salvaged(tmp_path / "old", capsys)
+    assert "may be lost" in out and revision > 1_000_000_000
