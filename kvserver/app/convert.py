@@ -96,8 +96,9 @@ def from_etcd(
     began, progress = monotonic(), _Progress(monotonic, log)
     with etcd_excluded(fs, layout), _conversion(fs, layout, log) as (point, new):
         with _open_image(fs, layout.database) as image:
-            index = int.from_bytes(_meta(image).get(CONSISTENT_INDEX, b""))
+            index = int.from_bytes(_rows(image, META).get(CONSISTENT_INDEX, b""))
         with _open_image(fs, _source(fs, layout, point, index)) as image:
+            _refuse_other_log(image, point)
             if not limits.drops_v2_keys:
                 with closing(LmdbBackend(new, map_bytes(0))) as scratch:  # never flushed
                     refuse_v2_keys(_replay(scratch, point, INDEX_MAX, limits))
@@ -198,9 +199,9 @@ def _open_image(fs: FileSystem, path: str) -> Iterator[Image]:
         yield Image(handle, fs.size(handle), fs.read)
 
 
-def _meta(image: Image) -> dict[bytes, bytes]:
+def _rows(image: Image, table: str) -> dict[bytes, bytes]:
     for name, slices in image.tables():
-        if name == META.encode():
+        if name == table.encode():
             return dict(pair for pairs in slices for pair in pairs)
     return {}
 
@@ -226,7 +227,7 @@ class _Progress:
 def _import(
     image: Image, backend: LmdbBackend, point: StartingPoint, limits: Limits, progress: _Progress
 ) -> None:
-    meta = _meta(image)
+    meta = _rows(image, META)
     has_member_table = STORAGE_VERSION in meta  # since 3.6
     if not has_member_table and point.snapshot and not point.snapshot.data:
         raise FatalError(
@@ -248,8 +249,6 @@ def _import(
     index = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
     membership = Membership(backend) if has_member_table else _replay(backend, point, index, limits)
     membership.restore()
-    if has_member_table:
-        _refuse_other_log(membership, point)
     membership.remove_v2_keys("", is_recursive=True)
     term = int.from_bytes(meta.get(TERM, b"")) or _term_at(point, index)  # written since 3.5
     # Not the recorded confState: after a restore, it names the voters of the saved cluster.
@@ -257,19 +256,24 @@ def _import(
     importer.flush()
 
 
-def _refuse_other_log(membership: Membership, point: StartingPoint) -> None:
-    """Raise an error if the log names none of the database's members. The log's owner alone doesn't
-    decide that, because a new member isn't in its database until it has caught up."""
+def _refuse_other_log(image: Image, point: StartingPoint) -> None:
+    """Raise an error if the log names none of the members in the database and the snapshot file.
+    The log's owner alone doesn't decide that, because a new member isn't in its database until it
+    has caught up. Nor does the database, whose members may be outdated before 3.6."""
     named = {decode_metadata(point.contents.metadata).node_id}
-    if point.snapshot is not None:
-        named.update(point.snapshot.conf_state.voters)
+    for record in point.contents.snapshots:
+        named.update(record.conf_state.voters if record.conf_state else ())
     for entry in point.contents.entries:
         if entry.type != EntryType.NORMAL:
             change = decode_conf_change(entry)
             if isinstance(change, ConfChange):
                 named.add(change.node_id)
-    stored = {member.id for member in membership.members()}
-    if stored and stored.isdisjoint(named):
+    if point.snapshot is not None and point.snapshot.data:  # it comes from a file
+        conf_state = point.snapshot.conf_state
+        if named.intersection((*conf_state.voters, *conf_state.learners)):
+            return
+    stored = _rows(image, MEMBERS)
+    if stored and not any(b"%x" % member_id in stored for member_id in named):
         raise FatalError("the log belongs to another cluster. Is --wal-dir right?")
 
 

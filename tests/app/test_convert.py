@@ -210,7 +210,12 @@ async def test_root_does_not_change_the_owner_of_files_behind_a_symlink(
     assert secret.stat().st_uid == 0
 
 
-async def test_etcds_database_with_the_log_of_another_cluster_is_refused(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_before_3_6", [False, True])
+async def test_etcds_database_with_the_log_of_another_cluster_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_before_3_6: bool
+) -> None:
+    if is_before_3_6:
+        monkeypatch.setattr(convert, "STORAGE_VERSION", b"missing")
     ours, other = tmp_path / "ours", tmp_path / "other"
     async with running(ours, initial_cluster_token="ours") as member:
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"))
@@ -220,3 +225,16 @@ async def test_etcds_database_with_the_log_of_another_cluster_is_refused(tmp_pat
     with pytest.raises(FatalError, match="belongs to another cluster"):
         convert.from_etcd(RealFileSystem(), layout, Limits(), SystemClock().monotonic)
     assert is_in_etcd_format(ours)
+
+
+async def test_other_log_with_the_same_snapshot_position_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await create_data_dir(tmp_path / "old")
+    monkeypatch.chdir(tmp_path)
+    restore = ["snapshot", "restore", "old/member/snap/db", "--skip-hash-check"]
+    for name in "ab":
+        assert kvutl([*restore, f"--data-dir={name}", f"--initial-cluster-token={name}"]) == 0
+    assert kvutl(["migrate", "--to=etcd", "--data-dir=a"]) == 0
+    assert kvutl(["migrate", "--to=keydeck", "--data-dir=a", "--wal-dir=b/member/wal"]) == 1
+    assert "belongs to another cluster" in capsys.readouterr().err
