@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import IO, Any, Protocol
 
 import yaml
@@ -112,10 +113,20 @@ def _text(name: str, data: bytes) -> dict[str, str]:
 
 
 def read_entries(stream: IO[bytes], kind: str) -> Iterator[KeyFileEntry]:
-    """Yield the entries of a file, keeping only one in memory. Raises KeyFileError."""
+    """Yield the entries of a file, keeping only one value in memory. Raises KeyFileError."""
     fields = _ndjson(stream) if kind == "ndjson" else _yaml(stream)
+    seen: set[bytes] = set()
     for line, found in fields:
-        yield _entry(found, line)
+        entry = _entry(found, line)
+        if (digest := key_digest(entry.key)) in seen:
+            raise KeyFileError(f"line {line}: duplicate key")
+        seen.add(digest)
+        yield entry
+
+
+def key_digest(key: bytes) -> bytes:
+    """Return a short substitute for a key, for large sets of keys."""
+    return blake2b(key, digest_size=16).digest()
 
 
 def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
@@ -126,7 +137,7 @@ def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
             raise KeyFileError(f"line {number}: longer than {LINE_BYTES_MAX} bytes")
         if text.strip():
             try:
-                yield number, json.loads(text)
+                yield number, json.loads(text, object_pairs_hook=tuple)
             except (ValueError, RecursionError) as error:
                 raise KeyFileError(f"line {number}: no JSON: {error}") from None
 
@@ -149,7 +160,7 @@ def _yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
 
 
 def _mappings(events: Iterator[Any]) -> Iterator[tuple[int, Any]]:
-    found: dict[str, Any] = {}
+    found: list[tuple[str, str]] = []
     depth, name, line = 0, None, 0
     for event in events:
         at = event.start_mark.line + 1
@@ -160,28 +171,36 @@ def _mappings(events: Iterator[Any]) -> Iterator[tuple[int, Any]]:
                     f"line {at}: a list of entries is expected, each of plain fields"
                 )
             if depth == 2:
-                found, name, line = {}, None, at
+                found, name, line = [], None, at
         elif isinstance(event, yaml.SequenceEndEvent | yaml.MappingEndEvent):
             if depth == 2:
-                yield line, found
+                yield line, tuple(found)
             depth -= 1
         elif isinstance(event, yaml.AliasEvent):
             raise KeyFileError(f"line {at}: aliases are not read")
         elif isinstance(event, yaml.ScalarEvent):
             if depth != 2:
                 raise KeyFileError(f"line {at}: a list of entries is expected")
+            if event.tag not in (None, "!", "tag:yaml.org,2002:str"):
+                raise KeyFileError(f"line {at}: tags are not read; use value_base64 for bytes")
             if name is None:
                 name = event.value
                 continue
             if event.implicit[0] and event.value in {"", "~", "null"}:
                 raise KeyFileError(f"line {at}: {name} is nothing; empty text is written ''")
-            found[name] = event.value
+            found.append((name, event.value))
             name = None
 
 
-def _entry(fields: Any, line: int) -> KeyFileEntry:
-    if not isinstance(fields, dict):
+def _entry(pairs: Any, line: int) -> KeyFileEntry:
+    """Check a mapping, which is given as a tuple of (name, value) so that duplicates show."""
+    if not isinstance(pairs, tuple):
         raise KeyFileError(f"line {line}: an entry is a mapping of fields")
+    fields: dict[str, Any] = {}
+    for name, content in pairs:
+        if name in fields:
+            raise KeyFileError(f"line {line}: duplicate field {name!r}")
+        fields[name] = content
     if "error" in fields:
         raise KeyFileError(f"line {line}: {fields['error']}")
     unknown = fields.keys() - FIELDS - INFORMATIONAL_FIELDS

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
-from hashlib import blake2b
 from itertools import chain, groupby, islice
 from typing import TypeVar
 
@@ -30,7 +29,7 @@ from console.domain.transfer.differences import (
     paired,
 )
 from console.jobs.transfer.plan import Expired, Plan, open_plan
-from kvserver.admin.key_files import KeyFileEntry, KeyFileError, read_entries
+from kvserver.admin.key_files import KeyFileEntry, key_digest, read_entries
 from kvserver.client.key_ranges import KeyRange, after, prefix_range
 
 NAMES_PER_CALL = 1000
@@ -126,23 +125,17 @@ def from_file(
         for block in blocks(read_entries(file, kind)):
             current = reader.keys_at([entry.key for entry in block], 0)
             for entry, now in zip(block, current, strict=True):
-                if _digest(entry.key) in seen:
-                    raise KeyFileError(f"line {entry.line}: duplicate key")
-                seen.add(_digest(entry.key))
+                seen.add(key_digest(entry.key))
                 found = difference(entry, now, may_attach, restores=restores)
                 yield found and found.under(name)
     if deletes:
         listed = walk(reader, prefix_range(name), 0, has_values=False)
-        for names in blocks(key.key for key in listed if _digest(key.key) not in seen):
+        for names in blocks(key.key for key in listed if key_digest(key.key) not in seen):
             for now in reader.keys_at(names, 0):
                 found = difference(None, now, _no_lease)
                 yield found and found.under(name)
     elif not seen:
         raise BadPlan(f"the source has no keys under {prefix}" if prefix else "there are no keys")
-
-
-def _digest(key: bytes) -> bytes:
-    return blake2b(key, digest_size=16).digest()
 
 
 def to_revision(
@@ -216,7 +209,7 @@ def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
     for event in events:
         step = [_Write(event.key, event.is_delete, event.revision)]
         if version := event.prev if event.is_delete else event.now:
-            content = (_digest(version.value or b""), version.lease)
+            content = (key_digest(version.value or b""), version.lease)
             if others := unpaired.get((not event.is_delete, *content)):
                 others.popleft().insert(event.is_delete, step[0])
                 continue
@@ -255,7 +248,7 @@ def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
     seen: set[bytes] = set()
     try:
         for found in chain.from_iterable(_undone_plan(reader, token) for token in applied):
-            names = {_digest(change.key) for change in found.changes} if found else set()
+            names = {key_digest(change.key) for change in found.changes} if found else set()
             if seen.isdisjoint(names):
                 seen |= names
                 yield found

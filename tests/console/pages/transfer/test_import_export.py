@@ -31,7 +31,12 @@ BYTES = st.one_of(
 
 
 @settings(max_examples=200, deadline=None, derandomize=True)
-@given(st.lists(st.tuples(BYTES.filter(bool), BYTES, st.integers(-(2**63), 2**63 - 1))))
+@given(
+    st.lists(
+        st.tuples(BYTES.filter(bool), BYTES, st.integers(-(2**63), 2**63 - 1)),
+        unique_by=lambda item: item[0],
+    )
+)
 @pytest.mark.parametrize("kind", key_files.FORMATS)
 def test_exported_keys_are_imported_unchanged(kind, items) -> None:
     keys = [Key(key, value, 2, 2**62 + 1, 1, lease) for key, value, lease in items]
@@ -65,6 +70,10 @@ BAD = [
     ("yaml", b"- key: a\n  value: [1]\n", "each of plain fields"),
     ("yaml", b"- key: a\n  value:\n", "empty text is written ''"),
     ("yaml", b"- key: *x\n  value: v\n", "aliases"),
+    ("ndjson", b'{"key": "a", "value": ""}\n' * 2, "line 2: duplicate key"),
+    ("ndjson", b'{"key": "a", "value": "", "key": "b"}', "line 1: duplicate field 'key'"),
+    ("yaml", b"- key: a\n  value: v\n  key: b\n  value: w\n", "line 1: duplicate field 'key'"),
+    ("yaml", b"- key: a\n  value: !!binary /w==\n", "line 2: tags are not read"),
     ("yaml", b"- {key: a", "no YAML"),
     ("yaml", b"- a\n", "a list of entries is expected"),
     ("yaml", b"\xff\xfe\xff", "YAML"),
