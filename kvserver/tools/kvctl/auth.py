@@ -101,6 +101,8 @@ def add_user(
         before, colon, after = name.partition(":")
         if colon and not before:
             bad_arguments("empty user name is not allowed")
+        if colon and not after:
+            bad_arguments("empty password")
         if colon:
             name, password = before, after
         else:
@@ -118,6 +120,8 @@ def _new_password(name: str, *, is_interactive: bool) -> str:
         words = sys.stdin.readline().split()
         if not words:
             bad_arguments("empty password")
+        if len(words) > 1:  # etcdctl would use only the first word
+            bad_arguments("a password on standard input can't contain spaces")
         return words[0]
     first: str = click.prompt(
         f"Password of {name}", hide_input=True, default="", show_default=False

@@ -18,6 +18,7 @@ import click
 import grpc
 
 from kvserver.client import CallFailed
+from kvserver.client.errors import is_token_expired
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.waiting import monotonic
 from kvserver.proto import rpc_pb2
@@ -92,6 +93,10 @@ def write_keys(
 
         def on_done(call: Any) -> None:
             error = call.exception()
+            if _is_token_rejected(error):  # `write` signs in again
+                retry = retries.submit(client.write, lambda stubs: stubs.kv.Put, request)
+                retry.add_done_callback(on_done)
+                return
             if error is None:
                 results.seconds.append(monotonic() - sent_at)
             else:
@@ -113,13 +118,19 @@ def write_keys(
 
     # A signal must not interrupt the sender: a put that arrives after the clean-up would stay.
     is_interrupted = threading.Event()
-    with ThreadPoolExecutor(1) as sender, unwinding_on_signals():
+    with ThreadPoolExecutor() as retries, ThreadPoolExecutor(1) as sender, unwinding_on_signals():
         try:
             sender.submit(send_all).result()
         finally:
             is_interrupted.set()
     results.elapsed_seconds = monotonic() - start
     return results
+
+
+def _is_token_rejected(error: Exception | None) -> bool:
+    if not isinstance(error, grpc.RpcError):
+        return False
+    return is_token_expired(CallFailed.from_rpc(error, "", is_write=True))
 
 
 def random_puts(prefix: bytes, key_bytes: int, value_bytes: int) -> Iterator[rpc_pb2.PutRequest]:

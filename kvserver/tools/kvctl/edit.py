@@ -82,10 +82,13 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
     store."""
     editor = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
     while True:
+        on_interrupt = signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C is for the editor
         try:
             code = subprocess.run([*editor, path], check=False).returncode
         except OSError as error:
             raise CommandFailed(f"{editor[0]}: {os_reason(error)}") from None
+        finally:
+            signal.signal(signal.SIGINT, on_interrupt)
         if code:
             raise CommandFailed(f"{editor[0]} ended with exit status {code}; nothing was stored")
         after = Path(path).read_bytes()

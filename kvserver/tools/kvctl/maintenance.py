@@ -110,7 +110,7 @@ def disarm_all(client: Client) -> rpc_pb2.AlarmResponse:
 def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     has_failed = False
     for text in member_endpoints(settings):
-        connection = Connection(settings, [text])
+        connection = Connection(settings, [text], signs_in=False)
         start = monotonic()
         try:
             with call_errors():

@@ -9,8 +9,9 @@ import shutil
 import signal
 import stat
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,8 @@ from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.kvctl.edit import edited
 from kvserver.tools.kvctl.mirror import Mirror
 from kvserver.tools.kvctl.watch import run_program
-from tests.support.servers import PROGRAMS, ServerProcess
+from tests.support.clusters import running_cluster
+from tests.support.servers import KEYDECK, PROGRAMS, ServerProcess
 from tests.tools.cli.calling import Result, call
 
 Run = Callable[..., Result]
@@ -413,5 +415,35 @@ def test_interrupted_check_deletes_its_keys(server: ServerProcess, done: Done) -
     assert not done("get", "perf/", "--prefix", "--hex")
 
 
-def test_empty_password_on_standard_input_is_refused(kvctl: Run) -> None:
+def test_empty_password_is_refused(kvctl: Run) -> None:
+    assert "empty password" in kvctl("user", "add", "empty:").err
     assert "empty password" in kvctl("user", "add", "empty", "--interactive=false").err
+
+
+def test_password_on_standard_input_is_not_cut_at_a_space(kvctl: Run) -> None:
+    assert "spaces" in kvctl("user", "add", "cut", "--interactive=false", stdin=b"a b\n").err
+
+
+def test_edit_leaves_an_interrupt_to_the_editor(done: Done, editor: Callable[[str], str]) -> None:
+    done("edit", "interrupted", EDITOR=editor("kill -INT $PPID; echo new >$1"))
+    assert done("get", "interrupted", "--print-value-only") == "new\n"
+
+
+def test_defrag_with_a_user_continues_after_a_member_that_is_down(server: ServerProcess) -> None:
+    result = call(f"--endpoints=127.0.0.1:1,{server.client_url}", "--user=u:p", "defrag")
+    assert result.code == 1 and "Finished defragmenting" in result.out
+
+
+def test_check_signs_in_again_if_its_token_is_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def puts(*_: object) -> Iterator[rpc_pb2.PutRequest]:
+        kvctl("user", "passwd", "root", "--interactive=false", stdin=b"p")  # ends all tokens
+        yield from [rpc_pb2.PutRequest(key=b"k")] * 3
+
+    monkeypatch.setattr("kvserver.tools.kvctl.check.paced", puts)
+    with running_cluster(KEYDECK, tmp_path) as [server]:
+        kvctl = partial(call, f"--endpoints={server.client_url}", "--user=root:p")
+        assert kvctl("user", "add", "root:p").code == kvctl("auth", "enable").code == 0
+        assert "ERROR" not in kvctl("check", "perf").out
+        assert '"Version" : 3' in kvctl("get", "k", "-w=fields").out
