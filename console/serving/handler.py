@@ -1,11 +1,13 @@
 """Django's ASGI handler, changed to read request bodies from their files (bodies.py), and to
-accept only common charsets."""
+decode them with memory in proportion to their size, as the budget assumes (connections.py)."""
 
 from __future__ import annotations
 
 import codecs
+import re
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import unquote_to_bytes
 
 from django.core.exceptions import RequestAborted
 from django.core.handlers.asgi import ASGIHandler
@@ -21,6 +23,27 @@ CHARSETS = {name: codecs.lookup(name) for name in ("utf-8", "us-ascii", "iso-885
 request.codecs = http.codecs = SimpleNamespace(  # type: ignore[attr-defined]
     lookup=lambda name: CHARSETS[name.lower()]
 )
+
+_PIECE = re.compile(rb".{1,4096}[^%]*", re.DOTALL)  # never ends inside an escape
+
+
+def _parse_form(
+    text: str, *, keep_blank_values: bool, encoding: str, max_num_fields: int
+) -> list[tuple[str, str]]:
+    """Like `parse_qsl`, which needs up to 80 times the size of a field with many escapes."""
+    assert keep_blank_values
+    if text.count("&") >= max_num_fields:
+        raise ValueError("too many fields")
+
+    def decode(part: bytes) -> str:
+        pieces = (unquote_to_bytes(found[0].replace(b"+", b" ")) for found in _PIECE.finditer(part))
+        return b"".join(pieces).decode(encoding, "replace")
+
+    fields = [one.partition(b"=") for one in text.encode(encoding, "replace").split(b"&") if one]
+    return [(decode(name), decode(value)) for name, _, value in fields]
+
+
+request.parse_qsl = _parse_form  # type: ignore[attr-defined]
 
 
 class _Received:
