@@ -21,6 +21,8 @@ from joserfc.errors import JoseError
 from console.domain.accounts.group_roles import EVERYBODY
 
 REQUEST_SECONDS = 30
+STARTED_SIGN_INS_MAX = 20
+"""A browser can start one in each tab. authlib stores them in the session, without a limit."""
 
 
 class ProviderError(Exception):
@@ -31,7 +33,10 @@ def redirect_to_provider(request: HttpRequest, callback_url: str) -> HttpRespons
     """Return a redirect to the provider's sign-in page. Raises `ProviderError`."""
     with _as_provider_error():
         response: HttpResponse = _client().authorize_redirect(request, callback_url)
-        return response
+    started = [key for key in dict(request.session) if key.startswith("_state_")]
+    for key in started[:-STARTED_SIGN_INS_MAX]:
+        del request.session[key]
+    return response
 
 
 def claims_of(request: HttpRequest) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from typing import Any
 
 from django.conf import settings
 from django.contrib.auth import login
+from django.core.exceptions import BadRequest
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
@@ -28,6 +29,8 @@ from console.web.access import Who, allow
 from console.web.redirects import next_path
 
 NEXT_URL_SESSION_KEY = "sso-next"
+SIGN_IN_SECONDS = 3600
+HOST_CHARACTERS_MAX = 260
 
 
 class NotAllowed(Exception):
@@ -46,6 +49,11 @@ def _provider() -> ModuleType:
 def sso_start(request: HttpRequest) -> HttpResponse:
     """Redirect to the provider's sign-in page."""
     provider = _provider()
+    # Any visitor can create this session. It stores the host, whose port may have any length.
+    if len(request.get_host()) > HOST_CHARACTERS_MAX:
+        raise BadRequest("The Host header is too long.")
+    if not request.user.is_authenticated:
+        request.session.set_expiry(SIGN_IN_SECONDS)
     request.session[NEXT_URL_SESSION_KEY] = next_path(request) or reverse("home")
     try:
         response: HttpResponse = provider.redirect_to_provider(

@@ -119,6 +119,17 @@ def test_id_token_with_another_nonce_is_rejected() -> None:
     assert browser.get(callback.headers["Location"]).status_code == 401
 
 
+def test_session_of_unfinished_sign_ins_is_small_and_expires_early() -> None:
+    browser, start = Browser(), reverse("sso_start")
+    assert browser.get(start, headers={"Host": "testserver:" + "0" * 300}).status_code == 400
+    locations = [browser.get(start)["Location"] for _ in range(30)]
+    assert len(browser.session.keys()) < 25
+    assert browser.session.get_expiry_age() == 3600
+    callback = requests.get(f"{locations[-2]}&sub=ada", allow_redirects=False, timeout=60)
+    assert browser.get(callback.headers["Location"]).status_code == 302
+    assert browser.session.get_expiry_age() > 3600
+
+
 def test_sso_callback_without_a_started_sign_in_is_rejected() -> None:
     response = Browser().get(reverse("sso_end"), {"code": "x", "state": "y"})
     assert response.status_code == 401
