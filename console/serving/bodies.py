@@ -15,7 +15,6 @@ from typing import IO, Any
 from channels.db import database_sync_to_async
 from daphne.http_protocol import WebRequest
 from django.conf import settings
-from twisted.web.http_headers import Headers
 
 from console.domain.roles import Role
 from console.web.live import account_of, admit
@@ -142,11 +141,12 @@ class BodyRequest(WebRequest):
         BodyRequest.all_held_bytes -= self.held_bytes
         self.held_bytes = 0
 
-    def connectionLost(self, reason: Any) -> None:
-        super().connectionLost(reason)
-        if self.kept_body is None:  # daphne keeps the request for up to a second
-            self.requestHeaders = Headers()
-            self.received_cookies.clear()
+    def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
+        """Postpone the request until its connection calls `start`."""
+        self._request_line = command, path, version
+
+    def start(self) -> None:
+        super().requestReceived(*self._request_line)
 
     def process(self) -> None:
         if self.refusal:

@@ -1,23 +1,30 @@
-"""Limits the memory and the open files of HTTP connections that wait for their client."""
+"""HTTP connections that estimate their memory and report it to the budget (budget.py)."""
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from daphne.http_protocol import HTTPFactory
+from django.conf import settings
 from django.http import response
 from twisted.web.http import HTTPChannel
 
 from console.serving.bodies import MIB, BodyRequest
+from console.serving.budget import MemoryBudget
 from kvserver.platform.process_limits import raise_limit
 
 WAITING_MAX = 1024
-WAITING_HEADER_BYTES_MAX = 16 * MIB
-BLOCKED_MAX = 128
-"""Each connection whose send buffer is full holds a response and a thread."""
 
-PIPELINED_BYTES_MAX = 256 * 1024
-"""Twisted buffers input that arrives during a response, without a limit if that isn't read."""
+CONNECTION_BYTES = 64 * 1024
+VIEW_BYTES = MIB
+"""A thread, its database connection and a typical response."""
+
+HEAD_EXPANSION = 40
+"""The memory per byte of a URL or header after parsing. Many short cookies need this much."""
+
+FORM_EXPANSION = 8
+"""The memory per byte of a form while it is decoded (handler.py)."""
 
 HEADER_NAME_BYTES_MAX = 256
 """Twisted caches 10,000 header names and never frees them."""
@@ -38,41 +45,27 @@ TOO_LONG = (
 ) % (URL_BYTES_MAX // 1024)
 
 
-class WaitingConnections:
-    """Connections that wait for their client to send or to read data. At a limit, one of them
-    is closed. Rejecting new connections instead would let one client lock out all others."""
-
-    def __init__(self, count_max: int) -> None:
-        self._count_max = count_max
-        self._header_bytes: dict[Connection, int] = {}  # the least recently active comes first
-        self._total_bytes = 0
-
-    def update(self, connection: Connection, header_bytes: int) -> None:
-        self.discard(connection)
-        self._header_bytes[connection] = header_bytes
-        self._total_bytes += header_bytes
-        if len(self._header_bytes) > self._count_max:
-            self._close(next(iter(self._header_bytes)))
-        while self._total_bytes > WAITING_HEADER_BYTES_MAX:
-            self._close(max(self._header_bytes, key=self._header_bytes.__getitem__))
-
-    def discard(self, connection: Connection) -> None:
-        self._total_bytes -= self._header_bytes.pop(connection, 0)
-
-    def _close(self, connection: Connection) -> None:
-        self.discard(connection)
-        connection.transport.abortConnection()
-
-
 class Connection(HTTPChannel):
-    """An HTTP/1.1 connection that allows long URLs and reports to `WaitingConnections`."""
+    """An HTTP/1.1 connection that allows long URLs. Each change of its state calls `_report`."""
 
     MAX_LENGTH = URL_BYTES_MAX
     totalHeadersSize = 3 * URL_BYTES_MAX  # Referer and HX-Current-URL repeat the URL
     factory: Any
     transport: Any
-    _path: Any
     _is_refused = False
+    _is_closed = False
+    _request_bytes = 0
+    """The memory of the complete request that is queued or being handled."""
+
+    _view_bytes = 0
+    """The additional memory of that request once it has started."""
+
+    _handler: asyncio.Task[None] | None = None
+
+    @property
+    def _budget(self) -> MemoryBudget:
+        budget: MemoryBudget = self.factory.budget
+        return budget
 
     def connectionMade(self) -> None:
         super().connectionMade()  # type: ignore[no-untyped-call]
@@ -89,41 +82,54 @@ class Connection(HTTPChannel):
         else:
             super().lineReceived(line)  # type: ignore[no-untyped-call]
 
-    def rawDataReceived(self, data: bytes) -> None:
-        super().rawDataReceived(data)
-        if sum(map(len, self._dataBuffer)) > PIPELINED_BYTES_MAX:
-            self._dataBuffer.clear()
-            self.transport.abortConnection()
-
     def headerReceived(self, line: bytes) -> bool:
         if self._is_expensive(line):
             self._respondToBadRequestAndDisconnect()  # type: ignore[no-untyped-call]
             return False
         return bool(super().headerReceived(line))  # type: ignore[no-untyped-call]
 
+    def allContentReceived(self) -> None:
+        form_bytes = min(self.requests[-1].held_bytes, settings.DATA_UPLOAD_MAX_MEMORY_SIZE)
+        self._request_bytes = HEAD_EXPANSION * self._receivedHeaderSize
+        self._view_bytes = VIEW_BYTES + FORM_EXPANSION * form_bytes
+        super().allContentReceived()  # type: ignore[no-untyped-call]
+        if not self._is_closed:
+            self._budget.enqueue(self, self._request_bytes + self._view_bytes)
+
+    def start_request(self) -> None:
+        request, budget = self.requests[0], self._budget
+        request.start()
+        if self._is_websocket:
+            request, self._view_bytes = self.transport.protocol, 0
+        self._handler = self.factory.server.handler_of(request)
+        if self._handler is not None:
+            self._handler.add_done_callback(lambda handler: budget.set_running(handler, 0))
+        self._report()
+
+    def abort(self) -> None:
+        self._close()
+        self.transport.abortConnection()
+
     def pauseProducing(self) -> None:
         super().pauseProducing()  # type: ignore[no-untyped-call]
-        self.factory.blocked.update(self, 0)
+        self._report()
 
     def resumeProducing(self) -> None:
-        self.factory.blocked.discard(self)
         super().resumeProducing()  # type: ignore[no-untyped-call]
+        self._report()
 
     def stopProducing(self) -> None:
-        self.factory.blocked.discard(self)  # `connectionLost` isn't called for a WebSocket
+        self._close()  # `connectionLost` isn't called for a WebSocket
         super().stopProducing()  # type: ignore[no-untyped-call]
 
     def requestDone(self, request: Any) -> None:
+        self._end_request()
         super().requestDone(request)  # type: ignore[no-untyped-call]
         self._report()
 
     def connectionLost(self, reason: Any = None) -> None:
-        self.factory.waiting.discard(self)
-        self.factory.blocked.discard(self)
+        self._close()
         super().connectionLost(reason)  # type: ignore[no-untyped-call]
-        # A reference cycle would keep this memory until the next garbage collection.
-        self._buffer = self._path = self._HTTPChannel__header = b""
-        self._transferDecoder = None
 
     def lineLengthExceeded(self, line: bytes) -> None:
         # Closing with unread data would reset the connection before the response is read.
@@ -138,11 +144,45 @@ class Connection(HTTPChannel):
             return is_repeated or len(value) > CONTENT_TYPE_BYTES_MAX
         return len(name) > HEADER_NAME_BYTES_MAX
 
+    @property
+    def _is_websocket(self) -> bool:
+        return self.transport.protocol is not self
+
+    def _input_bytes(self) -> int:
+        unparsed = len(self._buffer) + sum(map(len, self._dataBuffer))
+        return HEAD_EXPANSION * (self._receivedHeaderSize + unparsed)
+
     def _report(self) -> None:
-        if self._handlingRequest:  # stays true for a WebSocket
-            self.factory.waiting.discard(self)
+        if self._is_closed:
+            return
+        unsent = len(self.transport.dataBuffer) + self.transport._tempDataLen
+        held = CONNECTION_BYTES + self._input_bytes() + unsent
+        if self._handler is None:
+            held += self._request_bytes
+        elif self._is_websocket or (self._waitingForTransport and self.requests[0].startedWriting):
+            # The client decides how long this handler lasts, so it must not make others wait.
+            held += self._request_bytes + self._view_bytes
+            self._budget.set_running(self._handler, 0)
         else:
-            self.factory.waiting.update(self, self._receivedHeaderSize + len(self._buffer))
+            self._report_running()
+        self._budget.set_held(self, held, is_waiting=self._handler is None)
+
+    def _report_running(self) -> None:
+        if self._handler is not None and not self._handler.done():
+            self._budget.set_running(self._handler, self._request_bytes + self._view_bytes)
+
+    def _end_request(self) -> None:
+        """Detach the request from this connection. Its handler counts until it has ended."""
+        self._report_running()
+        self._budget.add_garbage(self._request_bytes + max(0, self._view_bytes - VIEW_BYTES))
+        self._handler, self._request_bytes, self._view_bytes = None, 0, 0
+
+    def _close(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            self._end_request()
+            self._budget.forget(self)
+            self._budget.add_garbage(self._input_bytes())
 
 
 class ConnectionFactory(HTTPFactory):
@@ -151,8 +191,7 @@ class ConnectionFactory(HTTPFactory):
     def __init__(self, server: Any) -> None:
         super().__init__(server)
         # With a socket and a body file each, waiting connections use at most half of the files.
-        self.waiting = WaitingConnections(min(WAITING_MAX, raise_limit() // 4))
-        self.blocked = WaitingConnections(BLOCKED_MAX)
+        self.budget = MemoryBudget(min(WAITING_MAX, raise_limit() // 4))
 
     def buildProtocol(self, addr: Any) -> Any:
         protocol = super().buildProtocol(addr)

@@ -95,7 +95,8 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
         websocket_handshake_timeout=10,
         websocket_max_message_size=MESSAGE_BYTES_MAX,
         websocket_max_frame_size=MESSAGE_BYTES_MAX,
-        application_close_timeout=5,
+        # Cancelling a handler doesn't stop its thread, but removes it from the memory budget.
+        application_close_timeout=300,
     )
     try:
         server.run()

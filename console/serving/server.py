@@ -3,7 +3,7 @@
 - It waits for slow clients, so that a large download isn't buffered in memory.
 - It closes the connection if a view fails during its response, so the browser stops waiting.
 - It limits the size of WebSocket messages only when it receives them.
-- It keeps request bodies in files (bodies.py), and limits unfinished requests (connections.py)."""
+- It keeps request bodies in files (bodies.py), and limits the memory of requests (budget.py)."""
 
 from __future__ import annotations
 
@@ -56,10 +56,20 @@ class ConsoleServer(Server):
         if scope["type"] == "http":
             scope[SCOPE_KEY] = protocol.kept_body
         queue = super().create_application(protocol, scope)
-        task = self.connections.get(protocol, {}).get("application_instance")
+        task = self.handler_of(protocol)
         if task is not None and scope["type"] == "http":
             task.add_done_callback(partial(_abort_failed_response, protocol))
         return queue
+
+    def handler_of(self, protocol: Any) -> Any:
+        """Return the task that handles a request or a WebSocket, or None."""
+        return self.connections.get(protocol, {}).get("application_instance")
+
+    def protocol_disconnected(self, protocol: Any) -> None:
+        if self.handler_of(protocol) is None:
+            self.connections.pop(protocol, None)  # daphne would keep it for up to a second
+        else:
+            super().protocol_disconnected(protocol)
 
     async def handle_reply(self, protocol: Any, message: dict[str, Any]) -> None:
         if message["type"] == "websocket.send":

@@ -7,10 +7,11 @@ import http.client
 import re
 import select
 import socket
+import sqlite3
 import struct
 import termios
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from email.message import Message
 from pathlib import Path
 from typing import Any
@@ -220,7 +221,7 @@ def test_expensive_header_is_rejected(served: ServeProcess, header: bytes) -> No
 def test_too_many_connections_with_unread_responses_are_closed(served: ServeProcess) -> None:
     closed = select.poll()
     with ExitStack() as open_connections:
-        for _ in range(140):
+        for _ in range(200):
             client = open_connections.enter_context(socket.socket())
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)  # for small buffers
             client.connect(("127.0.0.1", served.console_port))
@@ -241,3 +242,25 @@ def test_connection_that_sends_without_reading_is_closed(served: ServeProcess) -
         assert request(served, "GET", "/healthz")[0] == 200  # the send buffer fills meanwhile
         with pytest.raises(ConnectionError):
             client.sendall(bytes(64 * MIB))
+
+
+def test_abandoned_slow_requests_make_further_ones_wait(served: ServeProcess) -> None:
+    form = b"csrfmiddlewaretoken=%b&username=nobody&password=x" % (b"a" * 32)
+    sign_in = (
+        b"POST /login HTTP/1.1\r\nHost: localhost\r\nCookie: keydeck_csrf=%b\r\n%b"
+        b"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: %d\r\n\r\n%b"
+    ) % (b"a" * 32, LARGE_HEADERS, len(form), form)
+    threads = Path(f"/proc/{served.console_pid()}/task")
+    before = len(list(threads.iterdir()))
+    with closing(sqlite3.connect(next(served.data_dir.rglob("*.sqlite3")), 60)) as database:
+        database.execute("BEGIN IMMEDIATE")  # blocks the views
+        for _ in range(40):
+            with socket.create_connection(("127.0.0.1", served.console_port), timeout=60) as client:
+                client.sendall(sign_in)
+                for _ in range(2):  # small requests still fit, and the view starts meanwhile
+                    assert request(served, "GET", "/healthz")[0] == 200
+        assert len(list(threads.iterdir())) - before < 25
+        with socket.create_connection(("127.0.0.1", served.console_port), timeout=60) as client:
+            client.sendall(b"GET /healthz HTTP/1.1\r\n%b\r\n" % LARGE_HEADERS)
+            database.rollback()
+            assert client.recv(65536).split()[1] == b"200"
