@@ -17,14 +17,12 @@ from daphne.http_protocol import WebRequest
 from django.conf import settings
 
 from console.domain.roles import Role
+from console.pages.transfer.forms import FILE_BYTES_MAX
 from console.web.live import account_of, admit
 
 MIB = 2**20
 ANONYMOUS_BYTES_MAX = 64 * 1024
 """The maximum body size without a session; enough for the sign-in and theme forms."""
-
-BODY_BYTES_MAX = 80 * MIB
-"""The maximum body size with a session; enough for an import file of 64 MiB."""
 
 UPLOADS = "/maintenance/snapshots/upload"
 FORM_BYTES = 64 * 1024
@@ -55,7 +53,7 @@ def bytes_max(path: str, session_key: str | None) -> int:
         refusal, _ = admit(session_key, cluster, Role.OPERATOR)
         if refusal is None:
             return settings.UPLOAD_BYTES_MAX + FORM_BYTES
-    return BODY_BYTES_MAX
+    return FILE_BYTES_MAX + FORM_BYTES  # an import is the largest other form
 
 
 class Discarded(io.RawIOBase):

@@ -19,7 +19,7 @@ from console.web.forms import CodeInput, Form, KeyField, KeysField, NumberField,
 from console.web.visibility import sees_all_results
 from kvserver.admin.batches import OPS_MAX
 
-FILE_BYTES_MAX = 256 * 1024 * 1024
+FILE_BYTES_MAX = 80 * 1024 * 1024
 BACKUPS_SHOWN = 50
 CAUTIONS = [(caution.value, "") for caution in Caution]
 
