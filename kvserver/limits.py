@@ -107,6 +107,8 @@ HEARTBEAT_SECONDS: Final = 0.1
 ELECTION_SECONDS: Final = 1.0
 APPEND_BYTES_MAX: Final = 1024 * 1024
 INFLIGHT_APPENDS_MAX: Final = 512
+INFLIGHT_BYTES_MAX: Final = 16 * 1024 * 1024
+"""The size of the unacknowledged appends to one follower. They must fit into its send queue."""
 APPLY_BYTES_MAX: Final = 1024 * 1024
 SNAPSHOT_ENTRIES: Final = 10_000
 SNAPSHOT_CATCH_UP_ENTRIES: Final = 5000
@@ -117,7 +119,7 @@ LOG_BYTES_PER_ENTRY: Final = 4096
 PEER_FRAME_BYTES_MAX: Final = 512 * 1024 * 1024
 """Maximum size of one raft message on a stream between members, as in etcd."""
 PEER_STREAM_MESSAGES_MAX: Final = 4096
-"""Maximum raft messages queued for one peer stream. More are dropped and reported to raft."""
+"""Maximum raft messages queued for one peer stream. More are dropped."""
 PEER_STREAM_BYTES_MAX: Final = 32 * 1024 * 1024
 """Maximum bytes queued for one peer stream. Bounds the memory for a member that doesn't read."""
 COMMIT_DELAY_SECONDS: Final = 0.002
@@ -230,7 +232,7 @@ assert REQUEST_BYTES_MAX < FLUSH_BYTES_MAX < UNFLUSHED_BYTES_MAX
 assert WATCH_PROGRESS_INTERVAL_SECONDS >= WATCH_PROGRESS_INTERVAL_SECONDS_MIN
 assert SNAPSHOT_CATCH_UP_ENTRIES < SNAPSHOT_ENTRIES
 assert WAL_UNSYNCED_BYTES_MAX < WAL_SEGMENT_BYTES
-assert APPEND_BYTES_MAX + REQUEST_BYTES_MAX < PEER_STREAM_BYTES_MAX
+assert INFLIGHT_BYTES_MAX + APPEND_BYTES_MAX + REQUEST_BYTES_MAX < PEER_STREAM_BYTES_MAX
 assert WAL_PAGE_BYTES % SECTOR_BYTES == 0
 assert REQUEST_BYTES_MAX < IMAGE_PAGE_RUN_BYTES_MAX
 assert SNAPSHOT_READ_BYTES % SNAPSHOT_CHUNK_BYTES == 0

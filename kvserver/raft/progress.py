@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from enum import Enum
 
+from kvserver.limits import APPEND_BYTES_MAX
 from kvserver.raft.inflights import Inflights
 
 
@@ -29,6 +30,7 @@ class Progress:
         "match",
         "next",
         "pending_snapshot",
+        "probe_bytes",
         "recent_active",
         "sent_commit",
         "state",
@@ -40,6 +42,8 @@ class Progress:
         self.state = ProgressState.PROBE
         self.is_paused_flow = False
         self.pending_snapshot = 0
+        self.probe_bytes = 0
+        """The size of the entries that were sent since the PROBE state began."""
         self.recent_active = False
         self.is_learner = False
         self.sent_commit = 0
@@ -77,6 +81,7 @@ class Progress:
     def _reset(self, state: ProgressState) -> None:
         self.is_paused_flow = False
         self.pending_snapshot = 0
+        self.probe_bytes = 0
         self.state = state
         self.inflights.clear()
 
@@ -88,19 +93,23 @@ class Progress:
 
     @property
     def may_carry_entries(self) -> bool:
-        """Whether an append may contain entries: False if too many appends are unacknowledged."""
-        return self.state is not ProgressState.REPLICATE or not self.inflights.is_full
+        """Whether an append may contain entries: False if too much is unacknowledged.
 
-    def sent(self, count: int, commit: int) -> None:
+        A probe is repeated after each heartbeat response, so as often as clients read. Copies of a
+        large one would fill the send queue."""
+        return not self.inflights.is_full and self.probe_bytes < APPEND_BYTES_MAX
+
+    def sent(self, count: int, commit: int, size_bytes: int = 0) -> None:
         """Record that an append was sent, with `count` entries and the commit index `commit`."""
         if commit > self.sent_commit:
             self.sent_commit = commit
         if self.state is ProgressState.REPLICATE:
             if count:
                 self.next += count
-                self.inflights.add(self.next - 1)
+                self.inflights.add(self.next - 1, size_bytes)
             self.is_paused_flow = self.inflights.is_full
-        elif count:
+        elif count or not self.may_carry_entries:
+            self.probe_bytes += size_bytes
             self.is_paused_flow = True
 
     def record_sent_commit(self, commit: int) -> None:

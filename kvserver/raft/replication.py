@@ -18,6 +18,7 @@ from kvserver.raft.types import (
     Message,
     MessageType,
     ReadState,
+    entries_bytes,
 )
 
 # -- the leader's own log
@@ -132,7 +133,7 @@ def maybe_send_append(raft: Raft, to: int, progress: Progress, *, sends_empty: b
     committed = log.committed
     kind = MessageType.APPEND
     raft.send(Message(kind, to, raft.id, raft.term, prev_term, first - 1, entries, committed))
-    progress.sent(len(entries), committed)
+    progress.sent(len(entries), committed, entries_bytes(entries))
     return True
 
 

@@ -106,7 +106,10 @@ class Peer:
 
     def send(self, message: Message) -> None:
         """Send a raft message to this peer on a stream, or by POST if no stream is open. If the
-        send queue is full, drop the message and report that to raft."""
+        send queue is full, drop the message.
+
+        A full stream isn't reported to raft, which would send the queued entries again. The peer
+        rejects the append after the gap instead."""
         streams = self._streams
         stream = streams.get(APPENDS) if message.type is MessageType.APPEND else None
         stream = stream or streams.get(MESSAGE)
@@ -119,7 +122,10 @@ class Peer:
                 remote_peer_id=format_id(self.id),
                 remote_peer_active=self.active_since is not None,
             )
-            self._report_dropped()
+            if stream is None:
+                self._report_dropped()
+            else:
+                self.stats.sent_failures += 1
 
     def attach_stream(self, kind: str) -> PeerStreamWriter:
         """Start an outgoing stream that the peer has requested. Close any older one of that

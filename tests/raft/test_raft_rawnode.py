@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from kvserver.limits import APPEND_BYTES_MAX, PEER_STREAM_BYTES_MAX
 from kvserver.raft.config import Config
 from kvserver.raft.errors import DropReason, InvariantViolation, ProposalDropped
 from kvserver.raft.rawnode import RawNode
@@ -511,3 +512,32 @@ def test_member_that_lost_its_log_campaigns_only_after_applying_a_later_term() -
     work(member)
     member.campaign()
     assert not member.is_repairing and member.role is Role.CANDIDATE
+
+
+def appends_to(member: RawNode, to: int) -> list[Message]:
+    sent = [message for ready in work(member) for message in ready.messages_now]
+    return [message for message in sent if (message.type, message.to) == (MessageType.APPEND, to)]
+
+
+def test_backlog_is_sent_in_parts_that_fit_into_the_send_queue() -> None:
+    member, fitting = leader_of_three(), PEER_STREAM_BYTES_MAX // APPEND_BYTES_MAX
+    member.propose([bytes(APPEND_BYTES_MAX)] * 2 * fitting)
+    received = []
+    while appends := [message for message in appends_to(member, 2) if message.entries]:
+        assert len(appends) < fitting
+        received += [entry.index for message in appends for entry in message.entries]
+        member.step(Message(MessageType.APPEND_RESPONSE, 1, 2, 2, index=received[-1]))
+    assert received == list(range(3, 3 + 2 * fitting))
+
+
+def test_large_probe_is_repeated_without_entries_until_the_follower_responds() -> None:
+    member = leader_of_three()
+    member.propose([bytes(APPEND_BYTES_MAX)])
+    work(member)
+    member.report_unreachable(2)
+    for _ in range(3):
+        member.step(Message(MessageType.HEARTBEAT_RESPONSE, 1, 2, 2))
+    member.propose([b"x"])
+    assert [len(message.entries) for message in appends_to(member, 2)] == [1, 0, 0]
+    member.step(Message(MessageType.APPEND_RESPONSE, 1, 2, 2, index=2))
+    assert [entry.index for sent in appends_to(member, 2) for entry in sent.entries] == [3, 4]

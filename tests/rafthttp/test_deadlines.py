@@ -159,3 +159,16 @@ async def test_failed_post_deactivates_the_peer_only_without_a_newer_stream(has_
     is_active = peer.active_since is not None
     peer.stop()
     assert is_active is has_stream
+
+
+async def test_full_stream_is_not_reported_as_unreachable() -> None:
+    loop, raft = asyncio.get_running_loop(), Raft()
+    shared = (Identity(1, 2), HttpClient(loop), raft, Logger(()), EntryCache(), asyncio.Event())
+    context = PeerContext(loop, SystemClock(), *shared, WAIT_SECONDS, 3)
+    peer = Peer(context, 3, PeerUrls(()), PeerStats())
+    peer.attach_stream(MESSAGE)
+    while not peer.stats.sent_failures:
+        peer.send(Message(MessageType.HEARTBEAT, 3, 1))
+    await asyncio.sleep(0)
+    peer.stop()
+    assert raft.unreachable.empty()
