@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from ipaddress import IPv6Address
 
+from kvserver.errors import KeydeckError
 from kvserver.rafthttp.http_client import PeerUnreachable
 
 PEER_URL = re.compile(
@@ -15,8 +18,8 @@ PEER_URL = re.compile(
 
 
 class PeerUrls:
-    """Chooses which of a member's peer URLs to use. Each failure switches to the next URL,
-    round-robin."""
+    """Chooses which of a member's peer URLs to use. A failure of the current URL switches to the
+    next, round-robin."""
 
     def __init__(self, urls: tuple[str, ...]) -> None:
         self.all = urls
@@ -27,8 +30,17 @@ class PeerUrls:
             raise PeerUnreachable("the member has no peer URL")
         return self.all[self._position % len(self.all)].rstrip("/")
 
-    def failed(self) -> None:
-        self._position += 1
+    @contextmanager
+    def attempt(self) -> Iterator[str]:
+        """Yield the current URL, and switch if the block fails. Attempts that fail together switch
+        only once: the two streams would otherwise skip every second URL."""
+        position = self._position
+        try:
+            yield self.current()
+        except KeydeckError:
+            if self._position == position:
+                self._position += 1
+            raise
 
     def replace(self, urls: tuple[str, ...]) -> None:
         if urls != self.all:

@@ -69,19 +69,19 @@ class Pipeline:
         while self._queue:
             message = self._queue.popleft()
             try:
-                await self._post(message)
+                with self._urls.attempt() as url:
+                    await self._post(url, message)
             except KeydeckError as error:
-                self._urls.failed()
                 self._on_failed(f"pipeline: {error}")
 
-    async def _post(self, message: Message) -> None:
+    async def _post(self, url: str, message: Message) -> None:
         headers = {
             "Content-Type": "application/protobuf",
             **self._identity.request_headers(),
         }
         body = encode_message(message)
         response = await self._client.request(
-            self._urls.current(),
+            url,
             "POST",
             "/raft",
             headers,

@@ -112,7 +112,6 @@ class SnapshotSender:
         try:
             await self._send(peer, message)
         except (KeydeckError, OSError) as error:
-            peer.urls.failed()
             peer.down(f"snapshot: {error}")
             self._log.warn(
                 "failed to send a database snapshot", to=format_id(peer.id), error=str(error)
@@ -198,16 +197,18 @@ class SnapshotSender:
             "Content-Length": str(len(envelope) + size_bytes),
             **self._identity.request_headers(),
         }
-        response = await self._client.upload(
-            peer.urls.current(),
-            "/raft/snapshot",
-            headers,
-            _prepend(envelope, image),
-            max(self._limits.response_seconds, size_bytes / SNAPSHOT_CONVERTED_BYTES_PER_SECOND),
-            self._limits.stall_seconds,
-        )
-        if response.status != 204:
-            raise KeydeckError(f"{response.status} {response.text}")
+        conversion_seconds = size_bytes / SNAPSHOT_CONVERTED_BYTES_PER_SECOND
+        with peer.urls.attempt() as url:
+            response = await self._client.upload(
+                url,
+                "/raft/snapshot",
+                headers,
+                _prepend(envelope, image),
+                max(self._limits.response_seconds, conversion_seconds),
+                self._limits.stall_seconds,
+            )
+            if response.status != 204:
+                raise KeydeckError(f"{response.status} {response.text}")
 
     async def _pages(self, builder: ImageBuilder, metas: bytes = b"") -> AsyncIterator[bytes]:
         """Yield the image in parts. `metas` replaces the placeholders at its start."""

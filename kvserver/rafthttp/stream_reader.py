@@ -73,20 +73,19 @@ class PeerStreamReader:
     async def _run(self) -> None:
         while True:
             try:
-                await self._read_stream()
+                with self._urls.attempt() as url:
+                    await self._read_stream(url)
             except MemberRemoved:
                 self._on_removed()
                 return
             except KeydeckError as error:
                 if isinstance(error, MalformedMessage):
                     self._stats.received_failures += 1
-                self._urls.failed()
                 self._on_down(f"{self._kind} stream: {error}")
             await asyncio.sleep(PEER_REDIAL_SECONDS)
 
-    async def _read_stream(self) -> None:
+    async def _read_stream(self, url: str) -> None:
         """Open a stream from the peer, and read its raft messages until it ends."""
-        url = self._urls.current()
         with closing(await self._client.open(url, self._on_headers)) as connection:
             path = f"/raft/stream/{self._kind}/{format_id(self._identity.member_id)}"
             headers = self._identity.request_headers(to=self._peer_id)
