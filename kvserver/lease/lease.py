@@ -13,15 +13,17 @@ class Lease:
 
     `deadline` is a monotonic time, and infinite except on the leader. `queued_at` is the deadline
     under which the lease is in the expiry heap, which may be older. `remaining_seconds` is the TTL
-    left at the last checkpoint, or 0 without a checkpoint."""
+    left at the last checkpoint, or 0 without a checkpoint. `seen_at` is when this member applied
+    the grant or last forwarded a successful renewal."""
 
-    __slots__ = ("_keys", "deadline", "queued_at", "remaining_seconds", "ttl_seconds")
+    __slots__ = ("_keys", "deadline", "queued_at", "remaining_seconds", "seen_at", "ttl_seconds")
 
     def __init__(self, ttl_seconds: int) -> None:
         self.ttl_seconds = ttl_seconds
         self.remaining_seconds = 0
         self.deadline = inf
         self.queued_at = inf
+        self.seen_at = -inf
         # A list of one key would be larger than all the rest. More keys are kept in order, because
         # sorting them for a revocation would block the event loop.
         self._keys: bytes | SortedList | None = None

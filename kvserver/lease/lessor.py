@@ -75,6 +75,7 @@ class Lessor:
         if lease_id in self._leases:
             raise LeaseExist
         lease = Lease(max(ttl_seconds, self.ttl_min))
+        lease.seen_at = now
         self._leases[lease_id] = lease
         self.granted_total += 1
         self.ttls.observe(ttl_seconds)
@@ -153,6 +154,18 @@ class Lessor:
         `StateMachines.lease_keys` omits those."""
         lease = self._leases.get(lease_id)
         return [] if lease is None else lease.keys()
+
+    # -- a follower's side
+
+    def note_renewed(self, lease_id: int, now: float) -> None:
+        """Record that the leader has renewed a lease at this member's request."""
+        if (lease := self._leases.get(lease_id)) is not None:
+            lease.seen_at = now
+
+    def is_probably_live(self, lease_id: int, now: float) -> bool:
+        """Whether this member has seen the grant or a renewal of a lease within its TTL."""
+        lease = self._leases.get(lease_id)
+        return lease is not None and now < lease.seen_at + lease.ttl_seconds
 
     # -- the primary's side
 

@@ -74,3 +74,21 @@ def test_renewal_of_an_expired_lease_does_not_hold_its_slot_during_a_backlog_of_
     scripted.run(0.5)
     assert [task.result() for task in renewals if task.done()] == [0, 60]
     assert scripted.leader.core.member.counters.leases_expired == 1
+
+
+def test_expired_leases_leave_slots_for_live_ones_if_the_leader_delays_them_like_etcd(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:  # K6
+    monkeypatch.setattr(scripted.leader.core.member, "revoke_expired", lambda lease_id: None)
+    follower = scripted.followers[0]
+    forwarder = LeaseForwarder(follower.core.member, follower.network, connections_max=16)
+    granted, renewed, expired = 1, 2, 3
+    for lease_id in (renewed, expired):
+        scripted.ask(scripted.leader.name, rpc.LeaseGrantRequest(ID=lease_id, TTL=2))
+    for _ in range(3):
+        scripted.until(follower.loop.create_task(forwarder.renew(renewed)).done)
+        scripted.run(1.0)
+    ids = [expired] * 8 + [granted, renewed]
+    renewals = [follower.loop.create_task(forwarder.renew(lease_id)) for lease_id in ids]
+    scripted.run(0.5)
+    assert [task.result() for task in renewals if task.done()] == [60, 2]

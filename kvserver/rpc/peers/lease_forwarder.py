@@ -4,7 +4,7 @@ spec/lease.md K6, T1). Used only on the event loop."""
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -33,15 +33,21 @@ class LeaseForwarder:
         self._network = network
         slots = min(max(1, connections_max // 2), LEASE_FORWARDS_MAX)
         self._slots = {RENEW: asyncio.Semaphore(slots), TIME_TO_LIVE: asyncio.Semaphore(slots)}
+        self._slow_slots = asyncio.Semaphore(slots - slots // 8)
+        """Limits the slots for leases that may have expired. An etcd leader answers such a renewal
+        only when it has revoked the lease, which can take longer than the TTL of other leases."""
         self._answered_at = member.loop.time()
 
     async def renew(self, lease_id: int) -> int | None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
-        answer = await self._request(RENEW, request.SerializeToString())
+        lessor, now = self._member.lessor, self._member.clock.monotonic()
+        may_be_slow = not lessor.is_probably_live(lease_id, now)
+        answer = await self._request(RENEW, request.SerializeToString(), may_be_slow=may_be_slow)
         if answer is None:
             return None
         if answer.status == 404:
             return 0
+        lessor.note_renewed(lease_id, now)
         return int(_parsed(rpc_pb2.LeaseKeepAliveResponse, answer).TTL)
 
     async def time_to_live(
@@ -55,7 +61,9 @@ class LeaseForwarder:
             return rpc_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         return _parsed(lease_pb2.LeaseInternalResponse, answer).LeaseTimeToLiveResponse
 
-    async def _request(self, path: str, body: bytes) -> PeerResponse | None:
+    async def _request(
+        self, path: str, body: bytes, *, may_be_slow: bool = False
+    ) -> PeerResponse | None:
         """Send a lease request to the leader and return its response (HTTP 200 or 404). Returns
         None if this member has become the leader. Raises `NoLeader` or `Timeout`.
 
@@ -63,7 +71,7 @@ class LeaseForwarder:
         counts towards the timeout only since the leader's last response. Otherwise a long queue
         would give every slot to a request that is about to time out."""
         arrived_at = self._member.loop.time()
-        async with self._slots[path]:
+        async with self._slow_slots if may_be_slow else nullcontext(), self._slots[path]:
             end = max(arrived_at, self._answered_at) + self._member.request_timeout_seconds
             answer = await self._forward(path, body, end)
         return answer
