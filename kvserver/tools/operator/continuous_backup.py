@@ -81,7 +81,7 @@ def continuous_problem(objects: Objects, cluster: Mapping[str, Any], now: float)
         return str(error)
     pod = objects.find(Pod, name)
     if pod is None:
-        return "The continuous backup isn't running"
+        return "The continuous backup isn't running. If its pod is rejected, the operator logs why"
     if is_ready(pod):
         return ""
     text = f"The continuous backup is starting or behind; see `kubectl logs {name}`"

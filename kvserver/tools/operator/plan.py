@@ -254,8 +254,7 @@ def _hold(state: ClusterState) -> Step | None:
 def _start_pods(state: ClusterState) -> Step | None:
     """Return a step that starts a member's missing pod on its volume, or deletes a pod that has
     ended or must not run (spec/operator.md R4)."""
-    # New settings come last, because they may need a restarting member's room in a ResourceQuota.
-    for instance in sorted(state.instances, key=lambda found: not (found.pod or found.settings)):
+    for instance in state.instances:
         pod = instance.pod
         if instance.name in state.rejected_pods:
             continue
@@ -328,7 +327,7 @@ def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
             for member in state.voters
         )
     # A lost member can't be replaced before this one works, so it isn't waited for.
-    staying = {i.name for i in _expected(state) if not (i.pod and i.pod.is_overdue)}
+    staying = {i.name for i in _expected(state) if i.image and not (i.pod and i.pod.is_overdue)}
     others = staying & (state.known_voters - {instance.name})
     needed = 0 if state.recovering else min(len(others), quorum(len(state.known_voters)))
     return sum(_is_live(state, name) for name in others) >= needed
@@ -337,11 +336,16 @@ def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
 def _may_update(state: ClusterState, pod: Pod) -> bool:
     """Whether an unready pod gets the spec's settings. Settings that have worked are exchanged for
     untried ones only on pods that fail, and on no more than a trial needs (spec/operator.md R8)."""
-    if any(not (found.pod or found.settings) for found in _expected(state)):
+    # A learner proves nothing, because it can't start without a quorum.
+    names = {state.recovering.name} if state.recovering else state.known_voters
+    voters = [found for found in _expected(state) if found.name in names and found.image]
+    if any(not (found.pod or found.settings) for found in voters):
         return False  # the API server may be rejecting the pod of the last update
     if not state.has_worked(pod.revision) or state.has_worked(state.revision):
         return pod.is_stuck or bool(pod.problem)
-    pods = [(found, found.pod) for found in _expected(state) if found.pod]
+    if any(member.is_corrupt for member in state.voters):  # no pod is ready, so no trial ends
+        return bool(pod.problem)
+    pods = [(found, found.pod) for found in voters if found.pod]
     updated = [
         other
         for found, other in pods
@@ -429,7 +433,7 @@ def lost_since(state: ClusterState, before: Mapping[str, float]) -> Mapping[str,
 def _replace_lost(state: ClusterState) -> Step | None:
     """Return a step that removes a lost member, after a delay. `_scale` then adds a new member
     (spec/operator.md R6)."""
-    for member in sorted(state.voters, key=lambda member: state.is_ready(member.name)):
+    for member in sorted(state.voters, key=lambda member: _votes(state, member)):
         since = state.lost_since.get(member.name)
         if since is not None and state.now - since >= state.replace_after_seconds:
             for learner in state.learners:
@@ -505,12 +509,16 @@ def _scale(state: ClusterState) -> Step | None:
     return _remove(state, member, loss(state, member) or "the cluster was made smaller")
 
 
+def _votes(state: ClusterState, member: Member) -> bool:
+    """Whether a voter takes part in the quorum, even if it is corrupt or refuses the operator."""
+    return bool(member.leader) or _is_live(state, member.name)
+
+
 def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     """Return a step that removes `member`, unless the others would then lack a quorum."""
     others = [m for m in state.voters if m is not member and m.is_healthy and m.has_caught_up]
-    staying = {m.name for m in others}
-    if state.instance(member.name) is None:  # it has no copy, so members that only vote suffice
-        staying |= {m.name for m in state.voters if state.is_ready(m.name)}
+    is_gone = loss(state, member) and not _votes(state, member)
+    staying = [m for m in state.voters if _votes(state, m)] if is_gone else others
     if len(staying) < quorum(len(state.voters) - 1) or not others:
         text = f"{member.name} stays ({reason}): without it there would be no quorum"
         return Wait(text, True)

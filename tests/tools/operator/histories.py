@@ -38,7 +38,8 @@ def _help(world: World) -> None:
             world.lose_volume(name)
     intact = world.intact_voters()
     corrupt = world.cluster.corrupt & {entry.id for entry in members.values()}
-    if len(intact) - len(corrupt) < quorum(len(voters) - 1):
+    is_doubtful = len(corrupt) > 1 or not world.has_quorum()
+    if is_doubtful and len(intact) - len(corrupt) < quorum(len(voters) - 1):
         world.cluster.corrupt -= corrupt
     if world.status.outage and len(intact) < quorum(len(voters)):
         world.request_recovery(world.random.choice(intact))
@@ -78,8 +79,9 @@ def run_history(world: World) -> None:
         if world.cluster.password and rng.random() < 0.003:
             world.cluster.password, is_password_unknown = "changed by hand", True
     # Only an invalid spec is corrected: a rolling update would hide pods that are stuck.
-    if world.settings in (BAD_SETTINGS, REFUSING_SETTINGS):
-        world.settings = "s1"
+    if world.settings in (*world.failing_settings, REFUSING_SETTINGS):
+        world.settings = "s4" if "s1" in world.failing_settings else "s1"
+    world.pods_max = inf
     if world.image == MISSING:
         world.image = rng.choice(list(PROGRAMS))
     world.replicas = world.replicas or 3
@@ -97,7 +99,7 @@ def _supply_password(world: World) -> None:
 
 def _edit(world: World) -> None:
     rng = world.random
-    match rng.randrange(4):
+    match rng.randrange(5):
         case 0:
             world.replicas = rng.choice((0, 1, 2, 3, 3, 3, 4, 5))
         case 1:
@@ -106,6 +108,8 @@ def _edit(world: World) -> None:
             world.image = rng.choice((*PROGRAMS, MISSING))
         case 3:
             world.password = f"p{rng.randrange(100)}"
+        case 4:
+            world.pods_max = rng.choice((len(world.pods), len(world.pods) - 1, inf, inf))
 
 
 def _disturb_member(world: World) -> None:
@@ -148,7 +152,7 @@ def _may_lose(world: World, name: str) -> bool:
 def _disturb_all(world: World) -> None:
     rng = world.random
     until = world.now + rng.choice((5, 20, 70, 150))
-    match rng.randrange(6):
+    match rng.randrange(7):
         case 0:
             world.delete_and_apply()
         case 1:
@@ -164,3 +168,5 @@ def _disturb_all(world: World) -> None:
             world.restart_operator()
         case 5:  # the operator keeps running, but can't reach the API server
             world.operator_down_until = world.now + 70
+        case 6:  # as when the data outgrows the memory limit
+            world.failing_settings.add(world.settings)

@@ -314,7 +314,7 @@ def test_continuous_backup_follows_its_settings_and_reports_its_state() -> None:
 
     secret["metadata"]["resourceVersion"] = "2"
     api.reconcile_requests()
-    assert message() == "The continuous backup isn't running"
+    assert message().startswith("The continuous backup isn't running")
     api.reconcile_requests()
     assert api.names("Pod") == [name]
     del api.stored["EtcdCluster", "c"]["spec"]["continuousBackup"]

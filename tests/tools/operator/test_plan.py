@@ -520,20 +520,15 @@ def test_member_whose_update_is_rejected_is_not_removed_by_scaling_down() -> Non
     assert not plan(state).is_action
 
 
-def test_restarting_member_gets_room_in_a_quota_before_an_updated_one() -> None:
-    state = settled().observe()
-    updated, restarting, other = state.instances
-    instances = (replace(updated, pod=None, settings=""), replace(restarting, pod=None), other)
-    assert plan(replace(state, instances=instances)).name == restarting.name
-
-
 def test_member_that_is_gone_is_removed_before_a_lost_one_that_still_votes() -> None:
     state = settled().observe()
     leader, voting, gone = state.instances
     state = replace(
         state,
         instances=(leader, replace(voting, has_data=False, has_volume=False)),
-        members=tuple(replace(m, is_healthy=m.name == leader.name) for m in state.members),
+        members=tuple(
+            replace(m, is_healthy=m.name == leader.name, leader=0) for m in state.members
+        ),
         leader=next(m.id for m in state.members if m.name == leader.name),
         lost_since={voting.name: -inf, gone.name: -inf},
     )

@@ -127,6 +127,10 @@ class World:
         # Kubernetes
         self.volumes: dict[str, Volume] = {}
         self.pods: dict[str, NodePod] = {}
+        self.pods_max = inf
+        """The limit of a ResourceQuota."""
+        self.failing_settings = {BAD_SETTINGS}
+        """The settings with which no pod starts, even if they have worked before."""
         self.status = Status()
         self.recorded_passwords: dict[str, bytes] = {}
         # The truth
@@ -180,7 +184,7 @@ class World:
         if self.now >= self.operator_down_until:
             state = self.observe()
             self._label_pods(state)
-            step = plan(state)
+            step = self._plan(state)
             if step.is_action:
                 self.execute(step)
         self.now += TICK_SECONDS
@@ -194,6 +198,14 @@ class World:
                 assert not is_serving, "two clusters serve clients"
         self._write()
         return step
+
+    def _plan(self, state: ClusterState) -> steps.Step:
+        step = plan(state)
+        if not isinstance(step, steps.StartPod) or len(self.pods) < self.pods_max:
+            return step
+        if step.name in state.rejected_pods:
+            return steps.Wait("exceeded quota", True)
+        return self._plan(replace(state, rejected_pods=state.rejected_pods | {step.name}))
 
     def _label_pods(self, state: ClusterState) -> None:
         selected = serving(state)
@@ -246,9 +258,9 @@ class World:
         program = PROGRAMS.get(pod.step.image)
         if program is None or (program, volume.format) == ("etcd", "keydeck"):
             return False
-        if volume.cluster or pod.settings != BAD_SETTINGS:
+        if volume.cluster or pod.settings not in self.failing_settings:
             volume.format = program
-        return pod.settings != BAD_SETTINGS
+        return pod.settings not in self.failing_settings
 
     def _boot(self, name: str, pod: NodePod, volume: Volume) -> bool:
         if pod.step.forces_new_cluster:
