@@ -125,6 +125,10 @@ class ClientConfig:
     def __post_init__(self) -> None:
         if not self.endpoints:
             raise ValueError("a cluster needs at least one endpoint")
+        if bool(self.tls_certificate) != bool(self.tls_key):  # gRPC would abort the process
+            raise ValueError("the client certificate and its key must be given together")
+        if self.tls_ca == b"" and any(endpoint.is_tls for endpoint in self.endpoints):
+            raise ValueError("the CA file is empty")  # gRPC would trust its bundled authorities
 
     @classmethod
     def of(

@@ -161,7 +161,7 @@ def _cluster(members: Iterable[Any]) -> Mapping[str, tuple[str, ...]]:
 
 def client_config(config: Config) -> ClientConfig:
     """Build the client configuration from the `--discovery-…` flags. Raises `FatalError` if a file
-    can't be read."""
+    is missing or can't be read."""
     endpoints = tuple(
         _endpoint(text, is_tls=not config.discovery_insecure_transport)
         for text in config.discovery_endpoints
@@ -170,18 +170,21 @@ def client_config(config: Config) -> ClientConfig:
     name: str | None = None
     if config.discovery_insecure_skip_tls_verify:
         authority, name = disable_verification(endpoints, config.discovery_dial_timeout)
-    return ClientConfig(
-        endpoints,
-        tls_ca=authority,
-        tls_certificate=_read(config.discovery_cert),
-        tls_key=_read(config.discovery_key),
-        tls_server_name=name,
-        user=config.discovery_user or None,
-        password=config.discovery_password or None,
-        connect_seconds=config.discovery_dial_timeout,
-        keepalive_seconds=max(config.discovery_keepalive_time, KEEPALIVE_SECONDS_MIN),
-        keepalive_timeout_seconds=config.discovery_keepalive_timeout,
-    )
+    try:
+        return ClientConfig(
+            endpoints,
+            tls_ca=authority,
+            tls_certificate=_read(config.discovery_cert),
+            tls_key=_read(config.discovery_key),
+            tls_server_name=name,
+            user=config.discovery_user or None,
+            password=config.discovery_password or None,
+            connect_seconds=config.discovery_dial_timeout,
+            keepalive_seconds=max(config.discovery_keepalive_time, KEEPALIVE_SECONDS_MIN),
+            keepalive_timeout_seconds=config.discovery_keepalive_timeout,
+        )
+    except ValueError as error:
+        raise FatalError(f"discovery: {error}") from None
 
 
 def _endpoint(text: str, *, is_tls: bool) -> Endpoint:

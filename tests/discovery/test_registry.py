@@ -204,6 +204,7 @@ def test_discovery_works_with_tls_and_password_authentication(tmp_path: Path) ->
 def test_discovery_rejects_invalid_tls_files_and_endpoints(tmp_path: Path) -> None:
     for flags, text in (
         ({"discovery_cacert": "/missing"}, "open /missing: no such file or directory"),
+        ({"discovery_cert": __file__}, "together"),
         ({"discovery_endpoints": ("ftp://x",)}, "--discovery-endpoints: "),
     ):
         given = {"discovery_endpoints": ("http://a:1",), "discovery_token": "t", **flags}

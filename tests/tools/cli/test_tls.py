@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.in_process import running
 from tests.support.servers import PROGRAMS
+from tests.tools.cli.calling import call
 
 CURVE = "ec -pkeyopt ec_paramgen_curve:"
 
@@ -45,3 +46,11 @@ async def test_skipping_verification_reaches_all_endpoints(tmp_path: Path, share
 @pytest.mark.parametrize("key_type", ["Ed25519", f"{CURVE}P-521"])
 async def test_unsupported_key_type_is_named(tmp_path: Path, key_type: str) -> None:
     assert key_type.removeprefix(CURVE) in await health(tmp_path, key_type, "IP:127.0.0.1")
+
+
+@pytest.mark.parametrize(
+    ("flag", "problem"),
+    [("--cacert=/dev/null", "is empty"), ("--cert={}", "together"), ("--key={}", "together")],
+)
+def test_incomplete_tls_files_are_refused(flag: str, problem: str) -> None:
+    assert problem in call("--endpoints=https://127.0.0.1:1", flag.format(__file__), "get", "k").err
