@@ -76,7 +76,11 @@ def refuse_wrong_wal_dir(
     earlier = os.path.abspath(os.path.join(layout.member, record.wal_dir))
     is_elsewhere = record.member_id and earlier != os.path.abspath(layout.wal)
     if is_elsewhere and not (may_have_moved and has_segments(fs, layout.wal)):
-        raise FatalError(f"the member last ran with --wal-dir {earlier}, not {layout.wal}")
+        raise FatalError(
+            f"the member last ran with --wal-dir {earlier}, not {layout.wal}. If the data "
+            "directory was moved or copied since, name the log's real directory, or the first "
+            "path if the log is lost"
+        )
 
 
 def database_path(path: str) -> str:

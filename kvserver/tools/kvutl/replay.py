@@ -30,6 +30,7 @@ from kvserver.storage.member_record import read_record
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.wal.end_file import read_end
 from kvserver.storage.wal.errors import WalDamaged
+from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.reader import LogReader
 
 LEARNERS_MAX = 1000
@@ -44,6 +45,8 @@ class IntactLog(NamedTuple):
     """Why further entries may be missing; empty if the log is intact."""
     has_all_writes: bool
     """Whether the cluster had no data before these entries."""
+    member_id: int = 0
+    """The log's owner; 0 if it is unknown."""
 
 
 def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) -> IntactLog:
@@ -69,7 +72,8 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
     first = next((e.index for e in contents.entries if e.type == EntryType.NORMAL), None)
     is_restored = first is None or any(0 < s.index < first for s in contents.snapshots)
     has_all_writes = not after and not is_restored
-    return IntactLog(contents.entries, contents.hard_state.commit, problem, has_all_writes)
+    owner = decode_metadata(contents.metadata).node_id if contents.metadata else 0
+    return IntactLog(contents.entries, contents.hard_state.commit, problem, has_all_writes, owner)
 
 
 class Replay:

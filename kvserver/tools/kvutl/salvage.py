@@ -156,11 +156,12 @@ def _replay(log: IntactLog, backend: Backend) -> Iterator[str]:
     replay = Replay(backend)
     replay.apply([entry for entry in log.entries if entry.index <= log.commit])
     rest = [entry for entry in log.entries if entry.index > log.commit]
-    voters = sum(not member.is_learner for member in replay.state.membership.members())
-    if voters <= 1:
+    voters = {member.id for member in replay.state.membership.members() if not member.is_learner}
+    if len(voters) <= 1:
         replay.apply(rest)  # the only voter commits an entry by writing it
     elif any(entry.data for entry in rest):
         yield f"The last {len(rest)} entries of the log are left out: they may not be committed"
-    if log.problem or voters > 2:  # with two voters, both have every committed entry
+    is_in_every_quorum = log.member_id in voters and len(voters) <= 2
+    if log.problem or not is_in_every_quorum:
         reason = log.problem or "the other members may have continued without this one"
         yield f"Writes after revision {replay.state.store.revision} may be lost: {reason}"

@@ -24,6 +24,8 @@ from kvserver.storage.datadir import DataDir, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import MemberRecord, write_record
 from kvserver.storage.wal.end_file import WalEnd, write_end
+from kvserver.storage.wal.payload import WalMetadata, encode_metadata
+from kvserver.storage.wal.wal import Wal
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.support.damage import KINDS, damage_file
 from tests.support.database_files import PAGE_BYTES, flip_bit, offsets_of, overwrite, zero_page
@@ -275,3 +277,17 @@ async def test_one_of_several_voters_may_lack_writes(
     assert kvutl([*restore, f"--data-dir={tmp_path / 'old'}"]) == 0
     out, _, revision = await salvaged(tmp_path / "old", capsys)
     assert "may be lost" in out and revision > 1_000_000_000
+
+
+async def test_member_that_is_no_voter_may_lack_writes(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    copy_directory(originals / "whole", old := tmp_path / "old")
+    shutil.rmtree(old / "member/wal")
+    for path in old.glob("member/keydeck.*"):
+        if "member" in path.name or "wal-end" in path.name:
+            path.unlink()
+    learner = encode_metadata(WalMetadata(5, 6))
+    Wal.create(RealFileSystem(), str(old / "member/wal"), learner, segment_bytes=65536).close()
+    out, _, revision = await salvaged(old, capsys)
+    assert "without this one" in out and revision > 1_000_000_000
