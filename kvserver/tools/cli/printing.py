@@ -54,26 +54,27 @@ def _escaped(character: str) -> str:
 
 
 _ESCAPE = re.compile(
-    r"\\(?:x(?P<byte>[0-9a-fA-F]{2})|(?P<octal>[0-7]{3})|u(?P<short>[0-9a-fA-F]{4})"
-    r"|U(?P<long>[0-9a-fA-F]{8})|(?P<other>.))"
+    r"\\(?:x(?P<byte>[0-9a-fA-F]{2})|(?P<octal>[0-3][0-7]{2})|u(?P<short>[0-9a-fA-F]{4})"
+    r"|U(?P<long>00[0-9a-fA-F]{6})|(?P<other>.))"
 )
 _UNESCAPED = {escape[1]: character for character, escape in ESCAPES.items()}
 
 
 def unquoted(text: str) -> bytes:
-    """Parse a double-quoted string with Go's escapes into bytes."""
+    """Parse a double-quoted string with Go's escapes into bytes. Raises ValueError for an invalid
+    escape."""
     data = b""
     position = 1
     for escape in _ESCAPE.finditer(text, 1, len(text) - 1):
         data += os.fsencode(text[position : escape.start()])
         if escape["byte"] or escape["octal"]:
-            data += bytes(
-                [int(escape["byte"] or escape["octal"], 16 if escape["byte"] else 8) & 255]
-            )
+            data += bytes([int(escape["byte"] or escape["octal"], 16 if escape["byte"] else 8)])
+        elif escape["other"] in _UNESCAPED:
+            data += _UNESCAPED[escape["other"]].encode()
         elif escape["other"]:
-            data += os.fsencode(_UNESCAPED.get(escape["other"], escape["other"]))
+            raise ValueError(rf"{escape[0]} is not an escape; write \\ for a backslash")
         else:
-            data += chr(int(escape["short"] or escape["long"], 16)).encode("utf-8", "replace")
+            data += chr(int(escape["short"] or escape["long"], 16)).encode()
         position = escape.end()
     return data + os.fsencode(text[position : len(text) - 1])
 

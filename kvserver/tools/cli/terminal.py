@@ -116,6 +116,8 @@ def make_input_blocking() -> None:
     if stream := sys.stdin:
         buffer = io.BufferedReader(_Input())
         sys.stdin = io.TextIOWrapper(buffer, stream.encoding, stream.errors, newline="\n")
+    else:  # closed
+        sys.stdin = io.TextIOWrapper(io.BytesIO())
 
 
 def write_binary(data: bytes) -> None:

@@ -64,6 +64,8 @@ def key_range(
     arguments: Sequence[str], *, is_prefix: bool, is_from_key: bool = False
 ) -> tuple[bytes, bytes]:
     """Return a request's (key, range_end). With `is_prefix` or `is_from_key`, "" means all keys."""
+    if len(arguments) > 1 and (is_prefix or is_from_key):
+        bad_arguments(TOO_MANY)
     key, range_end = (os.fsencode(text) for text in (*arguments, "")[:2])
     if is_prefix and key:
         return key, prefix_end(key)
@@ -202,8 +204,7 @@ def range_request(
     if keys_only and count_only:
         bad_arguments("`--keys-only` and `--count-only` cannot be set at the same time, choose one")
     is_serializable = parse_consistency(consistency)
-    if len(arguments) > 1 and (prefix or from_key):
-        bad_arguments(TOO_MANY)
+    key, range_end = key_range(arguments, is_prefix=prefix, is_from_key=from_key)
     if order.upper() not in ORDERS:
         raise CommandFailed(f"bad sort order {order}", EXIT_BAD_FORMAT)
     if sort_by.upper() not in TARGETS:
@@ -218,7 +219,6 @@ def range_request(
     target, direction = TARGETS[sort_by.upper()], ORDERS[order.upper()]
     if target == 0 and direction == 1:
         direction = 0  # the server's own order, which needs no sorting
-    key, range_end = key_range(arguments, is_prefix=prefix, is_from_key=from_key)
     return rpc_pb2.RangeRequest(
         key=key,
         range_end=range_end,
@@ -397,16 +397,23 @@ _TRIMMED = re.compile(r"[\S\x1c-\x1f](?:.*[\S\x1c-\x1f])?")
 RESULTS = {"=": 0, ">": 1, "<": 2, "!=": 3}
 
 
+def _unquoted(text: str) -> bytes:
+    try:
+        return unquoted(text)
+    except ValueError as error:
+        raise CommandFailed(f"invalid syntax: {error}", EXIT_BAD_INPUT) from None
+
+
 def parse_comparison(line: str) -> rpc_pb2.Compare:
     """Parse a comparison of a transaction, such as `mod("key") > "0"`."""
     found = _COMPARISON.match(line)
     if found is None or found["operator"] not in RESULTS:
         raise CommandFailed(f"malformed comparison: {line}", EXIT_BAD_INPUT)
     compare = rpc_pb2.Compare(
-        key=unquoted(found["key"]),
+        key=_unquoted(found["key"]),
         result=RESULTS[found["operator"]],  # type: ignore[arg-type]
     )
-    value, target = unquoted(found["value"]), found["target"]
+    value, target = _unquoted(found["value"]), found["target"]
     try:
         if target in ("ver", "version"):
             compare.target, compare.version = rpc_pb2.Compare.VERSION, int(value)
@@ -439,7 +446,9 @@ def _operation(line: str) -> rpc_pb2.RequestOp:
         raise CommandFailed(f"invalid txn request: {line}", EXIT_BAD_INPUT)
     command, field, request = requests[words[0]]
     try:
-        with command.make_context(words[0], words[1:], obj=CtlSettings()) as context:
+        with command.make_context(
+            words[0], words[1:], obj=CtlSettings(), help_option_names=[]
+        ) as context:
             options = dict(context.params)
             for name in ("stream", "print_value_only"):  # ignored, as by etcdctl
                 options.pop(name, None)
@@ -458,7 +467,7 @@ def split_words(line: str) -> list[str]:
 
     def plain(word: str) -> str:
         if word.startswith('"'):
-            return os.fsdecode(unquoted(word))
+            return os.fsdecode(_unquoted(word))
         return word[1:-1] if word.startswith("'") else word
 
     return [plain(word) for word in _WORD.findall(line)]

@@ -120,7 +120,7 @@ def _read_commands(connection: Connection, from_environment: Sequence[str]) -> N
 def _start_watch(
     connection: Connection, words: list[str], from_environment: Sequence[str]
 ) -> EventPrinter:
-    with watch.make_context("watch", words, obj=CtlSettings()) as context:
+    with watch.make_context("watch", words, obj=CtlSettings(), help_option_names=[]) as context:
         options = context.params
     request = watch_request(
         [*from_environment, *options["arguments"]],

@@ -61,8 +61,8 @@ def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
     path, bucket, name = arguments
     try:
         key = bytes.fromhex(name) if parse_format == "hex" else unquoted(f'"{name}"')
-    except ValueError:
-        bad_arguments(f"{name} is not hexadecimal")
+    except ValueError as error:
+        bad_arguments(f"{name} is not hexadecimal" if parse_format == "hex" else str(error))
     with open_database(path) as database:
         value = database.get(bucket, key)
     if value is None:
@@ -119,6 +119,9 @@ def write_compact_copy(path: str, output: str, *, is_synced: bool) -> None:
                 _write_image(database, descriptor)
             if is_synced:
                 os.fsync(descriptor)
+        except BaseException:
+            os.unlink(output)
+            raise
         finally:
             os.close(descriptor)
 

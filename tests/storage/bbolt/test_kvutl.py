@@ -438,3 +438,10 @@ def test_compact_completes_short_writes(workdir: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(os, "pwrite", lambda handle, data, at: pwrite(handle, data[:100], at))
     assert run(["compact", file, "-o", "short"]) == 0
     assert (workdir / "short").read_bytes() == (workdir / "whole").read_bytes()
+
+
+def test_failed_compact_leaves_no_output(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = saved(workdir)
+    monkeypatch.setattr(os, "fsync", lambda handle: os.close(-1))
+    assert run(["compact", file, "-o", "failed"]) == 1
+    assert not (workdir / "failed").exists()

@@ -50,3 +50,8 @@ def test_non_blocking_input_is_read_to_its_end(read: str) -> None:
     code = f"import os, sys; os.set_blocking(0, False); print(len({read}))"
     command = [sys.executable, "-c", PREPARE + code]
     assert int(subprocess.check_output(command, input=bytes(10**7), timeout=60)) == 10**7
+
+
+def test_closed_input_is_empty() -> None:
+    code = PREPARE + "import sys; assert not sys.stdin.buffer.read()"
+    subprocess.run(["sh", "-c", '"$@" <&-', "sh", sys.executable, "-c", code], check=True)

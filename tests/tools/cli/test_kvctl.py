@@ -447,3 +447,13 @@ def test_check_signs_in_again_if_its_token_is_rejected(
         assert kvctl("user", "add", "root:p").code == kvctl("auth", "enable").code == 0
         assert "ERROR" not in kvctl("check", "perf").out
         assert '"Version" : 3' in kvctl("get", "k", "-w=fields").out
+
+
+@pytest.mark.parametrize("value", [r'"^\d+"', r'"\x4"', r'"\400"', r'"\ud800"', "--help"])
+def test_txn_refuses_a_value_that_it_cannot_parse(kvctl: Run, value: str) -> None:
+    assert kvctl("txn", stdin=f"\nput unparsed {value}\n\n\n".encode()).code == 3
+    assert kvctl("txn", stdin=f'value("k") = {value}\n\n\n\n'.encode()).code == 3
+
+
+def test_history_refuses_a_range_end_with_prefix(kvctl: Run) -> None:
+    assert "too many arguments" in kvctl("history", "a", "z", "--prefix").err
