@@ -1,7 +1,7 @@
 """Finds out when the TLS certificates of members expire.
 
 A background thread reads each certificate with a TLS handshake, without verifying it. The result is
-cached for REFRESH_SECONDS."""
+cached for REFRESH_SECONDS. An expired certificate is read more often, to notice its renewal."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
+from math import inf
 
 from kvserver.admin.observation import Member
 from kvserver.admin.observer import certificate_end
 from kvserver.client import Endpoint
 
 REFRESH_SECONDS = 600.0
+EXPIRED_REFRESH_SECONDS = 5.0
 CONNECT_SECONDS_MAX = 3.0
 
 Expiry = tuple[str, datetime, int]
@@ -43,10 +45,9 @@ class Certificates:
         addresses = {url for url in urls if url.startswith("https://")}
         with self._lock:
             for address in addresses:
-                if (
-                    time.monotonic() - self._checked_at.get(address, float("-inf"))
-                    > REFRESH_SECONDS
-                ):
+                is_expired = self._ends.get(address, inf) < time.time()
+                age_seconds = time.monotonic() - self._checked_at.get(address, -inf)
+                if age_seconds > (EXPIRED_REFRESH_SECONDS if is_expired else REFRESH_SECONDS):
                     self._checked_at[address] = time.monotonic()
                     self._pool.submit(self._refresh, address)
             return {address: self._ends[address] for address in addresses & self._ends.keys()}
