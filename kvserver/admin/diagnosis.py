@@ -67,7 +67,9 @@ class State(StrEnum):
     ERRORS = "reports errors"
     NO_LEADER = "no leader"
     NOSPACE = "NOSPACE"
-    CORRUPT = "CORRUPT"
+    CORRUPT = "writes blocked"
+    """The cluster has a CORRUPT alarm. It names an intact member if the leader's data is wrong, so
+    this state applies to all members."""
     NOT_STARTED = "not started"
     DOWN = "down"
     DAMAGED = "damaged"
@@ -104,6 +106,11 @@ class Alarm:
     @property
     def hex_id(self) -> str:
         return f"{self.member_id:x}"
+
+    @property
+    def label(self) -> str:
+        """The display text. It omits the member of a CORRUPT alarm, which may be intact."""
+        return self.kind if self.kind == "CORRUPT" else f"{self.kind} on {self.member}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,10 +290,10 @@ def _member_health(
         percent = 100 * status.db_size_bytes // status.db_quota_bytes
         notes.append(f"database at {percent} % of its quota")
     states = {
-        State.CORRUPT: "CORRUPT" in own_alarms,
         State.NOSPACE: "NOSPACE" in own_alarms,
         State.NO_LEADER: is_cut_off or not status.leader_id,
         State.BEHIND: _is_behind(status, raft_lag),
+        State.CORRUPT: any(alarm.kind == "CORRUPT" for alarm in alarms),
         State.NEAR_QUOTA: is_near_quota,
         State.ERRORS: bool(notes),
     }
@@ -422,17 +429,16 @@ def _tolerance(voters: int, running: int, spare: int) -> str:
 
 
 def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> Iterator[Finding]:
-    for alarm in alarms:
-        if alarm.kind == "CORRUPT":
-            yield Finding(
-                "data-corrupt",
-                Severity.DANGER,
-                "Data corrupt",
-                f"CORRUPT on {alarm.member}: the members' data differs, and writes are rejected.",
-                "Compare the hashes to find the member that differs from the others; the alarm "
-                "may name an intact one. Replace the member that differs, then disarm the alarm.",
-                "kvctl endpoint hashkv --cluster",
-            )
+    if any(alarm.kind == "CORRUPT" for alarm in alarms):
+        yield Finding(
+            "data-corrupt",
+            Severity.DANGER,
+            "Data corrupt",
+            "CORRUPT alarm: the members' data differs, and writes are rejected.",
+            "Compare the hashes to find the member that differs from the others; the alarm "
+            "may name an intact one. Replace the member that differs, then disarm the alarm.",
+            "kvctl endpoint hashkv --cluster",
+        )
     if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
         yield Finding(
             "database-full",

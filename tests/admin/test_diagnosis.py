@@ -236,6 +236,12 @@ def test_problem_of_one_member_has_a_finding_with_advice(
     assert command in health.problems[0].command
 
 
+def test_corrupt_alarm_singles_out_no_member() -> None:
+    health = health_of([M1, responding(2, errors=("memberID:2 alarm:CORRUPT",))])
+    assert health.rows[0].state is health.rows[1].state
+    assert "m2" not in health.problems[0].summary
+
+
 def test_member_far_behind_the_others_is_reported_as_lagging() -> None:
     health = health_of([responding(1, raft_index=9000, applied_index=9000), M2])
     assert [row.has_caught_up for row in health.rows] == [True, False]

@@ -5,6 +5,7 @@ Members are defragmented one at a time, because etcd serves no requests meanwhil
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -102,8 +103,11 @@ def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
                 "their hashes can't be compared yet."
             ),
         )
-    if len({result.hash for result in answered}) > 1:
-        return "danger", "The members hold different data."
+    [(common, count)] = Counter(result.hash for result in answered).most_common(1)
+    if others := ", ".join(result.label for result in answered if result.hash != common):
+        if count > len(hashes) // 2:
+            return "danger", f"The data of {others} differs from that of the majority."
+        return "danger", "The members hold different data, and no majority agrees."
     if len(answered) < len(hashes):
         return (
             "warn",

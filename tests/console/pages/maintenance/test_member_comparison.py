@@ -18,7 +18,7 @@ from console.domain.maintenance.member_comparison import (
     compare_readings,
     summarize,
 )
-from console.domain.maintenance.plan import MemberHash
+from console.domain.maintenance.plan import MemberHash, verdict
 from console.domain.maintenance.preflight import data_checks, space_checks
 from console.domain.records import Key
 from console.domain.roles import Role
@@ -189,3 +189,12 @@ def test_key_comparison_explains_an_empty_invalid_or_nonexistent_key(olga, three
     assert olga.get(url, {"key": "\\xzz"}).status_code == 400
     text = olga.get(url, {"key": "/nothing/here"}).text
     assert cell(text, "Key") == ["does not exist"] * 9
+
+
+@pytest.mark.parametrize(
+    ("hashes", "named"), [((7, 8, 8), ["m0"]), ((7, 8, 9), []), ((7, 8, 8, None, None), [])]
+)
+def test_hash_comparison_names_a_member_only_if_a_majority_agrees(hashes, named) -> None:
+    results = [MemberHash(f"m{number}", value, 0) for number, value in enumerate(hashes)]
+    _, sentence = verdict(results)
+    assert [result.label for result in results if result.label in sentence] == named
