@@ -55,6 +55,17 @@ class EtcdRole:
     def is_root(self) -> bool:
         return self.name == ROOT
 
+    def has_exactly(self, wanted: Permission) -> bool:
+        """Whether granting `wanted` would change nothing."""
+        return {held for held in self.permissions if held.span == wanted.span} == {wanted}
+
+    def outlasting(self, new: Permission) -> Permission | None:
+        """A permission on the range of `new` whose other rights would remain after `new` is
+        granted. A grant replaces only the first permission with its key (spec/auth.md §3)."""
+        later = [held for held in self.permissions if held.key == new.key][1:]
+        same = (held for held in later if held.range_end == new.range_end)
+        return next((held for held in same if set(held.rights) - set(new.rights)), None)
+
 
 @dataclass(frozen=True, slots=True)
 class EtcdUser:

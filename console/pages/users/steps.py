@@ -12,7 +12,8 @@ from console.cluster_api import Writer, auth
 from console.commands import users as commands
 from console.commands.command import Command
 from console.domain.byte_text import show
-from console.pages.users.forms import ctl
+from console.domain.users.directory import EtcdRole, Permission
+from console.pages.users.forms import bounds_text, ctl
 from console.web.access import ConsoleRequest, WriteRequest
 
 
@@ -63,12 +64,37 @@ def grant_role(request: ConsoleRequest, user: str, role: str) -> AuthStep:
     )
 
 
+def set_permission(request: ConsoleRequest, role: EtcdRole, new: Permission) -> list[AuthStep]:
+    """The steps that replace the role's permission on a range."""
+    grant = AuthStep(
+        f"Allow the role to {new.kind_words} keys {bounds_text(new)}",
+        "grant permission",
+        f"{new.kind_words} {bounds_text(new)} to {role.name}",
+        commands.grant_permission(ctl(request), role.name, new),
+        lambda writer: auth.grant_permission(writer, role.name, new),
+    )
+    old = role.outlasting(new)
+    return [revoke_permission(request, role.name, old), grant] if old else [grant]
+
+
+def revoke_permission(request: ConsoleRequest, role: str, permission: Permission) -> AuthStep:
+    return AuthStep(
+        f"Revoke the role's permission on keys {bounds_text(permission)}",
+        "revoke permission",
+        f"{permission.kind_words} {bounds_text(permission)} from {role}",
+        commands.revoke_permission(ctl(request), role, permission),
+        lambda writer: auth.revoke_permission(writer, role, permission),
+    )
+
+
 def generate_password() -> str:
     return secrets.token_urlsafe(18)
 
 
 def script(commands: Sequence[Command]) -> Command:
-    """Join commands into one."""
+    """Join commands into one. It has gateway calls only if all of them do."""
+    if not all(command.calls for command in commands):
+        return Command("\n".join(commands))
     calls = [call for command in commands for call in command.calls]
     return Command("\n".join(commands), calls, commands[0].endpoint, commands[0].user)
 

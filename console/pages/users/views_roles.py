@@ -10,10 +10,8 @@ from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.own_access import count_keys
-from console.commands import users as commands
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.users.directory import KINDS, ROOT, Directory, EtcdRole, Permission
@@ -147,23 +145,20 @@ def grant_permission(request: WriteRequest) -> HttpResponse:
     context = users_context(request, "roles", "Grant permission", show(name.encode()), "Grant") | {
         "etcd_role": etcd_role,
         "form": form,
-        "command": commands.grant_permission(ctl(request), name, Permission("KIND", b"KEY", b"")),
     }
     if form.is_valid():
         permission = Permission(form.cleaned_data["kind"], *form.bounds)
         if request.method == "POST":
-            return _grant(request, name, permission)
+            return _grant(request, etcd_role, permission)
         context |= _effect(request, etcd_role, permission)
     return render(request, "users/grant.html", context, status=form.status)
 
 
-def _grant(request: WriteRequest, name: str, permission: Permission) -> HttpResponse:
-    command = commands.grant_permission(ctl(request), name, permission)
-    target = f"{permission.kind_words} {bounds_text(permission)} to {name}"
-    with recorded(request, "grant permission", target, command=command):
-        auth.grant_permission(request.writer, name, permission)
+def _grant(request: WriteRequest, role: EtcdRole, permission: Permission) -> HttpResponse:
+    for step in steps.set_permission(request, role, permission):
+        step.apply(request)
     messages.success(request, f"Granted {permission.kind_words} on {bounds_text(permission)}.")
-    return redirect(ROLE.page(request, name))
+    return redirect(ROLE.page(request, role.name))
 
 
 def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> dict[str, object]:
@@ -171,13 +166,15 @@ def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> 
     same = [
         granted for granted in role.permissions if (granted.key, granted.range_end) == key_and_end
     ]
+    plan = steps.set_permission(request, role, permission)
     return {
         "permission": permission,
-        "command": commands.grant_permission(ctl(request), role.name, permission),
+        "command": steps.script([step.command for step in plan]),
+        "revokes_first": len(plan) > 1,
         "count": count_keys(request.reader, permission.span),
         "odd": unusual_range(permission),
-        "replaced": next(iter(same), None),
-        "is_same": permission in role.permissions,
+        "replaced": next((held for held in same if held != permission), None),
+        "is_same": role.has_exactly(permission),
         **_all_holders(request, role.name),
     }
 
@@ -197,11 +194,9 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
     if not matching:
         raise BadAddress("the role has no permission on this range")
     permission = matching[0]
-    command = commands.revoke_permission(ctl(request), name, permission)
+    step = steps.revoke_permission(request, name, permission)
     if request.method == "POST":
-        target = f"{permission.kind_words} {bounds_text(permission)} from {name}"
-        with recorded(request, "revoke permission", target, command=command):
-            auth.revoke_permission(request.writer, name, permission)
+        step.apply(request)
         done = f"Revoked {permission.kind_words} on {bounds_text(permission)}."
         messages.success(request, done)
         return redirect(ROLE.page(request, name))
@@ -213,7 +208,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
         "count": count_keys(request.reader, permission.span),
         **_all_holders(request, name),
         "is_dialog": is_dialog(request),
-        "command": command,
+        "command": step.command,
     }
     template = "users/_revoke.html" if is_dialog(request) else "users/revoke.html"
     return render(request, template, context)

@@ -20,16 +20,13 @@ from console.audit_log import note
 from console.cluster_api import ClusterError, auth
 from console.cluster_api.own_access import count_keys
 from console.cluster_api.personal_credentials import sealed
-from console.commands import users as commands
 from console.domain.roles import Role
-from console.domain.users.directory import KINDS, ROOT, EtcdRole, Permission
+from console.domain.users.directory import ROOT, EtcdRole, Permission
 from console.domain.users.spans import bounds
 from console.models import Account, ClusterGrant, PersonalCredentials
 from console.pages.users import steps
 from console.pages.users.forms import (
     NameField,
-    bounds_text,
-    ctl,
     directory_of,
     users_context,
     with_error_pages,
@@ -131,8 +128,8 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
     existing = {user.name: user for user in auth.users(request.reader, list(team.users))}
     passwords = {name: steps.generate_password() for name in team.users if name not in existing}
     plan = [] if role else [steps.create_role(request, team.role)]
-    if team.permission not in held:
-        plan.append(_grant_permission(request, team))
+    if not (role and role.has_exactly(team.permission)):
+        plan += steps.set_permission(request, role or EtcdRole(team.role), team.permission)
     for name in team.users:
         if name in passwords:
             how = "with a generated password"
@@ -174,17 +171,6 @@ def _accounts_below(
     names = [*people, *earlier.values_list("account__username", flat=True)]
     accounts = Account.objects.filter(username__in=names, is_admin=False)
     return list(accounts.exclude(pk__in=grants.filter(role__gte=role).values("account")))
-
-
-def _grant_permission(request: ConsoleRequest, team: Team) -> AuthStep:
-    access = f"{KINDS[team.permission.kind]} keys {bounds_text(team.permission)}"
-    return AuthStep(
-        f"Allow the role to {access}",
-        "grant permission",
-        f"{team.role}: {access}",
-        commands.grant_permission(ctl(request), team.role, team.permission),
-        lambda writer: auth.grant_permission(writer, team.role, team.permission),
-    )
 
 
 def _apply(request: WriteRequest, context: dict[str, Any]) -> HttpResponse:

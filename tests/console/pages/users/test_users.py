@@ -347,6 +347,23 @@ def test_granting_a_permission_on_the_same_range_replaces_the_old_one_and_says_s
     assert "unchanged" in states(admin.get(url("grant_permission", kind="read", **query)))
 
 
+@pytest.mark.parametrize("view", ["grant_permission", "team_access"])
+def test_reduced_permission_is_replaced_if_another_has_its_key(admin, auth_admin, view) -> None:
+    auth_admin.role("r", (0, b"/a/", b""), (2, b"/a/", b"/a0"))
+    query = {"name": "r", "shape": "prefix", "key": "/a/", "kind": "read"}
+    fields = select(admin.get(url(view, **query)), "form.confirm input")
+    admin.post(url(view, name="r"), {field["name"]: field.get("value", "") for field in fields})
+    held = auth.role(Reader(Cluster.objects.get()), "r").permissions
+    assert held == (Permission("read", b"/a/", b""), Permission("read", b"/a/", b"/a0"))
+
+
+def test_pages_that_remove_access_warn_about_open_watches(admin, auth_admin) -> None:
+    auth_admin.role("r")
+    auth_admin.user("amy", "r")
+    for view, name in (("delete_user", "amy"), ("user_password", "amy"), ("delete_role", "r")):
+        assert select(admin.get(url(view, name=name)), "#open-watches"), view
+
+
 def test_permission_tester_shows_which_permissions_allow_a_request_and_which_are_missing(
     admin, auth_admin
 ) -> None:
