@@ -1,6 +1,7 @@
 """Formats a console action as an equivalent etcdctl command, Python code and curl command.
 
-The Python code and the curl command call the JSON gateway. Secrets are replaced by placeholders."""
+The Python code and the curl command call the JSON gateway. A command never contains a placeholder,
+because the cluster would store it as the value or the password."""
 
 from __future__ import annotations
 
@@ -10,12 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from console.domain.values.masking import is_masked
 from kvserver.client.key_ranges import KeyRange
 from kvserver.client.txn import COMPARE_FIELDS, Compare, Delete, Operation, Put, Txn
-
-VALUE_BYTES_MAX = 4096
-"""The longest value that a displayed command includes. Longer ones are shown as a size."""
 
 Body = dict[str, Any]
 """The fields of a JSON gateway request, with 64-bit numbers as strings and bytes not yet
@@ -37,7 +34,7 @@ class Command(str):
     endpoint: str
     user: str
     without_values: str
-    """The command text with sizes in place of values, so that it is safe to store."""
+    """The command text that is safe to store. If it had values, it is a comment with sizes."""
 
     def __new__(
         cls,
@@ -150,7 +147,7 @@ SIGNS = {"=": "EQUAL", "!=": "NOT_EQUAL", ">": "GREATER", "<": "LESS"}
 def _compare(guard: Compare) -> Body:
     field = COMPARE_FIELDS.get(guard.target, guard.target)
     operand = guard.given
-    given = shown_value(guard.key, operand) if isinstance(operand, bytes) else str(operand)
+    given = operand if isinstance(operand, bytes) else str(operand)
     body: Body = {"key": guard.key, "target": guard.target.upper(), "result": SIGNS[guard.sign]}
     body[field] = given
     return body | _set_fields(range_end=guard.end)
@@ -158,7 +155,7 @@ def _compare(guard: Compare) -> Body:
 
 def _operation(operation: Operation) -> Body:
     if isinstance(operation, Put):
-        body: Body = {"key": operation.key, "value": shown_value(operation.key, operation.value)}
+        body: Body = {"key": operation.key, "value": operation.value}
         return {
             "request_put": body
             | _set_fields(lease=operation.lease, ignore_lease=operation.keeps_lease)
@@ -169,12 +166,3 @@ def _operation(operation: Operation) -> Body:
     return {
         "request_range": body | _set_fields(limit=operation.limit, keys_only=operation.keys_only)
     }
-
-
-def shown_value(key: bytes, value: bytes) -> bytes | str:
-    return value if is_shown(key, value) else f"... {len(value)} bytes in base64 ..."
-
-
-def is_shown(key: bytes, value: bytes) -> bool:
-    """Whether a command contains the value. Long values and secrets are replaced by their size."""
-    return len(value) <= VALUE_BYTES_MAX and not is_masked(key, value)

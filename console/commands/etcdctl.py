@@ -9,17 +9,18 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from textwrap import indent
 
 from console.commands.command import (
     Body,
     Call,
     Command,
-    is_shown,
     range_call,
     txn_call,
     watch_call,
 )
 from console.domain.byte_text import is_plain, show
+from console.domain.values.masking import is_masked
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
 from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Txn, unchanged
 
@@ -28,6 +29,9 @@ BARE = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
 GO_ESCAPES = re.compile(r'\\\\|\\x0a|\\x09|"')
 GO_NAMES = {"\\\\": "\\\\", r"\x0a": r"\n", r"\x09": r"\t", '"': r"\""}
 NO_SHELL_WORD = "# no etcdctl equivalent: a command line cannot contain a NUL byte"
+VALUE_BYTES_MAX = 4096
+LONG_VALUE = f"# no command: a value is longer than {VALUE_BYTES_MAX} bytes"
+HIDDEN_VALUE = "# no command: a value contains a hidden secret"
 
 ROUTES = {
     "auth disable": ("auth/disable",),
@@ -57,7 +61,6 @@ ROUTES = {
     "user get": ("auth/user/get", "name"),
     "user grant-role": ("auth/user/grant", "user", "role"),
     "user list": ("auth/user/list",),
-    "user passwd": ("auth/user/changepw", "name"),
     "user revoke-role": ("auth/user/revoke", "name", "role"),
 }
 """Maps each etcdctl subcommand to its JSON gateway path and to the request fields that its
@@ -169,11 +172,16 @@ class Etcdctl:
 
     def txn(self, txn: Txn) -> Command:
         """Build a txn command. Compares that etcdctl can't express are replaced by a comment."""
-        texts = (self._txn(txn, value) for value in (_value, _size))
-        text, without_values = texts
-        return self._command(text, [txn_call(txn)], without_values)
+        values = [(one.key, one.given) for one in txn.guards if isinstance(one.given, bytes)]
+        values += [(op.key, op.value) for op in (*txn.then, *txn.otherwise) if isinstance(op, Put)]
+        without_values = indent(self._txn(txn, _size), "# ") if values else ""
+        if any(len(value) > VALUE_BYTES_MAX for _, value in values):
+            return self._command(LONG_VALUE, [], without_values)
+        if any(is_masked(key, value) for key, value in values):
+            return self._command(HIDDEN_VALUE, [], without_values)
+        return self._command(self._txn(txn, go_string), [txn_call(txn)], without_values)
 
-    def _txn(self, txn: Txn, value: Callable[[bytes, bytes], str]) -> str:
+    def _txn(self, txn: Txn, value: Callable[[bytes], str]) -> str:
         supported = [guard for guard in txn.guards if _is_supported(guard)]
         text = "\n".join(
             [
@@ -204,28 +212,24 @@ def _read_flags(revision: int, consistency: str) -> list[str]:
     return [*flags, f"--rev={revision}"] if revision else flags
 
 
-def _value(key: bytes, data: bytes) -> str:
-    return go_string(data) if is_shown(key, data) else _size(key, data)
-
-
-def _size(key: bytes, data: bytes) -> str:
+def _size(data: bytes) -> str:
     return f'"... {len(data)} bytes ..."'
 
 
-def _compare(guard: Compare, value: Callable[[bytes, bytes], str]) -> str:
+def _compare(guard: Compare, value: Callable[[bytes], str]) -> str:
     if isinstance(guard.given, bytes):
-        given = value(guard.key, guard.given)
+        given = value(guard.given)
     else:
         given = go_string(str(guard.given).encode())
     return f"{guard.target}({go_string(guard.key)}) {guard.sign} {given}"
 
 
-def _operation(operation: Operation, value: Callable[[bytes, bytes], str]) -> str:
+def _operation(operation: Operation, value: Callable[[bytes], str]) -> str:
     if isinstance(operation, Put):
         flags = ["--ignore-lease"] if operation.keeps_lease else []
         flags += [f"--lease={operation.lease:x}"] if operation.lease else []
         flags += _dashes(operation.key, operation.value)
-        operands = go_string(operation.key), value(operation.key, operation.value)
+        operands = go_string(operation.key), value(operation.value)
         return " ".join(["put", *flags, *operands])
     flags = []
     if isinstance(operation, Get):

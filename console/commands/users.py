@@ -1,5 +1,5 @@
 """Builds the displayed etcdctl commands for users and permissions. They never contain a
-password."""
+password, so those that set one have no gateway call: only etcdctl can prompt for it."""
 
 from __future__ import annotations
 
@@ -9,19 +9,17 @@ from console.domain.users.directory import Permission
 from console.domain.users.spans import shape_of
 from kvserver.client.key_ranges import FROM_NUL
 
-PASSWORD: Body = {"password": "..."}
-
 
 def add_user(ctl: Etcdctl, name: str, *, has_password: bool) -> Command:
     if not has_password:
         return ctl.line("user add", name, body={"options": {"no_password": True}}, no_password=True)
     # Without this flag, etcdctl parses a name with a colon as name:password.
-    variable = ":" in name and Unquoted('"$PASSWORD"')
-    return ctl.line("user add", name, body=PASSWORD, new_user_password=variable)
+    variable = ":" in name and Unquoted('"${PASSWORD:?}"')
+    return Command(str(ctl.line("user add", name, new_user_password=variable)))
 
 
 def change_password(ctl: Etcdctl, name: str) -> Command:
-    return ctl.line("user passwd", name, body=PASSWORD)
+    return ctl.line("user passwd", name)
 
 
 def grant_permission(ctl: Etcdctl, name: str, permission: Permission) -> Command:

@@ -41,12 +41,10 @@ def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
         found, _ = request.reader.key(name)
         if found is None:
             return render(request, "keys/absent.html", page, status=404)
-        example_txn = copy_txn(found, b"NEW-NAME", found.mod_revision, 0, is_rename=is_rename)
         page |= {
             "found": found,
             "held": found.lease_hex if found.lease else "",
             "lease": lease_of(request, found),
-            "command": etcdctl_for(request.cluster).txn(example_txn),
         }
         if not form.is_valid():
             return render(request, "keys/copy.html", page, status=form.status)

@@ -13,7 +13,7 @@ from console.domain.byte_text import parse, show
 from console.domain.roles import Role
 from console.pages.keys.context import key_context
 from console.pages.keys.key_forms import UploadForm
-from console.pages.keys.writes import put_command, put_key, toast
+from console.pages.keys.writes import put_key, toast
 from console.web.access import WriteRequest, allow
 from console.web.errors import cluster_error, form_again
 from console.web.key_urls import key_url
@@ -32,7 +32,6 @@ def upload_value(request: WriteRequest) -> HttpResponse:
     page = page_context("keys", "Upload a value") | {
         "form": form,
         "replaces": bool(form["base"].value()),
-        "command": put_command(request, Put(b"KEY", b"VALUE"), 0),
     }
     if not form.is_valid():
         return render(request, "keys/upload.html", page, status=form.status)

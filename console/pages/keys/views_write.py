@@ -43,7 +43,6 @@ def new_key(request: WriteRequest) -> HttpResponse:
     name = form.cleaned_data.get("key", b"") if form.is_bound else bytes_of(start)
     page["folder"] = base_of(name, usual_options(request).separator)
     if not is_valid:
-        page["command"] = put_command(request, Put(b"KEY", b"VALUE"), 0)
         return render(request, FORM, page, status=form.status)
     draft = form.draft()
     if not form.cleaned_data["anyway"] and (problem := problem_of(name, None, draft.text)):

@@ -12,9 +12,8 @@ from django.shortcuts import redirect, render
 
 from console.audit_log import recorded
 from console.cluster_api import ClusterError
-from console.commands.users import PASSWORD
 from console.domain.byte_text import show
-from console.pages.users.forms import access_url, ctl, refusal, users_context
+from console.pages.users.forms import access_url, refusal, users_context
 from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest
 from console.web.confirmation import WRONG_NAME, is_confirmed
@@ -46,11 +45,7 @@ def create(
 ) -> HttpResponse:
     """Show the form for a new user or role. If it is valid, apply the step that `plan` returns."""
     template = f"users/new_{kind.noun}.html"
-    body = PASSWORD if kind is USER else None
-    context = users_context(request, kind.section, f"Create {kind.noun}") | {
-        "form": form,
-        "command": ctl(request).line(f"{kind.noun} add", "NAME", body=body),
-    }
+    context = users_context(request, kind.section, f"Create {kind.noun}") | {"form": form}
     if form.is_valid():
         step = plan()
         try:

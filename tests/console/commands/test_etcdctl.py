@@ -74,15 +74,18 @@ def test_generated_put_command_keeps_the_lease_when_the_edit_keeps_it(
     assert store.get(prefix).lease == lease
 
 
-def test_long_value_in_a_command_is_replaced_by_its_size() -> None:
-    command = Etcdctl(("http://h:1",)).put(b"k", b"x" * 10_000, base=3)
-    assert "10000 bytes" in command
-    assert len(command) < 300
-
-
 def test_strings_are_quoted_as_in_go() -> None:
     assert go_string(b'a"b\\c\xff') == r'"a\"b\\c\xff"'
 
 
 def test_shown_command_contains_the_user_but_not_the_password() -> None:
     assert "--user=rita" in Etcdctl(("http://h:1",), "rita").get(b"k")
+
+
+@pytest.mark.integration
+def test_command_that_omits_a_value_writes_nothing(tool, store, prefix: bytes) -> None:
+    command = tool.put(prefix, b"x" * 5000, base=0)
+    run(command)
+    run(command.without_values)
+    assert store.get(prefix) is None
+    assert not command.calls

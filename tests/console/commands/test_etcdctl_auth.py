@@ -99,7 +99,7 @@ def test_shown_command_contains_no_password(tool, admin, monkeypatch) -> None:
     # etcdctl treats a colon in the name as the beginning of a password.
     monkeypatch.setenv("PASSWORD", "pw")
     command = commands.add_user(tool, "a:b", has_password=True)
-    assert "$PASSWORD" in command
+    assert "${PASSWORD:?}" in command
     run(command)
     request = rpc_pb2.AuthUserListRequest()
     assert admin.client.read(lambda s: s.auth.UserList, request, 5).users == ["a:b"]

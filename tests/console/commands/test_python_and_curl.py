@@ -11,9 +11,10 @@ import pytest
 
 from console.commands.command import Command
 from console.commands.etcdctl import Etcdctl
-from console.commands.users import add_user, grant_permission, revoke_permission
+from console.commands.users import add_user, change_password, grant_permission, revoke_permission
 from console.domain.keys.txn import none_newer
 from console.domain.users.directory import Permission
+from console.pages.users.steps import script
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.txn import Compare, Delete, Get, Put, Txn, unchanged
 from tests.console.support.store import Store
@@ -154,10 +155,15 @@ def test_generated_commands_contain_no_secrets_or_long_values() -> None:
     command = tool.put(b"k", b"x" * 100_000, base=0)
     for text in (command, command.python, command.curl):
         assert len(text) < 2000
+    command = tool.get(b"k")
     assert "$ETCD_TOKEN" in command.curl
     assert 'os.environ["ETCD_TOKEN"]' in command.python
-    add = add_user(tool, "bob", has_password=True)
-    assert '"password": "..."' in add.curl
+
+
+def test_commands_that_set_a_password_have_no_python_or_curl_code() -> None:
+    tool = Etcdctl(("http://h:1",))
+    for command in (add_user(tool, "bob", has_password=True), change_password(tool, "bob")):
+        assert not script([command, tool.line("auth enable")]).calls
 
 
 def test_command_without_a_gateway_call_has_no_python_or_curl_code() -> None:

@@ -51,10 +51,8 @@ STREAMED = {"export_keys", "watch_export", "save_snapshot", "download_snapshot"}
 KEYS_COUNT = 300
 DATA_PACKAGES = {"keys", "history", "watch", "leases"}
 """The packages whose pages show equivalent etcdctl, Python and curl commands."""
-EMPTY_FORMS = {
-    "/c/local/keys/search",
-}
-"""Empty forms, which show no command until they are submitted."""
+EMPTY_FORMS = {"key_search", "new_key", "upload_value", "rename_key", "duplicate_key"}
+"""Empty forms, whose command would need placeholders."""
 
 
 @pytest.fixture(params=kinds("3.4"))
@@ -151,13 +149,13 @@ def test_every_page_opens_with_a_limited_number_of_etcd_calls(db, store, objects
         answer = browser.get(address.format(**objects))
         assert answer.status_code < 400 or answer.status_code == REFUSED.get(name), address
         seen[address] = len(calls)
-        package = ROUTES[name].callback.__module__.split(".")[1]
+        package = ROUTES[name].callback.__module__.split(".")[2]
         is_page = not answer.streaming and "<!doctype html" in answer.text[:100]
         if (
             package in DATA_PACKAGES
             and is_page
             and answer.status_code == 200
-            and address not in EMPTY_FORMS
+            and name not in EMPTY_FORMS
         ):
             assert '<details class="command">' in answer.text, address
         assert len(calls) <= MORE.get(name, CALLS_MAX), (address, calls)

@@ -40,7 +40,6 @@ def test_pages_mask_a_secret_until_it_is_revealed(
         url("key", key=key, **{"as": "hex"}),
         url("key_history", key=key, a=old, b=new),
         url("restore_key", key=key, rev=old),
-        url("rename_key", key=key),
         url("watch", prefix=folder, rev=old),
         url("restore_previous", start=key, end=key + "0", revision=new),
         reverse("revision", args=["one", new]),

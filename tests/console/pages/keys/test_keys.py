@@ -313,7 +313,7 @@ def test_new_key_is_written_and_audited(as_editor, store, prefix) -> None:
     assert (row.account_name, row.cluster_name, row.action) == ("eddie", "one", "put key")
     assert (row.target, row.outcome) == (show(prefix), "done")
     assert (row.revision_before, row.revision_after) == (None, before + 1)
-    assert row.command.startswith("etcdctl ")
+    assert row.command.startswith("# etcdctl ")
 
 
 def test_new_key_can_have_any_bytes(as_editor, store, prefix) -> None:
