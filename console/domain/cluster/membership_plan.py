@@ -154,6 +154,9 @@ def plan_add(
             "No other member uses these addresses" if not used else "; ".join(used),
         ),
     ]
+    if before.needed <= before.up < before.voters:  # spec/cluster.md §3.6
+        text = "The cluster may reject this while a voter is unavailable: repair or remove it first"
+        checks.append(Check("voters-up", False, text, is_required=False))
     points = []
     if as_voter:
         checks.append(

@@ -68,6 +68,13 @@ def test_member_cannot_be_added_while_another_has_not_started() -> None:
     assert unmet(plan) == ["all-started", "urls-unused"]
 
 
+def test_adding_a_member_while_a_voter_is_down_has_a_warning() -> None:
+    found = health(member(1), member(2), member(3, up=False))
+    plan = plan_add(found, [], ["http://h4:2380"], as_voter=False)
+    assert plan.is_ready
+    assert [check.name for check in plan.checks if not check.is_met] == ["voters-up"]
+
+
 def test_adding_a_second_learner_is_allowed_with_a_warning() -> None:
     found = health(member(1), member(2, learner=True))
     plan = plan_add(found, [], ["http://h3:2380"], as_voter=False)
@@ -122,7 +129,7 @@ def test_unresponsive_leader_is_treated_as_failed() -> None:
         plan_remove(found, row(found, 1)),
         plan_add(found, [], ["http://h4:2380"], as_voter=False),
     ):
-        assert [check.name for check in plan.checks if not check.is_met] == ["leader-is-up"]
+        assert "leader-is-up" in [check.name for check in plan.checks if not check.is_met]
         assert plan.is_ready, (
             "that the console cannot reach it need not mean that the others cannot"
         )
