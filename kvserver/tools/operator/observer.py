@@ -226,11 +226,15 @@ class ClusterObserver:
     ) -> Mapping[str, int]:
         assert self.members is not None
         used = {i.name for i in found if i.has_data and not i.is_retired}
-        voters = [m for m in members if m.name in used and not (m.is_learner or m.is_corrupt)]
+        voters = [m for m in members if m.name in used and not m.is_learner]
+        # A CORRUPT alarm makes all pods unready, and asks for a new comparison, as a restart does.
+        alarmed = [member.name for member in members if member.is_corrupt]
         containers = {
-            member.name: " ".join(each.containerID or "" for each in pod.status.containerStatuses)
-            for member in voters
-            if member.leader and (pod := pods.get(member.name)) and is_ready(pod)
+            m.name: " ".join(
+                [*alarmed, *(c.containerID or "" for c in pod.status.containerStatuses or ())]
+            )
+            for m in voters
+            if m.is_healthy and (pod := pods.get(m.name)) and (alarmed or is_ready(pod))
         }
         read = partial(self.members.hashes, containers)
         known = {m.name: last[m.name] for m in voters if m.name in last}

@@ -522,6 +522,11 @@ def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     if len(staying) < quorum(len(state.voters) - 1) or not others:
         text = f"{member.name} stays ({reason}): without it there would be no quorum"
         return Wait(text, True)
+    # A leader with wrong data blames an intact member, and would give that data to its successor.
+    witnesses = {m.name for m in others if not loss(state, m)}
+    if member.is_corrupt and not is_gone and len(witnesses) > 1 and witnesses - state.equal_members:
+        text = f"{member.name} stays ({reason}) until the others' data is found equal"
+        return Wait(f"{text}, or its PersistentVolumeClaim gets the label {RETIRED}=true", True)
     if member.id == state.leader:
         return MoveLeader(others[0].id, others[0].name)
     return RemoveMember(member.name, member.id, reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,6 +27,7 @@ from kvserver.tools.operator.manifests import (
 )
 from kvserver.tools.operator.members import Report
 from kvserver.tools.operator.observer import ClusterObserver
+from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import SEVERAL_IMAGES, Member
 from tests.tools.operator.fake_api import FakeApi
@@ -366,3 +368,37 @@ def test_learner_whose_pod_is_rejected_is_removed_when_the_cluster_is_made_small
     monkeypatch.setattr(reconciler.Reconciler, "_change_members", lambda *a: sent.append(a[-1]))
     api.reconcile_cluster("c")
     assert sent == [steps.RemoveMember("c-b", 2, "the cluster was made smaller")]
+
+
+@pytest.mark.parametrize(
+    ("before", "during", "is_replaced"),
+    [("777", "787", True), ("777", "877", False), ("777", "", False), ("787", "787", False)],
+    ids=["named-member-differs", "leader-differs", "comparison-fails", "split-was-known"],
+)
+def test_member_that_an_alarm_names_is_replaced_only_if_the_others_agree(
+    before: str, during: str, is_replaced: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api = with_outdated_pods(replaceAfterSeconds=0)
+    spec = ClusterSpec.parse(api.stored["EtcdCluster", "c"], "tools")
+    observer = ClusterObserver(api.objects, SystemClock())
+    members = tuple(replace(member, status=LEADING) for member in SILENT.members)
+    healthy = diagnose(replace(SILENT, members=members))
+
+    def observe(health: Any, digits: str, last: Any) -> Any:
+        hashes = dict(zip(api.names("Pod"), map(int, digits), strict=False))
+        for name in api.names("Pod"):
+            ready = {"type": "Ready", "status": str(not health.alarms)}
+            api.stored["Pod", name]["status"] = {"conditions": [ready], "containerStatuses": []}
+        report = Report(health, 1, has_auth=False)
+        monkeypatch.setattr(observer, "_diagnose", lambda *_: (health, report, ""))
+        observer.members = SimpleNamespace(
+            hashes=lambda names: {name: hashes[name] for name in names if hashes},
+            lacks_write=lambda *_: False,
+        )
+        return observer.observe(spec, last).state
+
+    known = observe(healthy, before, {}).hashes
+    last = {"members": [{"name": name, "hash": found} for name, found in known.items()]}
+    alarmed = replace(healthy, alarms=(SimpleNamespace(kind="CORRUPT", member_id=2),))
+    step = plan(observe(alarmed, during, last))
+    assert type(step) is (steps.RemoveMember if is_replaced else steps.Wait)

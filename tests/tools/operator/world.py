@@ -320,6 +320,7 @@ class World:
             members=members,
             known_voters=frozenset(name for name, is_learner in known.items() if not is_learner),
             leader=self.observed.leader,
+            equal_members=frozenset(asked),
             problem="No response" if running else "No quorum",
             outage=status.outage,
             replace_after_seconds=REPLACE_AFTER_SECONDS,
