@@ -20,6 +20,9 @@ CONNECTION_BYTES = 64 * 1024
 VIEW_BYTES = MIB
 """A thread, its database connection and a typical response."""
 
+WEBSOCKET_BYTES = 64 * 1024
+"""A WebSocket's protocol and handler, which can outlast the connection."""
+
 HEAD_EXPANSION = 40
 """The memory per byte of a URL or header after parsing. Many short cookies need this much."""
 
@@ -61,6 +64,11 @@ class Connection(HTTPChannel):
     """The additional memory of that request once it has started."""
 
     _handler: asyncio.Task[None] | None = None
+    _websocket: Any = None
+    """The protocol after an upgrade. This connection passes the transport's events on to it."""
+
+    _websocket_input_bytes = 0
+    """The bytes received since the WebSocket's handler last had no input left to read."""
 
     @property
     def _budget(self) -> MemoryBudget:
@@ -72,9 +80,11 @@ class Connection(HTTPChannel):
         self._report()
 
     def dataReceived(self, data: bytes) -> None:
-        if not self._is_refused:
+        if self._websocket is not None:
+            self._pass_to_websocket(data)
+        elif not self._is_refused:
             super().dataReceived(data)  # type: ignore[no-untyped-call]
-            self._report()
+        self._report()
 
     def lineReceived(self, line: bytes) -> None:
         if line.startswith((b" ", b"\t")):  # obsolete line folding takes quadratic time
@@ -99,8 +109,9 @@ class Connection(HTTPChannel):
     def start_request(self) -> None:
         request, budget = self.requests[0], self._budget
         request.start()
-        if self._is_websocket:
-            request, self._view_bytes = self.transport.protocol, 0
+        if self.transport.protocol is not self:  # daphne has upgraded the connection
+            self._websocket, self.transport.protocol = self.transport.protocol, self
+            request, self._view_bytes = self._websocket, WEBSOCKET_BYTES
         self._handler = self.factory.server.handler_of(request)
         if self._handler is not None:
             self._handler.add_done_callback(lambda handler: budget.set_running(handler, 0))
@@ -118,10 +129,6 @@ class Connection(HTTPChannel):
         super().resumeProducing()  # type: ignore[no-untyped-call]
         self._report()
 
-    def stopProducing(self) -> None:
-        self._close()  # `connectionLost` isn't called for a WebSocket
-        super().stopProducing()  # type: ignore[no-untyped-call]
-
     def requestDone(self, request: Any) -> None:
         self._end_request()
         super().requestDone(request)  # type: ignore[no-untyped-call]
@@ -129,7 +136,10 @@ class Connection(HTTPChannel):
 
     def connectionLost(self, reason: Any = None) -> None:
         self._close()
-        super().connectionLost(reason)  # type: ignore[no-untyped-call]
+        if self._websocket is not None:
+            self._websocket.connectionLost(reason)
+        else:
+            super().connectionLost(reason)  # type: ignore[no-untyped-call]
 
     def lineLengthExceeded(self, line: bytes) -> None:
         # Closing with unread data would reset the connection before the response is read.
@@ -144,12 +154,15 @@ class Connection(HTTPChannel):
             return is_repeated or len(value) > CONTENT_TYPE_BYTES_MAX
         return len(name) > HEADER_NAME_BYTES_MAX
 
-    @property
-    def _is_websocket(self) -> bool:
-        return self.transport.protocol is not self
+    def _pass_to_websocket(self, data: bytes) -> None:
+        messages = getattr(self._websocket, "application_queue", None)  # None if rejected
+        if messages is not None and messages.empty() and not self._websocket.data:
+            self._websocket_input_bytes = 0
+        self._websocket_input_bytes += len(data)
+        self._websocket.dataReceived(data)
 
     def _input_bytes(self) -> int:
-        unparsed = len(self._buffer) + sum(map(len, self._dataBuffer))
+        unparsed = len(self._buffer) + sum(map(len, self._dataBuffer)) + self._websocket_input_bytes
         return HEAD_EXPANSION * (self._receivedHeaderSize + unparsed)
 
     def _report(self) -> None:
@@ -159,7 +172,7 @@ class Connection(HTTPChannel):
         held = CONNECTION_BYTES + self._input_bytes() + unsent
         if self._handler is None:
             held += self._request_bytes
-        elif self._is_websocket or (self._waitingForTransport and self.requests[0].startedWriting):
+        elif self._websocket or (self._waitingForTransport and self.requests[0].startedWriting):
             # The client decides how long this handler lasts, so it must not make others wait.
             held += self._request_bytes + self._view_bytes
             self._budget.set_running(self._handler, 0)
@@ -180,6 +193,7 @@ class Connection(HTTPChannel):
     def _close(self) -> None:
         if not self._is_closed:
             self._is_closed = True
+            self._request_bytes += self._websocket_input_bytes  # the handler still has to read it
             self._end_request()
             self._budget.forget(self)
             self._budget.add_garbage(self._input_bytes())

@@ -264,3 +264,22 @@ def test_abandoned_slow_requests_make_further_ones_wait(served: ServeProcess) ->
             client.sendall(b"GET /healthz HTTP/1.1\r\n%b\r\n" % LARGE_HEADERS)
             database.rollback()
             assert client.recv(65536).split()[1] == b"200"
+
+
+@pytest.mark.parametrize("version", [13, 99], ids=["accepted", "rejected"])
+def test_closed_websockets_leave_the_memory_budget(served: ServeProcess, version: int) -> None:
+    handshake = (
+        b"GET /ws/none HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        b"Sec-WebSocket-Key: %b==\r\nSec-WebSocket-Version: %d\r\nX: %b\r\n\r\n"
+    ) % (b"A" * 22, version, b"a" * 100_000)
+    address = ("127.0.0.1", served.console_port)
+    for _ in range(50):
+        with socket.create_connection(address, timeout=60) as client, suppress(ConnectionError):
+            client.sendall(handshake)
+            if client.recv(65536).startswith(b"HTTP/1.1 101"):
+                client.sendall(b"\x88\x80\0\0\0\0")  # a close frame
+            while client.recv(65536):
+                pass
+    with socket.create_connection(address, timeout=60) as client:
+        client.sendall(b"GET /healthz HTTP/1.1\r\n%b\r\n" % LARGE_HEADERS)
+        assert client.recv(65536).startswith(b"HTTP/1.1 200")
