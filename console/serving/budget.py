@@ -3,7 +3,8 @@
 Memory is counted in one of two ways. If closing a connection would free it, it is *held* by that
 connection, and the largest holder is closed at the limit. Rejecting new connections instead would
 let one client lock out all others. A view can't be stopped, so its memory is *running* until it
-ends, even if its client has left, and further requests wait at the limit.
+ends, even if its client has left, and further requests wait at the limit. One large request may
+run outside the limit, or a stream of small ones would keep an upload waiting forever.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from typing import Generic, Protocol, TypeVar
 
 BYTES_MAX = 192 * 2**20
 """The limit for each of held memory, running memory and garbage. The largest request must fit."""
+
+LARGE_REQUEST_BYTES = 8 * 2**20
 
 Owner = TypeVar("Owner")
 
@@ -47,7 +50,7 @@ class MemoryBudget:
 
     def __init__(self, waiting_max: int) -> None:
         self._waiting_max = waiting_max
-        self._waiting: dict[Holder, None] = {}  # the least recently active comes first
+        self._waiting: Sizes[Holder] = Sizes()
         self._queued: dict[Holder, int] = {}
         self._held: Sizes[Holder] = Sizes()
         self._running: Sizes[Hashable] = Sizes()
@@ -56,13 +59,13 @@ class MemoryBudget:
 
     def set_held(self, holder: Holder, size_bytes: int, *, is_waiting: bool) -> None:
         self._held.set(holder, size_bytes)
-        self._waiting.pop(holder, None)
-        if is_waiting:
-            self._waiting[holder] = None
-        if len(self._waiting) > self._waiting_max:
-            next(iter(self._waiting)).abort()
+        self._waiting.set(holder, size_bytes if is_waiting else 0)
+        if len(self._waiting.by_owner) > self._waiting_max:
+            next(iter(self._waiting.by_owner)).abort()
         while self._held.total_bytes > BYTES_MAX:
-            max(self._held.by_owner, key=self._held.by_owner.__getitem__).abort()
+            # Many small unfinished requests must not displace every larger response.
+            group = self._waiting if self._waiting.total_bytes > BYTES_MAX // 2 else self._held
+            max(group.by_owner, key=group.by_owner.__getitem__).abort()
 
     def set_running(self, handler: Hashable, size_bytes: int) -> None:
         self._running.set(handler, size_bytes)
@@ -76,7 +79,7 @@ class MemoryBudget:
 
     def forget(self, holder: Holder) -> None:
         self._held.set(holder, 0)
-        self._waiting.pop(holder, None)
+        self._waiting.set(holder, 0)
         self._queued.pop(holder, None)
 
     def add_garbage(self, size_bytes: int) -> None:
@@ -94,7 +97,12 @@ class MemoryBudget:
 
     def _start_queued(self) -> None:
         self._is_start_scheduled = False
+        largest_bytes = max(self._running.by_owner.values(), default=0)
         for holder, size_bytes in list(self._queued.items()):
-            if holder in self._queued and self._running.total_bytes + size_bytes <= BYTES_MAX:
+            counted_bytes = self._running.total_bytes + size_bytes
+            if (exempt_bytes := max(largest_bytes, size_bytes)) >= LARGE_REQUEST_BYTES:
+                counted_bytes -= exempt_bytes
+            if holder in self._queued and counted_bytes <= BYTES_MAX:
+                largest_bytes = exempt_bytes
                 del self._queued[holder]
                 holder.start_request()
