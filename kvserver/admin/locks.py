@@ -37,7 +37,7 @@ class Participant:
 
     @property
     def lease_hex(self) -> str:
-        return f"{self.lease & 0xFFFF_FFFF_FFFF_FFFF:x}"
+        return f"{self.lease:x}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +74,9 @@ def find_locks(client: Client, prefix: bytes, seconds: float) -> list[HeldLock]:
 
 def lock_name(key: bytes, lease: int) -> bytes:
     """The name of the lock that this key belongs to; empty if the key doesn't belong to a lock."""
-    suffix = b"/%x" % (lease & 0xFFFF_FFFF_FFFF_FFFF)
-    return key.removesuffix(suffix) if lease and key.endswith(suffix) else b""
+    name, _, suffix = key.rpartition(b"/")
+    # Go writes a negative ID with a sign, Java and Rust in two's complement.
+    return name if lease and suffix in (b"%x" % lease, b"%x" % (lease % 2**64)) else b""
 
 
 def _leased_keys(client: Client) -> Iterator[kv_pb2.KeyValue]:

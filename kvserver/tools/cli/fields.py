@@ -24,7 +24,7 @@ def _id(number: int, is_hex: bool) -> str:
 
 
 def lease_text(number: int, is_hex: bool = True) -> str:
-    return f"{number & (2**64 - 1):016x}" if is_hex else str(number)
+    return f"{number:016x}" if is_hex else str(number)
 
 
 def key_fields(kv: kv_pb2.KeyValue, is_hex: bool, prefix: str = "") -> Iterator[str]:

@@ -131,6 +131,16 @@ def test_lock_that_is_interrupted_before_its_program_starts_fails(kvctl: Run, mo
     assert (result.code, result.err) == (1, "Error: context canceled\n")
 
 
+def test_negative_lease_is_listed_with_its_sign(server: ServerProcess, done: Done) -> None:
+    with Client(server.client_url) as client:
+        client.grant_lease(600, lease=-77)
+        client.put("signed/-4d", "", lease=-77)
+    locks, leases = done("locks"), done("lease", "list")
+    done("lease", "revoke", "--", "-00000000000004d")
+    assert "held by lease -4d" in locks
+    assert "-00000000000004d" in leases
+
+
 def test_locks_command_shows_holder_and_waiters(server: ServerProcess, done: Done) -> None:
     def wait_for_lock() -> None:
         with client.lock("locks/a", ttl_seconds=60):
