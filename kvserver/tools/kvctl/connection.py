@@ -242,6 +242,8 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
 def endpoint_texts(settings: CtlSettings) -> list[str]:
     """Return the endpoints from DNS if discovery is enabled, otherwise from the command line."""
     if not settings.discovery_srv:
+        if not settings.endpoints:
+            raise CommandFailed("a cluster needs at least one endpoint")
         return list(settings.endpoints)
     from kvserver.discovery.srv import SystemDns, client_endpoints  # a slow import
 

@@ -214,10 +214,11 @@ def undelete(
 ) -> None:
     expect_count(arguments, 1, "undelete needs one key")
     connection = Connection(settings)
+    # The deleted values are from the revision before, so a compaction of that one matters too.
     events, compacted = read_changes(
-        connection, arguments, is_prefix=prefix, start=max(since_rev, 1)
+        connection, arguments, is_prefix=prefix, start=max(since_rev - 1, 1)
     )
-    newest = {event.kv.key: event for event in events}
+    newest = {event.kv.key: event for event in events if event.kv.mod_revision >= since_rev}
     lost = [
         event for event in newest.values() if event.type == DELETE and event.HasField("prev_kv")
     ]

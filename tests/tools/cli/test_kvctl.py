@@ -388,6 +388,22 @@ def test_undelete_of_a_prefix_names_the_compaction(kvctl: Run, done: Done) -> No
     assert "are compacted" in kvctl("undelete", "--prefix", "--yes", "partly/").err
 
 
+def test_undelete_since_the_compacted_revision_warns(kvctl: Run, done: Done) -> None:
+    for key in "abcd":
+        done("put", f"edge/{key}", "v")
+    first = revision(done) + 1
+    for key in "abcd":
+        done("del", f"edge/{key}")
+    done("compaction", str(first))
+    undelete = partial(kvctl, "undelete", "--prefix", "--yes", "edge/")
+    assert "restored 1 key" in undelete(f"--since-rev={first + 3}").out
+    assert "are compacted" in undelete(f"--since-rev={first}").err
+
+
+def test_defrag_without_endpoints_fails() -> None:
+    assert call("--endpoints=", "defrag").code == 1
+
+
 def test_password_is_asked_for_once(done: Done, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = ["secret"]
     monkeypatch.setattr("click.prompt", lambda *_, **__: answers.pop())
