@@ -4,6 +4,7 @@ It reads them with the server's functions, so that the two reject the same direc
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 
@@ -87,6 +88,8 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
     log, fs, layout = None, RealFileSystem(), data_directory(path, wal_dir)
     is_directory = fs.is_dir(path)
     if is_directory:
+        if "member" not in os.listdir(path):
+            raise CommandFailed(f"{path!r} isn't a member's data directory")
         try:
             log = _read_log(fs, layout)
             print(f"log: {len(log.contents.entries)} entries, up to index {log.last_index}")

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 from kvserver.errors import FatalError
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.file_reader import FileReader, open_file
-from kvserver.storage.bbolt.digest import open_snapshot_file
+from kvserver.storage.bbolt.digest import SnapshotFile, open_snapshot_file
 from kvserver.storage.bbolt.format import BRANCH, LEAF, ImageError
 from kvserver.storage.bbolt.reader import Bucket, Image
 from kvserver.storage.datadir import (
@@ -91,19 +91,33 @@ def database_path(path: str) -> str:
 @contextmanager
 def open_database(path: str) -> Iterator[Database]:
     """Open a database file, a snapshot or the database of a data directory. Raises CommandFailed
-    for a file of another kind."""
+    for a file of another kind, or a snapshot with a wrong digest."""
     path = database_path(path)
     os.stat(path)  # reports a missing file
     head = read_or_empty(RealFileSystem(), path, BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))
     if head[BBOLT_MAGIC_OFFSET:] == BBOLT_MAGIC:
         try:
             with open_snapshot_file(path) as snapshot:
+                _refuse_wrong_digest(snapshot)
                 yield BboltDatabase(path, snapshot.image)
         except ImageError as error:
             raise CommandFailed(f"{path}: {error}") from None
         return
     with open_file(path) as reader:
         yield LmdbDatabase(path, reader)
+
+
+def _refuse_wrong_digest(file: SnapshotFile) -> None:
+    # etcd can run on a snapshot that was copied into its directory, and leaves the old digest.
+    if not file.has_digest or os.path.abspath(file.path).endswith("/snap/db"):
+        return
+    try:
+        file.verify_digest()
+    except ImageError:
+        raise ImageError(
+            "the snapshot is damaged: its SHA-256 doesn't match. To read it anyway, restore it "
+            "with --skip-hash-check"
+        ) from None
 
 
 class BboltDatabase:

@@ -215,7 +215,7 @@ ENTRY_TYPES = ("ConfigChange", "Normal", "Request", "InternalRaftRequest", *REQU
     help="a program that gets the data of each entry as a line in hexadecimal, and answers with "
     "STATUS|TEXT",
 )
-@Switch.option("--raw", help="print every record as it is")
+@Switch.option("--raw", help="print every record as it is, including password hashes and tokens")
 def dump_logs(
     arguments: tuple[str, ...],
     wal_dir: str,
@@ -335,7 +335,7 @@ def _conf_text(entry: Entry) -> str:
 
 
 def _request_text(request: internal_pb2.InternalRaftRequest) -> str:
-    """Format a request without passwords or their hashes. The header comes first, as in etcd."""
+    """Format a request without passwords, hashes or tokens. The header comes first, as in etcd."""
     for secret in (request.authenticate, request.auth_user_add, request.auth_user_change_password):
         _without_passwords(secret)
     header = internal_pb2.InternalRaftRequest(header=request.header)
@@ -346,7 +346,7 @@ def _request_text(request: internal_pb2.InternalRaftRequest) -> str:
 
 def _without_passwords(message: Any) -> None:
     for field, _ in message.ListFields():
-        if "password" in field.name.lower():
+        if "password" in field.name.lower() or field.name == "simple_token":
             message.ClearField(field.name)
 
 

@@ -1,0 +1,39 @@
+"""What `kvutl` refuses to read or print. tests/compat compares its output with etcd's tools."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from kvserver.proto import internal_pb2
+from kvserver.tools.kvutl.dump import _request_text
+from kvserver.tools.kvutl.main import run
+from tests.tools.cli.calling import call
+
+kvutl = partial(call, program=run)
+
+
+def test_snapshot_with_a_changed_value_is_refused(done: Callable[..., str], tmp_path: Path) -> None:
+    file = tmp_path / "backup.db"
+    done("put", "k", "intact")
+    done("snapshot", "save", str(file))
+    assert kvutl("check", str(file)).code == 0
+    file.write_bytes(file.read_bytes().replace(b"intact", b"broken"))
+    for words in ["check"], ["kubernetes", "extract", "--key=k", "--raw"]:
+        result = kvutl(*words, str(file))
+        assert result.code == 1
+        assert "the snapshot is damaged" in result.out + result.err
+
+    (tmp_path / "snap").mkdir()
+    assert kvutl("check", str(file.rename(tmp_path / "snap/db"))).code == 0
+
+
+def test_check_of_another_directory_reports_no_damage(tmp_path: Path) -> None:
+    result = kvutl("check", str(tmp_path))
+    assert (result.code, result.out) == (1, "")
+
+
+def test_dumped_request_has_no_token() -> None:
+    request = internal_pb2.InternalRaftRequest(authenticate={"name": "u", "simple_token": "secret"})
+    assert "secret" not in _request_text(request)
