@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from kvserver.client import Client
-from kvserver.client.waiting import monotonic
+from kvserver.client.waiting import SECONDS_MAX, monotonic
 from kvserver.platform.durations import format_duration
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -108,13 +108,17 @@ def disarm_all(client: Client) -> rpc_pb2.AlarmResponse:
     help="Give the free space of each endpoint's database back to the file system.",
 )
 def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+    # An etcd member continues after a timeout and serves no requests meanwhile, so starting on
+    # the next one would stop the cluster.
+    seconds = settings.command_timeout if "command_timeout" in settings.given else SECONDS_MAX
     has_failed = False
     for text in member_endpoints(settings):
         connection = Connection(settings, [text], signs_in=False)
         start = monotonic()
         try:
             with call_errors():
-                connection.client.defragment()
+                connection.client.status()  # a member that is down fails within the usual timeout
+                connection.client.with_options(timeout_seconds=seconds).defragment()
         except CommandFailed as failure:
             has_failed = True
             print(

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.client import Client
 from kvserver.client.transport import Transport
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed
@@ -443,6 +444,18 @@ def test_password_on_standard_input_is_not_cut_at_a_space(kvctl: Run) -> None:
 def test_edit_leaves_an_interrupt_to_the_editor(done: Done, editor: Callable[[str], str]) -> None:
     done("edit", "interrupted", EDITOR=editor("kill -INT $PPID; echo new >$1"))
     assert done("get", "interrupted", "--print-value-only") == "new\n"
+
+
+def test_defrag_waits_for_a_member_unless_a_timeout_is_given(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts = []
+    monkeypatch.setattr(
+        Client, "defragment", lambda client: timeouts.append(client._async._seconds)
+    )
+    call(f"--endpoints={server.client_url}", "defrag")
+    call(f"--endpoints={server.client_url}", "defrag", "--command-timeout=60s")
+    assert timeouts[0] > 3600 and timeouts[1] == 60
 
 
 def test_defrag_with_a_user_continues_after_a_member_that_is_down(server: ServerProcess) -> None:
