@@ -17,7 +17,6 @@ from django.utils.timezone import now
 
 from console import config
 from console.cluster_api import ClusterError, Denied, OutcomeUnknown, SignInRejected, Writer
-from console.commands.command import Command
 from console.commands.etcdctl import Etcdctl
 from console.domain.values import masking
 from console.models import Account, AuditRow, Cluster
@@ -101,9 +100,7 @@ def start_row(
     """Save and return an audit log row for a write that is about to be sent to a cluster. Its
     outcome is `sent` until the caller stores the real one."""
     row = _row(request, action, target, getattr(request, "cluster", None))
-    # Values aren't stored, because readers of the audit may not have access to the cluster, and a
-    # deleted value should be gone. The value is in the key's history, at `revision_after`.
-    row.command = command.without_values if isinstance(command, Command) else command
+    row.command = command
     row.revision_before = revision_before
     row.save()
     return row

@@ -1,2 +1,1 @@
-"""Builds the etcdctl, Python and curl commands that the console shows as equivalents of its
-actions."""
+"""Builds equivalent commands: of reads for the pages, and of writes for the audit log."""

@@ -1,7 +1,6 @@
-"""Formats a console action as an equivalent etcdctl command, Python code and curl command.
+"""Formats a read as an equivalent etcdctl command, Python code and curl command.
 
-The Python code and the curl command call the JSON gateway. A command never contains a placeholder,
-because the cluster would store it as the value or the password."""
+The Python code and the curl command call the JSON gateway."""
 
 from __future__ import annotations
 
@@ -12,7 +11,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvserver.client.key_ranges import KeyRange
-from kvserver.client.txn import COMPARE_FIELDS, Compare, Delete, Operation, Put, Txn
 
 Body = dict[str, Any]
 """The fields of a JSON gateway request, with 64-bit numbers as strings and bytes not yet
@@ -33,27 +31,13 @@ class Command(str):
     calls: tuple[Call, ...]
     endpoint: str
     user: str
-    without_values: str
-    """The command text that is safe to store. If it had values, it is a comment with sizes."""
 
     def __new__(
-        cls,
-        text: str,
-        calls: Sequence[Call] = (),
-        endpoint: str = "",
-        user: str = "",
-        without_values: str = "",
+        cls, text: str, calls: Sequence[Call] = (), endpoint: str = "", user: str = ""
     ) -> Command:
         command = super().__new__(cls, text)
-        command.without_values = without_values or text
         command.calls, command.endpoint, command.user = tuple(calls), endpoint, user
         return command
-
-    def under(self, comment: str) -> Command:
-        """Return this command with a comment line above it."""
-        texts = (f"# {comment}\n{text}" for text in (self, self.without_values))
-        text, without_values = texts
-        return Command(text, self.calls, self.endpoint, self.user, without_values)
 
     @property
     def curl(self) -> str:
@@ -94,7 +78,7 @@ def _jsonable(value: Any) -> Any:
         return base64.b64encode(value).decode()
     if isinstance(value, dict):
         return {name: _jsonable(item) for name, item in value.items()}
-    return [_jsonable(item) for item in value] if isinstance(value, list) else value
+    return value
 
 
 def _python(value: Any) -> str:
@@ -102,8 +86,6 @@ def _python(value: Any) -> str:
         return f"b64({value!r})"
     if isinstance(value, dict):
         return "{" + ", ".join(f"{n!r}: {_python(v)}" for n, v in value.items()) + "}"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(_python, value)) + "]"
     return repr(value)
 
 
@@ -130,39 +112,4 @@ def _set_fields(**fields: bytes | int) -> Body:
     """Return the given request fields, except those that have their default value."""
     return {
         name: str(value) if type(value) is int else value for name, value in fields.items() if value
-    }
-
-
-def txn_call(txn: Txn) -> Call:
-    body: Body = {"compare": [_compare(guard) for guard in txn.guards]} if txn.guards else {}
-    body["success"] = [_operation(operation) for operation in txn.then]
-    if txn.otherwise:
-        body["failure"] = [_operation(operation) for operation in txn.otherwise]
-    return Call("/v3/kv/txn", body)
-
-
-SIGNS = {"=": "EQUAL", "!=": "NOT_EQUAL", ">": "GREATER", "<": "LESS"}
-
-
-def _compare(guard: Compare) -> Body:
-    field = COMPARE_FIELDS.get(guard.target, guard.target)
-    operand = guard.given
-    given = operand if isinstance(operand, bytes) else str(operand)
-    body: Body = {"key": guard.key, "target": guard.target.upper(), "result": SIGNS[guard.sign]}
-    body[field] = given
-    return body | _set_fields(range_end=guard.end)
-
-
-def _operation(operation: Operation) -> Body:
-    if isinstance(operation, Put):
-        body: Body = {"key": operation.key, "value": operation.value}
-        return {
-            "request_put": body
-            | _set_fields(lease=operation.lease, ignore_lease=operation.keeps_lease)
-        }
-    body = {"key": operation.key} | _set_fields(range_end=operation.end)
-    if isinstance(operation, Delete):
-        return {"request_delete_range": body}
-    return {
-        "request_range": body | _set_fields(limit=operation.limit, keys_only=operation.keys_only)
     }

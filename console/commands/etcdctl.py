@@ -7,7 +7,7 @@ becomes a plain shell command."""
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from textwrap import indent
 
@@ -16,11 +16,9 @@ from console.commands.command import (
     Call,
     Command,
     range_call,
-    txn_call,
     watch_call,
 )
 from console.domain.byte_text import is_plain, show
-from console.domain.values.masking import is_masked
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
 from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Txn, unchanged
 
@@ -29,48 +27,20 @@ BARE = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
 GO_ESCAPES = re.compile(r'\\\\|\\x0a|\\x09|"')
 GO_NAMES = {"\\\\": "\\\\", r"\x0a": r"\n", r"\x09": r"\t", '"': r"\""}
 NO_SHELL_WORD = "# no etcdctl equivalent: a command line cannot contain a NUL byte"
-VALUE_BYTES_MAX = 4096
-LONG_VALUE = f"# no command: a value is longer than {VALUE_BYTES_MAX} bytes"
-HIDDEN_VALUE = "# no command: a value contains a hidden secret"
 
 ROUTES = {
-    "auth disable": ("auth/disable",),
-    "auth enable": ("auth/enable",),
-    "compaction": ("kv/compaction", "revision"),
-    "defrag": ("maintenance/defragment",),
     "endpoint hashkv": ("maintenance/hash",),
     "endpoint status": ("maintenance/status",),
-    "lease grant": ("lease/grant", "TTL"),
-    "lease keep-alive": ("lease/keepalive", "ID"),
     "lease list": ("lease/leases",),
-    "lease revoke": ("lease/revoke", "ID"),
     "lease timetolive": ("lease/timetolive", "ID"),
-    "member add": ("cluster/member/add",),
     "member list": ("cluster/member/list",),
-    "member promote": ("cluster/member/promote", "ID"),
-    "member remove": ("cluster/member/remove", "ID"),
-    "move-leader": ("maintenance/transfer-leadership", "targetID"),
-    "role add": ("auth/role/add", "name"),
-    "role delete": ("auth/role/delete", "role"),
     "role get": ("auth/role/get", "role"),
-    "role grant-permission": ("auth/role/grant", "name"),
     "role list": ("auth/role/list",),
-    "role revoke-permission": ("auth/role/revoke", "role"),
-    "user add": ("auth/user/add", "name"),
-    "user delete": ("auth/user/delete", "name"),
     "user get": ("auth/user/get", "name"),
-    "user grant-role": ("auth/user/grant", "user", "role"),
     "user list": ("auth/user/list",),
-    "user revoke-role": ("auth/user/revoke", "name", "role"),
 }
-"""Maps each etcdctl subcommand to its JSON gateway path and to the request fields that its
+"""Maps each reading subcommand to its JSON gateway path and to the request fields that its
 positional arguments fill."""
-FLAG_FIELDS = {
-    "keys": "keys",
-    "physical": "physical",
-    "learner": "isLearner",
-    "peer_urls": "peerURLs",
-}
 Flag = bool | str | list[str]
 
 
@@ -85,11 +55,9 @@ class Etcdctl:
     endpoints: tuple[str, ...]
     user: str = ""
 
-    def line(
-        self, name: str, *operands: str | bytes | int, body: Body | None = None, **flags: Flag
-    ) -> Command:
-        """Build the etcdctl subcommand `name` and the equivalent JSON gateway call. Integer
-        arguments are lease or member IDs. `body` has additional fields for the gateway request."""
+    def line(self, name: str, *operands: str | bytes | int, **flags: Flag) -> Command:
+        """Build the etcdctl subcommand `name` and, for a read, the JSON gateway call. Integer
+        arguments are lease or member IDs."""
         texts = [f"{operand:x}" if isinstance(operand, int) else operand for operand in operands]
         data = [text.encode() if isinstance(text, str) else text for text in texts]
         if any(b"\0" in word for word in data):
@@ -103,8 +71,9 @@ class Etcdctl:
             return self._words([name, *words])
         path, *fields = ROUTES[name]
         request: Body = dict(zip(fields, map(str, operands), strict=False))
-        request |= {FLAG_FIELDS[flag]: flags[flag] for flag in flags if flag in FLAG_FIELDS}
-        return self._words([name, *words], Call(f"/v3/{path}", request | (body or {})))
+        if "keys" in flags:
+            request["keys"] = True
+        return self._words([name, *words], Call(f"/v3/{path}", request))
 
     def _start(self) -> str:
         start = ["etcdctl", f"--endpoints={','.join(self.endpoints)}"]
@@ -112,14 +81,11 @@ class Etcdctl:
             start.append(f"--user={shell_word(self.user.encode())}")
         return " ".join(start)
 
-    def _command(self, text: str, calls: Sequence[Call], without_values: str = "") -> Command:
+    def _words(self, words: Sequence[str], *calls: Call) -> Command:
         endpoint = next(iter(self.endpoints), "")
         if "://" not in endpoint:
             endpoint = f"http://{endpoint}"
-        return Command(text, calls, endpoint, self.user, without_values)
-
-    def _words(self, words: Sequence[str], *calls: Call) -> Command:
-        return self._command(" ".join([self._start(), *words]), calls)
+        return Command(" ".join([self._start(), *words]), calls, endpoint, self.user)
 
     def at(self, endpoint: str) -> Etcdctl:
         """Return a builder for commands to this endpoint only."""
@@ -147,54 +113,37 @@ class Etcdctl:
         return self._words([f"txn <<'END'\n\n{line}\n\n\nEND"], call)
 
     def watch(self, keys: KeyRange, revision: int = 0) -> Command:
-        """Build a watch command. A range with NUL bytes can't be a shell argument, so it is passed
-        to `etcdctl watch -i` on standard input."""
+        """Build a watch command. A range without an end has NUL as its bound."""
         call = watch_call(keys, revision)
         rev = [f"--rev={revision}"] if revision else []
         if keys.is_everything:  # etcdctl treats "" as the lowest key
             return self._words(["watch", *rev, "--prev-kv", "--prefix", "''"], call)
         flags = [*rev, "--prev-kv"]
-        if not keys.has_end:
-            flags.append("--from-key")
-        bounds = [keys.start, keys.end] if keys.has_end and keys.range_end else [keys.start]
+        bounds = [keys.start, keys.range_end] if keys.range_end else [keys.start]
         if any(b"\0" in bound for bound in bounds):
-            words = " ".join(["watch", *flags, *map(go_string, bounds)])
-            return self._words([f"watch -i <<'END'\n{words}\nEND"], call)
+            return Command(NO_SHELL_WORD)
         return self._words(["watch", *flags, *_dashes(*bounds), *map(shell_word, bounds)], call)
 
-    def put(
-        self, key: bytes, value: bytes, *, base: int, lease: int = 0, keeps_lease: bool = False
-    ) -> Command:
-        return self.txn(Txn((unchanged(key, base),), (Put(key, value, lease, keeps_lease),)))
+    def guarded(self, write: Put | Delete, base: int) -> str:
+        return self.txn(Txn((unchanged(write.key, base),), (write,)))
 
-    def delete(self, key: bytes, *, base: int) -> Command:
-        return self.txn(Txn((unchanged(key, base),), (Delete(key),)))
+    def txn(self, txn: Txn) -> str:
+        """Describe a transaction for the audit log, as a comment that can't be run.
 
-    def txn(self, txn: Txn) -> Command:
-        """Build a txn command. Compares that etcdctl can't express are replaced by a comment."""
-        values = [(one.key, one.given) for one in txn.guards if isinstance(one.given, bytes)]
-        values += [(op.key, op.value) for op in (*txn.then, *txn.otherwise) if isinstance(op, Put)]
-        without_values = indent(self._txn(txn, _size), "# ") if values else ""
-        if any(len(value) > VALUE_BYTES_MAX for _, value in values):
-            return self._command(LONG_VALUE, [], without_values)
-        if any(is_masked(key, value) for key, value in values):
-            return self._command(HIDDEN_VALUE, [], without_values)
-        return self._command(self._txn(txn, go_string), [txn_call(txn)], without_values)
-
-    def _txn(self, txn: Txn, value: Callable[[bytes], str]) -> str:
+        It has sizes instead of values, because readers of the audit log may not have access to the
+        cluster, and a deleted value should be gone."""
         supported = [guard for guard in txn.guards if _is_supported(guard)]
-        text = "\n".join(
-            [
-                f"{self._start()} txn <<'END'",
-                *(_compare(guard, value) for guard in supported),
-                "",
-                *(_operation(operation, value) for operation in txn.then),
-                "",
-                *(_operation(operation, value) for operation in txn.otherwise),
-                "",
-                "END",
-            ]
-        )
+        lines = [
+            f"{self._start()} txn <<'END'",
+            *map(_compare, supported),
+            "",
+            *map(_operation, txn.then),
+            "",
+            *map(_operation, txn.otherwise),
+            "",
+            "END",
+        ]
+        text = indent("\n".join(lines), "# ")
         return text if len(supported) == len(txn.guards) else f"{OMITTED_COMPARES}\n{text}"
 
 
@@ -216,20 +165,20 @@ def _size(data: bytes) -> str:
     return f'"... {len(data)} bytes ..."'
 
 
-def _compare(guard: Compare, value: Callable[[bytes], str]) -> str:
+def _compare(guard: Compare) -> str:
     if isinstance(guard.given, bytes):
-        given = value(guard.given)
+        given = _size(guard.given)
     else:
         given = go_string(str(guard.given).encode())
     return f"{guard.target}({go_string(guard.key)}) {guard.sign} {given}"
 
 
-def _operation(operation: Operation, value: Callable[[bytes], str]) -> str:
+def _operation(operation: Operation) -> str:
     if isinstance(operation, Put):
         flags = ["--ignore-lease"] if operation.keeps_lease else []
         flags += [f"--lease={operation.lease:x}"] if operation.lease else []
-        flags += _dashes(operation.key, operation.value)
-        operands = go_string(operation.key), value(operation.value)
+        flags += _dashes(operation.key)
+        operands = go_string(operation.key), _size(operation.value)
         return " ".join(["put", *flags, *operands])
     flags = []
     if isinstance(operation, Get):

@@ -139,11 +139,6 @@ def masked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
     return old, new
 
 
-def is_masked(key: bytes, value: bytes) -> bool:
-    """Whether this request must not show the value in full."""
-    return masked(labelled(key, value)) != value
-
-
 Replacement = Callable[[bytes, bytes], bytes]
 """Returns the text to display, given a secret's label and the secret."""
 

@@ -89,10 +89,6 @@ def _sizes(member: Member) -> list[int] | None:
     return [status.db_size_bytes, status.db_in_use_bytes] if status else None
 
 
-def defragment_command(cluster: Cluster, member: Member) -> str:
-    return etcdctl_for(cluster).at(member.reached_at).line("defrag")
-
-
 class FreeSpace(Worker):
     aborted_text = "The remaining steps were not run."
 
@@ -206,7 +202,7 @@ class FreeSpace(Worker):
         # A Keydeck member may have defragmented itself since this job's compaction.
         if not step["before"] or step["before"][0] < size_bytes:
             step["before"] = _sizes(member)
-        command = defragment_command(self.job.cluster, member)
+        command = self._etcdctl.at(member.reached_at).line("defrag", command_timeout="1h")
 
         def report(share: float) -> None:
             step["detail"] = f"{share * 100:.0f} % copied"

@@ -14,7 +14,6 @@ from typing import Any, ClassVar
 
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, OutcomeUnknown, Unreachable, Writer
-from console.commands.command import Command
 from console.domain.byte_text import show
 from console.domain.keys.txn import TxnResult, none_newer
 from console.domain.roles import Role
@@ -40,13 +39,12 @@ def _txn_of(rows: Sequence[Row]) -> Txn:
     return batches.txn_of([change for row in rows for change in row.difference.changes])
 
 
-def command_of(cluster: Cluster, rows: Sequence[Row], count: int) -> Command:
-    """Return the etcdctl command for the first of `count` rows."""
-    shown = rows[:COMMAND_KEYS_MAX]
-    command = etcdctl_for(cluster).txn(_txn_of(shown))
-    return (
-        command.under(f"the first {len(shown)} of {count} keys") if len(shown) < count else command
-    )
+def _command_of(cluster: Cluster, rows: Sequence[Row]) -> str:
+    """Describe the write of the first rows for the audit log."""
+    command = etcdctl_for(cluster).txn(_txn_of(rows[:COMMAND_KEYS_MAX]))
+    if len(rows) > COMMAND_KEYS_MAX:
+        return f"# the first {COMMAND_KEYS_MAX} of {len(rows)} keys\n{command}"
+    return command
 
 
 def batches_of(plan: Plan, rows: Iterator[Row]) -> Iterator[list[Row]]:
@@ -154,7 +152,7 @@ class WriteJob(_PlanJob):
         used = set(chain.from_iterable(leases.values()))
         if ended := {lease for lease in used if self.writer.lease_time(lease).is_gone}:
             return {number for number, own in leases.items() if own & ended}
-        result = self._send(rows, _txn_of(rows), command_of(self.job.cluster, rows, len(rows)))
+        result = self._send(rows, _txn_of(rows), _command_of(self.job.cluster, rows))
         if result.succeeded:
             return set()
         now = {key.key: key.mod_revision for answer in result.answers for key in answer.keys}
@@ -164,7 +162,7 @@ class WriteJob(_PlanJob):
             if any(now.get(change.key, 0) != change.base for change in row.difference.changes)
         }
 
-    def _send(self, rows: list[Row], txn: Txn, command: Command) -> TxnResult:
+    def _send(self, rows: list[Row], txn: Txn, command: str) -> TxnResult:
         """Send a transaction. It is recorded first, so that Undo covers it whatever happens."""
         self.check_allowed()
         self.step["is_unconfirmed"] = True

@@ -25,7 +25,7 @@ from console.jobs.backups.open_backup import file_of
 from console.models import Job
 from console.pages.backups.forms import file_name_of
 from console.pages.keys.key_forms import SeenForm
-from console.pages.keys.writes import put_key, restore_command, restoring_put, toast
+from console.pages.keys.writes import put_key, restoring_put, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, plain
 from console.web.key_urls import (
@@ -144,7 +144,6 @@ def _render_preview(
         "diff": compare_bytes(current.value if current else None, saved.value),
         "conflict": conflict,
         "back": page_url(request.cluster, "browse_snapshot", file=context["file"]),
-        "command": restore_command(request, saved, current),
     }
     status = 200 if conflict is None else 409
     return render(request, "backups/backup_key.html", context, status=status)

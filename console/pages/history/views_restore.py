@@ -13,7 +13,7 @@ from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.pages.keys.context import key_context, lease_of
 from console.pages.keys.key_forms import SeenForm
-from console.pages.keys.writes import put_key, restore_command, restoring_put, toast
+from console.pages.keys.writes import put_key, restoring_put, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt
 from console.web.key_urls import key_of, key_url, number_of
@@ -51,7 +51,6 @@ def _render_preview(
         "is_same": current is not None and current.value == old.value,
         "old_lease": lease if _may_attach(lease, current) else None,
         "conflict": conflict,
-        "command": restore_command(request, old, current),
     }
     return render(request, "history/restore.html", context, status=200 if conflict is None else 409)
 

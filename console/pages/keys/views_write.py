@@ -5,14 +5,14 @@ meanwhile, nothing is written and a conflict page shows both changes."""
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Any
 
 from django.contrib import messages
 from django.http import HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import etcdctl_for, reveal
+from console.audit_log import reveal
 from console.cluster_api import ClusterError, Compacted
 from console.domain.byte_text import show
 from console.domain.keys.tree import base_of
@@ -23,7 +23,7 @@ from console.domain.values.diff import Diff, compare, merge
 from console.domain.values.masking import has_secrets
 from console.pages.keys.context import key_context, lease_of, usual_options
 from console.pages.keys.key_forms import NO_SUCH_LEASE, CheckForm, Draft, DraftForm, SeenForm
-from console.pages.keys.writes import new_lease, put_command, put_key, remove_key, toast
+from console.pages.keys.writes import new_lease, put_key, remove_key, toast
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain
 from console.web.key_urls import bytes_of, key_of, key_url, list_url, number_of
@@ -87,7 +87,7 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         "draft_name": f"edit:{show(name)}",
         "format": format_of(name, found.value),
     }
-    page |= {"lease": lease_of(request, found), "command": etcdctl_for(request.cluster).get(name)}
+    page["lease"] = lease_of(request, found)
     return render(request, FORM, page)
 
 
@@ -111,7 +111,6 @@ def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> Http
         "found": current,
         "diff": compare(_text(current), visible(draft.text)),
         "problem": problem_of(draft.key, current.value if current else None, draft.text),
-        "command": _command(request, draft, draft.base),
     }
     return render(request, "keys/review.html", context)
 
@@ -139,12 +138,6 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
     return redirect(key_url(request.cluster, draft.key))
 
 
-def _command(request: ConsoleRequest, draft: Draft, base: int) -> str:
-    """The command for a write. There is none before its lease has been granted."""
-    put = replace(draft, base=base).put(draft.lease)
-    return "" if draft.lasts_seconds else put_command(request, put, base)
-
-
 def _conflict(
     request: ConsoleRequest, draft: Draft, theirs: Key | None, newest: int, page: dict[str, Any]
 ) -> HttpResponse:
@@ -155,10 +148,8 @@ def _conflict(
     base = _text(original) if original else None
     their_text = _text(theirs)
     yours = visible(draft.text)
-    their_revision = theirs.mod_revision if theirs else 0
     context = {
         **page,
-        "command": _command(request, draft, their_revision),
         "draft": draft,
         "base": base,
         "theirs": theirs,
@@ -217,7 +208,6 @@ def delete_key(request: WriteRequest) -> HttpResponse:
         **page,
         "found": found,
         "is_dialog": is_dialog(request),
-        "command": etcdctl_for(request.cluster).delete(name, base=found.mod_revision),
     }
     template = "keys/_delete.html" if is_dialog(request) else "keys/delete.html"
     return render(request, template, context)

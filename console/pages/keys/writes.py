@@ -12,7 +12,7 @@ from console.pages.keys.key_forms import RestoreForm
 from console.web.access import ConsoleRequest, WriteRequest
 from console.web.key_urls import key_url
 from kvserver.admin.batches import Leased
-from kvserver.client.txn import Put
+from kvserver.client.txn import Delete, Put
 
 
 def put_key(
@@ -20,7 +20,8 @@ def put_key(
 ) -> Written:
     """Put a key if its mod_revision is still `base`, and record that in the audit log. If `target`
     is given, the audit log shows it instead of the key's name."""
-    command, target = put_command(request, put, base), target or show(put.key)
+    command = etcdctl_for(request.cluster).guarded(put, base)
+    target = target or show(put.key)
     with recorded(request, action, target, command=command, revision_before=base or None) as row:
         written = request.writer.put(
             put.key, put.value, base_mod_revision=base, lease=put.lease, keeps_lease=put.keeps_lease
@@ -38,15 +39,9 @@ def new_lease(request: WriteRequest, seconds: int) -> int:
     return granted.id
 
 
-def put_command(request: ConsoleRequest, put: Put, base: int) -> str:
-    return etcdctl_for(request.cluster).put(
-        put.key, put.value, base=base, lease=put.lease, keeps_lease=put.keeps_lease
-    )
-
-
 def remove_key(request: WriteRequest, action: str, key: bytes, *, base: int) -> Written:
     """Delete a key if its mod_revision is still `base`."""
-    command = etcdctl_for(request.cluster).delete(key, base=base)
+    command = etcdctl_for(request.cluster).guarded(Delete(key), base)
     with recorded(request, action, show(key), command=command, revision_before=base) as row:
         written = request.writer.delete(key, base_mod_revision=base)
         note_result(row, written.is_done, written.revision)
@@ -66,17 +61,6 @@ def toast(request: ConsoleRequest, verb: str, key: bytes, *, mod: int, to: int) 
     """
     undo = key_url(request.cluster, key, "undo_put", mod=0 if verb == "Deleted" else mod, to=to)
     messages.success(request, f"{verb} {show(key)} at revision {mod}.", extra_tags=f"undo:{undo}")
-
-
-def restore_command(request: ConsoleRequest, old: Key, current: Key | None) -> str:
-    """The command that writes an old value. If that had a lease, the key keeps or regains one."""
-    put = Put(
-        old.key,
-        old.value or b"",
-        0 if current else old.lease,
-        bool(old.lease and current and current.lease),
-    )
-    return put_command(request, put, current.mod_revision if current else 0)
 
 
 def restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:

@@ -105,7 +105,6 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
     form = GrantForm.posted(request)
     page = page_context("leases", "Grant lease") | {"form": form}
     if not form.is_valid():
-        page["command"] = etcdctl_for(request.cluster).line("lease grant", "60")
         return render(request, "leases/grant.html", page, status=form.status)
     seconds, number = form.cleaned_data["ttl"], form.cleaned_data["id"]
     # etcdctl cannot choose the ID of a lease.
@@ -163,7 +162,6 @@ def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
     context |= {
         "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",
-        "command": etcdctl_for(request.cluster).line("lease revoke", number),
     }
     template = "leases/_revoke.html" if is_dialog(request) else "leases/revoke.html"
     status = 409 if request.method == "POST" else 200

@@ -65,7 +65,6 @@ def disarm(request: WriteRequest) -> HttpResponse:
         "others": [a for a in health.alarms if a != alarm],
         "errors": errors,
         "confirm_error": errors.get("confirm", ""),
-        "command": etcdctl_for(request.cluster).line("alarm disarm"),
     }
     return render(request, "maintenance/disarm.html", context, status=422 if errors else 200)
 

@@ -8,12 +8,11 @@ from django import forms
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
-from console.audit_log import etcdctl_for
 from console.domain.maintenance.plan import in_order
 from console.domain.roles import Role
 from console.jobs import runner, worker
-from console.jobs.maintenance.free_space import defragment_command, space_steps
-from console.models import Cluster, Job
+from console.jobs.maintenance.free_space import space_steps
+from console.models import Job
 from console.pages.maintenance.space_plan import SpaceForm, SpacePlan, Usage
 from console.web.access import WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
@@ -51,19 +50,8 @@ def free_space(request: WriteRequest) -> HttpResponse:
         "form": form,
         "plan": plan,
         "confirm_error": WRONG_NAME if is_posted else "",
-        "command": _commands(request.cluster, plan),
     }
     return render(request, "maintenance/free_space.html", context, status=422 if is_posted else 200)
-
-
-def _commands(cluster: Cluster, plan: SpacePlan) -> str:
-    etcdctl = etcdctl_for(cluster)
-    lines = [
-        *[etcdctl.line("compaction", str(plan.revision), physical=True)] * bool(plan.revision),
-        *(defragment_command(cluster, member) for member in plan.members),
-        *[etcdctl.line("alarm disarm")] * plan.disarms,
-    ]
-    return "\n".join(lines)
 
 
 def _nothing_to_do(request: WriteRequest) -> HttpResponse:

@@ -60,7 +60,7 @@ def add_member(request: WriteRequest) -> HttpResponse:
         command=etcdctl_for(request.cluster).line(
             "member add",
             name or "NAME",
-            peer_urls=list(urls) or ["http://HOST:2380"],
+            peer_urls=list(urls),
             learner=not as_voter,
         ),
         form=form,
@@ -221,7 +221,6 @@ class ChangePage:
             "form": self._form,
             "back": forms.back(request),
             "next": forms.next_in(request),
-            "command": command,
         }
 
     def respond(self, action: str, target: str, apply: Callable[[], HttpResponse]) -> HttpResponse:

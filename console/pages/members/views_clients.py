@@ -106,7 +106,7 @@ def end_client(request: WriteRequest) -> HttpResponse:
         ("clients cancel-watch", address, watch) if watch else ("clients disconnect", address)
     )
     command = _kvctl(request, *arguments)
-    common = _page_context("Cancel watch" if watch else "Disconnect client", command)
+    common = page_context("overview", "Cancel watch" if watch else "Disconnect client")
     page = reverse("clients", args=[request.cluster.slug])
     if request.method != "POST":
         context = {"address": address, "watch": watch, "cancel_url": query_url(page)}

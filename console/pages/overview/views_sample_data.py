@@ -47,7 +47,7 @@ def _load(request: WriteRequest) -> bool:
     with recorded(request, "load sample data", TARGET) as row:
         leases = [writer.grant_lease(seconds).id for seconds in sample.LEASE_SECONDS]
         txn = sample.creation(leases)
-        row.command = etcdctl_for(request.cluster).txn(txn).without_values
+        row.command = etcdctl_for(request.cluster).txn(txn)
         try:
             created = writer.txn(txn)
         except OutcomeUnknown:

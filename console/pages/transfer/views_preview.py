@@ -30,7 +30,7 @@ from console.jobs.transfer.plan import (
     create_plan,
     open_plan,
 )
-from console.jobs.transfer.write_job import batches_of, command_of
+from console.jobs.transfer.write_job import batches_of
 from console.models import Job
 from console.monitoring.sampler import sampler
 from console.pages.keys.context import keys_context
@@ -183,7 +183,6 @@ def _effect(request: ConsoleRequest, plan: Plan, shown: Filter, page: list[int])
         "total": sum(plan.counts().values()),
         "hidden": selected - sum(plan.counts(shown, only_selected=True).values()),
         "is_atomic": len(batch) == selected,
-        "command": command_of(request.cluster, batch, selected) if batch else None,
         "cautions": [found for caution in Caution if (found := _caution(plan, caution))],
     }
 

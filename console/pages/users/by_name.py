@@ -83,7 +83,6 @@ def delete(
         error = WRONG_NAME
     context = users_context(request, kind.section, f"Delete {kind.noun}", shown, "Delete") | {
         "confirm_error": error,
-        "command": command,
         "back": kind.page(request, name),
         **more,
     }

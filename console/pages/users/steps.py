@@ -91,14 +91,6 @@ def generate_password() -> str:
     return secrets.token_urlsafe(18)
 
 
-def script(commands: Sequence[Command]) -> Command:
-    """Join commands into one. It has gateway calls only if all of them do."""
-    if not all(command.calls for command in commands):
-        return Command("\n".join(commands))
-    calls = [call for command in commands for call in command.calls]
-    return Command("\n".join(commands), calls, commands[0].endpoint, commands[0].user)
-
-
 def digest(steps: Sequence[AuthStep], *facts: object) -> str:
     """Return a hash of a preview, to detect changes before it is confirmed."""
     return hashlib.sha256(repr(([step.command for step in steps], facts)).encode()).hexdigest()[:32]

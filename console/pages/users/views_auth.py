@@ -74,9 +74,6 @@ def enable_auth(request: WriteRequest) -> HttpResponse:
         "admins": dict.fromkeys([ROOT, name, *remaining.admins]),
         "limited": [user for user in remaining.limited if user != ROOT],
         "without": [user for user in remaining.without if user not in (ROOT, name)],
-        "command": steps.script(
-            [*(step.command for step in plan), ctl(request).line("auth enable")]
-        ),
     }
     return _form(request, "enable", form, context)
 
@@ -153,7 +150,7 @@ def disable_auth(request: WriteRequest) -> HttpResponse:
         _switch(request, "disable", form)
         messages.success(request, "Authentication is off.")
         return redirect("users", request.cluster.slug)
-    context = {"access": access, "command": ctl(request).line("auth disable")}
+    context = {"access": access}
     return _form(request, "disable", form, context)
 
 

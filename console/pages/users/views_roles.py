@@ -169,7 +169,6 @@ def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> 
     plan = steps.set_permission(request, role, permission)
     return {
         "permission": permission,
-        "command": steps.script([step.command for step in plan]),
         "revokes_first": len(plan) > 1,
         "count": count_keys(request.reader, permission.span),
         "odd": unusual_range(permission),
@@ -208,7 +207,6 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
         "count": count_keys(request.reader, permission.span),
         **_all_holders(request, name),
         "is_dialog": is_dialog(request),
-        "command": step.command,
     }
     template = "users/_revoke.html" if is_dialog(request) else "users/revoke.html"
     return render(request, template, context)

@@ -155,7 +155,6 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
         "other_permissions": [other for other in others if other.span != team.permission.span],
         "other_holders": [name for name in holders if name not in team.users],
         "digest": steps.digest(plan, held, new_accounts, granted),
-        "command": steps.script([step.command for step in plan]) if plan else None,
     }
 
 

@@ -179,7 +179,6 @@ def user_password(request: WriteRequest) -> HttpResponse:
         "is_own": name == request.cluster.user_name,
         "form": form,
         "confirm_error": WRONG_NAME if is_refused else "",
-        "command": command,
         "back": USER.page(request, name),
     }
     return render(request, "users/password.html", context, status=422 if form.is_bound else 200)
@@ -228,7 +227,6 @@ def user_role(request: WriteRequest) -> HttpResponse:
         "is_dialog": is_dialog(request),
         "has_changed": request.method == "POST",
         "back": request.GET.get("back", ""),
-        "command": command,
     }
     template = "users/_user_role.html" if is_dialog(request) else "users/user_role.html"
     return render(request, template, context, status=409 if request.method == "POST" else 200)

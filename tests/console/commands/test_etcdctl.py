@@ -6,7 +6,9 @@ import subprocess
 
 import pytest
 
-from console.commands.etcdctl import Etcdctl, go_string, shell_word
+from console.commands.etcdctl import NO_SHELL_WORD, Etcdctl, go_string, shell_word
+from kvserver.client.key_ranges import FROM_NUL, KeyRange
+from kvserver.client.txn import Put
 from tests.console.support.shell import run
 from tests.support.servers import ServerProcess
 
@@ -40,22 +42,6 @@ def test_shell_parses_a_quoted_argument_back_to_the_original_bytes(data: bytes) 
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("data", HOSTILE)
-def test_put_and_delete_commands_compare_the_mod_revision(
-    tool, store, prefix: bytes, data: bytes
-) -> None:
-    key = prefix + data
-    assert "SUCCESS" in run(tool.put(key, data, base=0))
-    found = store.get(key)
-    assert found.value == data
-    assert "FAILURE" in run(tool.put(key, b"second", base=0))
-    assert store.get(key).value == data
-    assert "FAILURE" in run(tool.delete(key, base=found.mod_revision + 1))
-    assert "SUCCESS" in run(tool.delete(key, base=found.mod_revision))
-    assert store.get(key) is None
-
-
-@pytest.mark.integration
 @pytest.mark.parametrize("data", [*HOSTILE, b"nul\0inside"])
 def test_get_and_list_commands_find_the_key(tool, store, prefix: bytes, data: bytes) -> None:
     key = prefix + data
@@ -64,14 +50,8 @@ def test_get_and_list_commands_find_the_key(tool, store, prefix: bytes, data: by
     assert "here-it-is" in run(tool.list(key, limit=5))
 
 
-@pytest.mark.integration
-def test_generated_put_command_keeps_the_lease_when_the_edit_keeps_it(
-    tool, store, prefix: bytes
-) -> None:
-    lease = store.grant_lease(600)
-    revision = store.put(prefix, b"one", lease)
-    run(tool.put(prefix, b"two", base=revision, keeps_lease=True))
-    assert store.get(prefix).lease == lease
+def test_watch_of_a_range_without_an_end_has_no_command() -> None:
+    assert Etcdctl(("http://h:1",)).watch(KeyRange(b"a", FROM_NUL)) == NO_SHELL_WORD
 
 
 def test_strings_are_quoted_as_in_go() -> None:
@@ -84,8 +64,5 @@ def test_shown_command_contains_the_user_but_not_the_password() -> None:
 
 @pytest.mark.integration
 def test_command_that_omits_a_value_writes_nothing(tool, store, prefix: bytes) -> None:
-    command = tool.put(prefix, b"x" * 5000, base=0)
-    run(command)
-    run(command.without_values)
+    run(tool.guarded(Put(prefix, b"x"), base=0))
     assert store.get(prefix) is None
-    assert not command.calls

@@ -1,7 +1,7 @@
 """The danger levels of all actions, and their audit rows.
 
 The table is generated from the routes: every POST route needs a level, or the test fails. At level
-3 the page shows the effect and the command, focuses Cancel, and in production requires the
+3 the page shows the effect, focuses Cancel, and in production requires the
 cluster's name; level 4 also requires a reason and successful checks.
 """
 
@@ -273,7 +273,7 @@ def test_dangerous_action_requires_typing_the_name_of_a_production_cluster(
     name: str, admin, objects
 ) -> None:
     text = shown(admin, name, objects)
-    assert 'class="command"' in text, "the equivalent command"
+    assert 'class="command"' not in text, "a pasted command would skip the page's checks"
     fields = fields_of(confirming(text), name, objects)
     fields["reason"] = "a good one"
     for typed in ("", "another"):

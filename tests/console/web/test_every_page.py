@@ -50,9 +50,7 @@ STREAMED = {"export_keys", "watch_export", "save_snapshot", "download_snapshot"}
 
 KEYS_COUNT = 300
 DATA_PACKAGES = {"keys", "history", "watch", "leases"}
-"""The packages whose pages show equivalent etcdctl, Python and curl commands."""
-EMPTY_FORMS = {"key_search", "new_key", "upload_value", "rename_key", "duplicate_key"}
-"""Empty forms, whose command would need placeholders."""
+"""The packages whose read-only pages show equivalent etcdctl, Python and curl commands."""
 
 
 @pytest.fixture(params=kinds("3.4"))
@@ -151,12 +149,11 @@ def test_every_page_opens_with_a_limited_number_of_etcd_calls(db, store, objects
         seen[address] = len(calls)
         package = ROUTES[name].callback.__module__.split(".")[2]
         is_page = not answer.streaming and "<!doctype html" in answer.text[:100]
-        if (
-            package in DATA_PACKAGES
-            and is_page
-            and answer.status_code == 200
-            and name not in EMPTY_FORMS
-        ):
-            assert '<details class="command">' in answer.text, address
+        if is_page and answer.status_code == 200:
+            has_command = '<details class="command">' in answer.text
+            if rule_of(name).writes:
+                assert not has_command, address
+            elif package in DATA_PACKAGES and name != "key_search":  # an empty form
+                assert has_command, address
         assert len(calls) <= MORE.get(name, CALLS_MAX), (address, calls)
     assert len(seen) > 40

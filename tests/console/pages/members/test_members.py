@@ -178,7 +178,7 @@ def test_leadership_is_transferred_and_a_repeated_transfer_is_rejected(as_operat
     url = page("move_leader", member=ids(three)[target])
     shown = as_operator.get(url)
     assert target in text_of(shown, "h1") and not unmet(shown)
-    assert f"move-leader {ids(three)[target]}" in shown.text
+    assert ids(three)[target] in text_of(shown, ".confirm .object")
     response = as_operator.post(page("move_leader"), {"member": ids(three)[target]})
     assert response.headers["Location"] == page("overview")
     wait_until(lambda: leader_name(three) == target, SECONDS_MAX, "the new leader")
@@ -195,7 +195,7 @@ def test_member_is_added_started_promoted_and_removed(
     peer = f"http://127.0.0.1:{free_port()}"
     preview = as_operator.get(page("add_member", name="m9", peer_urls=peer))
     assert "m9" in text_of(preview, ".confirm h2") and not unmet(preview)
-    assert f"member add m9 --peer-urls={peer} --learner" in preview.text
+    assert peer in preview.text
     response = as_operator.post(page("add_member"), {"name": "m9", "peer_urls": peer})
     assert response.status_code == 302, plain(response.text)
     member_id = ids(three)[peer]

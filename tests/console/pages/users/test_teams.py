@@ -50,7 +50,7 @@ def test_one_form_gives_a_team_its_prefix(admin, auth_admin, member) -> None:
     auth_admin.user("amy")
     auth_admin.enable()
     preview = admin.get(url("team_access", **TEAM))
-    assert len(select(preview, "#steps li")) == 5 == preview.text.count("etcdctl --endpoints")
+    assert len(select(preview, "#steps li")) == 5
     assert not AuditRow.objects.exists()
     done = confirm(admin, preview)
     [password] = texts(done, "#passwords td.mono")
