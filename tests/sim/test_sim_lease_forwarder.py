@@ -92,3 +92,25 @@ def test_expired_leases_leave_slots_for_live_ones_if_the_leader_delays_them_like
     renewals = [follower.loop.create_task(forwarder.renew(lease_id)) for lease_id in ids]
     scripted.run(0.5)
     assert [task.result() for task in renewals if task.done()] == [60, 2]
+
+
+def test_clients_that_give_up_do_not_abort_requests_to_the_leader(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:  # K6
+    follower = scripted.followers[0]
+    request, statuses = follower.network.client.request, []
+
+    async def record(url, method, path, *arguments, **options):
+        response = await request(url, method, path, *arguments, **options)
+        if path == "/leases":
+            statuses.append(response.status)
+        return response
+
+    monkeypatch.setattr(follower.network.client, "request", record)
+    scripted.fabric.slow[follower.name, scripted.leader.name] = 0.3
+    *abandoned, last = renew_many(follower)
+    scripted.run(0.01)
+    for task in abandoned:
+        task.cancel()
+    scripted.until(last.done)
+    assert statuses == [200, 200], "only the request with the slot and the last one are sent"

@@ -4,7 +4,8 @@ spec/lease.md K6, T1). Used only on the event loop."""
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -69,12 +70,25 @@ class LeaseForwarder:
 
         Waiting for a slot needs no timer, because the requests ahead time out first. The wait
         counts towards the timeout only since the leader's last response. Otherwise a long queue
-        would give every slot to a request that is about to time out."""
-        arrived_at = self._member.loop.time()
-        async with self._slow_slots if may_be_slow else nullcontext(), self._slots[path]:
-            end = max(arrived_at, self._answered_at) + self._member.request_timeout_seconds
-            answer = await self._forward(path, body, end)
-        return answer
+        would give every slot to a request that is about to time out.
+
+        A request that has a slot continues if its caller is cancelled. Otherwise each client that
+        gives up would close a connection, and the retries would open new ones faster than a busy
+        leader accepts them."""
+        member = self._member
+        arrived_at = member.loop.time()
+        needed = [self._slow_slots, self._slots[path]] if may_be_slow else [self._slots[path]]
+        with ExitStack() as held:
+            for slots in needed:
+                await slots.acquire()
+                held.callback(slots.release)
+            taken = held.pop_all()
+        end = max(arrived_at, self._answered_at) + member.request_timeout_seconds
+        # A variable for the task would form a reference cycle with the traceback of its error.
+        tasks = [member.loop.create_task(self._forward(path, body, end))]
+        tasks[0].add_done_callback(partial(_release, taken))
+        await asyncio.wait(tasks)
+        return tasks.pop().result()
 
     async def _forward(self, path: str, body: bytes, end: float) -> PeerResponse | None:
         """Send a lease request to the leader, and to each new leader, until the time `end`."""
@@ -133,6 +147,12 @@ class LeaseForwarder:
                     self._answered_at = self._member.loop.time()
                     return answer
             await asyncio.sleep(LEADER_ASK_SECONDS)
+
+
+def _release(slots: ExitStack, forwarding: asyncio.Task[PeerResponse | None]) -> None:
+    slots.close()
+    if not forwarding.cancelled():
+        forwarding.exception()  # its caller may be gone, and an unread error stops the member
 
 
 def _parsed(kind: type[M], answer: PeerResponse) -> M:
