@@ -131,7 +131,6 @@ REJECTED: dict[str, dict[str, Any]] = {
     "join as learners": {"options": {"max-learners": "0"}},
     "reserved for the operator": {"podTemplate": {"labels": {"keydeck.dev/voter": "true"}}},
     "requests.memory": {"podTemplate": {"resources": {"requests": {"memory": "1GB"}}}},
-    "can't be added or removed": {"tls": {"issuerRef": {"name": "ca"}}},
     "spec.auth.rootSecret": {"auth": {"rootSecret": "Not a name"}},
 }
 

@@ -109,21 +109,9 @@ spec:
                       type: array
                       maxItems: 32
                       items: {type: string, maxLength: 253, pattern: '^([*][.])?[a-z0-9:]([a-z0-9.:-]*[a-z0-9])?$'}
-                    issuerRef:
-                      description: The cert-manager issuer of the certificates for the client port. The operator always issues those between members.
-                      type: object
-                      required: [name]
-                      properties:
-                        name: {description: The issuer's name., type: string, minLength: 1}
-                        kind: {description: "The issuer's kind, such as Issuer or ClusterIssuer.", type: string, default: Issuer}
-                        group: {description: The issuer's API group., type: string, default: cert-manager.io}
                   x-kubernetes-validations:
                     - rule: self.mode == oldSelf.mode
                       message: tls.mode can't be changed, because members with and without TLS can't reach each other
-                    - rule: has(self.issuerRef) == has(oldSelf.issuerRef)
-                      message: tls.issuerRef can't be added or removed, because members and clients trust the present CA
-                    - rule: self.mode == 'Enabled' || !has(self.issuerRef)
-                      message: tls.issuerRef needs tls.mode Enabled
                 auth:
                   description: Enables authentication. Removing this field later doesn't disable it.
                   type: object

@@ -73,9 +73,6 @@ def certify(
 ) -> None:
     """Make the Secret `name` hold a current certificate. Raises `Refused` if the cluster's CAs are
     missing or damaged, or were exchanged while members run."""
-    if spec.issuer is not None and not wanted.is_peer:
-        objects.apply(manifests.issued_certificate(spec, name, wanted.common_name, wanted.hosts))
-        return
     secret, prefix = manifests.authority_name(spec), "peer" if wanted.is_peer else "client"
     found = objects.secret(spec, secret)
     authority = KeyPair(found.get(f"{prefix}.crt", b""), found.get(f"{prefix}.key", b""))

@@ -394,29 +394,6 @@ def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str
     return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}
 
 
-def issued_certificate(
-    spec: ClusterSpec, name: str, common_name: str, hosts: Iterable[str]
-) -> Manifest:
-    """Return a cert-manager Certificate, for which cert-manager writes the Secret `name`."""
-    names = list(hosts)
-    wanted = {
-        "secretName": name,
-        "secretTemplate": {"labels": {CLUSTER: spec.name, **MANAGED}},
-        # cert-manager requires some name.
-        **({"commonName": common_name[:64]} if common_name else {"uris": ["urn:keydeck:client"]}),
-        "subject": {"organizations": [spec.name]},
-        "dnsNames": [host for host in names if not _is_address(host)],
-        "ipAddresses": [host for host in names if _is_address(host)],
-        "usages": ["server auth", "client auth", "digital signature"],
-        "issuerRef": dict(spec.issuer or {}),
-    }
-    return _object(spec, "cert-manager.io/v1", "Certificate", name, wanted)
-
-
-def _is_address(host: str) -> bool:
-    return ":" in host or host.replace(".", "").isdigit()
-
-
 def _port(name: str, number: int) -> Manifest:
     return {"name": name, "port": number, "targetPort": number}
 

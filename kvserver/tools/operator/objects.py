@@ -30,7 +30,6 @@ GROUP, VERSION = "keydeck.dev", "v1alpha1"
 EtcdCluster = create_namespaced_resource(GROUP, VERSION, "EtcdCluster", "etcdclusters")
 EtcdBackup = create_namespaced_resource(GROUP, VERSION, "EtcdBackup", "etcdbackups")
 EtcdRestore = create_namespaced_resource(GROUP, VERSION, "EtcdRestore", "etcdrestores")
-Certificate = create_namespaced_resource("cert-manager.io", "v1", "Certificate", "certificates")
 
 FIELD_MANAGER = "keydeck-operator"
 FORBIDDEN, NOT_FOUND, CONFLICT, TOO_MANY_REQUESTS = 403, 404, 409, 429
@@ -128,8 +127,6 @@ class Objects:
         """Create or update an object. Raises `Refused` if another owner uses the name, or if the
         object's cluster has been deleted."""
         resource: Any = from_dict(manifest)
-        if isinstance(resource, Certificate):  # cert-manager would overwrite the Secret
-            self._refuse_foreign(Secret, manifest["metadata"])
         for attempts_left in reversed(range(APPLY_ATTEMPTS)):
             metadata = dict(manifest["metadata"])
             if (found := self._refuse_foreign(type(resource), metadata)) is not None:
@@ -185,9 +182,6 @@ class Objects:
         for found in self.list(Secret, {CLUSTER: spec.name, **MANAGED}):
             name = found.metadata.name
             if name.endswith("-tls") and name not in keep:
-                certificate = self.find(Certificate, name) if spec.issuer else None
-                if certificate is not None and _belongs_to(certificate, spec.name):
-                    self.delete(Certificate, name)
                 self.delete(Secret, name)
 
     def follow_reclaim(self, spec: ClusterSpec, volumes: Mapping[str, Any]) -> None:

@@ -47,8 +47,6 @@ class ClusterSpec:
     options: Mapping[str, str]
     """The members' command-line options, with sizes such as 4Gi converted to plain numbers."""
     has_tls: bool
-    issuer: Mapping[str, str] | None
-    """The cert-manager issuer for the client port; None if the operator issues all certificates."""
     extra_names: tuple[str, ...]
     """More host names and IP addresses under which clients reach the members."""
     root_secret: str
@@ -87,7 +85,6 @@ class ClusterSpec:
                 for name, value in options.items()
             },
             has_tls=tls.get("mode", "Enabled") == "Enabled",
-            issuer=tls.get("issuerRef"),
             extra_names=tuple(tls.get("extraNames", ())),
             root_secret=spec.get("auth", {}).get("rootSecret", ""),
             pod_template=spec.get("podTemplate", {}),

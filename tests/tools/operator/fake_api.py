@@ -22,7 +22,7 @@ from kvserver.tools.operator.reconciler import Settings
 from kvserver.tools.operator.spec import ClusterSpec
 
 SETTINGS = Settings("tools", 3600.0)
-VERSIONS = {"Etcd": "keydeck.dev/v1alpha1", "PodD": "policy/v1", "Cert": "cert-manager.io/v1"}
+VERSIONS = {"Etcd": "keydeck.dev/v1alpha1", "PodD": "policy/v1"}
 TARGET = {"persistentVolumeClaim": "backups"}
 HEALTHY = {
     "clusterID": "1d",

@@ -18,28 +18,24 @@ from kvserver.tools.operator.manifests import CLUSTER, MANAGED
 from kvserver.tools.operator.objects import Refused
 from tests.tools.operator.fake_api import SETTINGS, FakeApi
 
-ISSUER = {"tls": {"issuerRef": {"name": "issuer"}}}
-
 
 @pytest.mark.parametrize("labels", [{}, {CLUSTER: "other", **MANAGED}])
 @pytest.mark.parametrize(
-    ("kind", "name", "spec"),
+    ("kind", "name"),
     [
-        ("Service", "shop", {}),
-        ("Service", "shop-client", {}),
-        ("PodDisruptionBudget", "shop", {}),
-        ("Secret", "shop-ca", {}),
-        ("Secret", "shop-client-tls", {}),
-        ("Secret", "shop-client-tls", ISSUER),
-        ("Certificate", "shop-client-tls", ISSUER),
+        ("Service", "shop"),
+        ("Service", "shop-client"),
+        ("PodDisruptionBudget", "shop"),
+        ("Secret", "shop-ca"),
+        ("Secret", "shop-client-tls"),
     ],
 )
 def test_foreign_object_is_unchanged_and_named_in_the_status(
-    kind: str, name: str, spec: Any, labels: dict[str, str]
+    kind: str, name: str, labels: dict[str, str]
 ) -> None:
     api = FakeApi()
     before = deepcopy(api.add(kind, name, labels))
-    api.add_cluster("shop", **spec)
+    api.add_cluster("shop")
     api.reconcile_cluster("shop")
     assert api.stored[kind, name] == before
     degraded = api.condition("shop", "Degraded")
@@ -106,16 +102,14 @@ def test_volumes_are_retained_although_the_cluster_is_paused_or_fails(is_paused:
 
 def test_key_of_a_member_without_pod_and_volume_is_deleted() -> None:
     api = FakeApi()
-    spec = api.add_cluster("shop", **ISSUER)
-    api.objects.apply(manifests.issued_certificate(spec, "shop-a-tls", "a", []))
-    template = api.stored["Certificate", "shop-a-tls"]["spec"]["secretTemplate"]
-    api.add("Secret", "shop-a-tls", template["labels"])
+    spec, labels = api.add_cluster("shop"), {CLUSTER: "shop", **MANAGED}
+    api.add("Secret", "shop-a-tls", labels)
     api.add("Secret", "shop-b-tls")
-    api.add("Secret", "shop-c-tls", template["labels"])
+    api.add("Secret", "shop-c-tls", labels)
     api.add_volume(spec, "shop-c")
     api.reconcile_cluster("shop")
-    assert api.names("Secret") == ["shop-b-tls", "shop-c-peer-tls", "shop-c-tls", "shop-ca"]
-    assert "shop-a-tls" not in api.names("Certificate")
+    kept = ["shop-b-tls", "shop-c-peer-tls", "shop-c-tls", "shop-ca", "shop-client-tls"]
+    assert api.names("Secret") == kept
 
 
 def test_only_the_operators_pods_are_watched() -> None:
