@@ -43,7 +43,7 @@ spec:
                 cluster:
                   description: The EtcdCluster to back up, in the same namespace.
                   type: string
-                  maxLength: 50
+                  maxLength: 48
                   pattern: '^[a-z]([a-z0-9-]*[a-z0-9])?$'
                 target:
                   description: Where to store the file.
@@ -116,8 +116,8 @@ spec:
           type: object
           required: [spec]
           x-kubernetes-validations:
-            - rule: size(self.metadata.name) <= 50
-              message: the name of a cluster has at most 50 characters, because the members' names begin with it
+            - rule: size(self.metadata.name) <= 48
+              message: the name of a cluster has at most 48 characters, because the members' names begin with it
             - rule: self.metadata.name.matches('^[a-z][a-z0-9-]*$')
               message: the name of a cluster begins with a letter and has no dots, because it is also the name of a Service
             - rule: >-
@@ -476,7 +476,7 @@ spec:
                 name:
                   description: The name of the new EtcdCluster. To use the name of an existing cluster, delete that cluster first.
                   type: string
-                  maxLength: 50
+                  maxLength: 48
                   pattern: '^[a-z]([a-z0-9-]*[a-z0-9])?$'
                 backup:
                   description: The EtcdBackup to restore, in the same namespace.

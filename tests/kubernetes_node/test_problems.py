@@ -143,7 +143,7 @@ def test_api_server_rejects_an_invalid_change(kubernetes: Kubernetes, message: s
         kubernetes.node.client.apply(changed, force=True, dry_run=True)
 
 
-@pytest.mark.parametrize("name", ["a.b", "1st", "a" * 51])
+@pytest.mark.parametrize("name", ["a.b", "1st", "a" * 49])
 def test_api_server_rejects_a_name_that_cannot_work(kubernetes: Kubernetes, name: str) -> None:
     new: Any = from_dict(cluster(name))
     with pytest.raises(ApiError, match="the name of a cluster"):

@@ -40,7 +40,7 @@ spec:
                 cluster:
                   description: The EtcdCluster to back up, in the same namespace.
                   type: string
-                  maxLength: 50
+                  maxLength: 48
                   pattern: '^[a-z]([a-z0-9-]*[a-z0-9])?$'
                 target:
                   description: Where to store the file.

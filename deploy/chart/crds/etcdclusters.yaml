@@ -26,8 +26,8 @@ spec:
           type: object
           required: [spec]
           x-kubernetes-validations:
-            - rule: size(self.metadata.name) <= 50
-              message: the name of a cluster has at most 50 characters, because the members' names begin with it
+            - rule: size(self.metadata.name) <= 48
+              message: the name of a cluster has at most 48 characters, because the members' names begin with it
             - rule: self.metadata.name.matches('^[a-z][a-z0-9-]*$')
               message: the name of a cluster begins with a letter and has no dots, because it is also the name of a Service
             - rule: >-

@@ -39,7 +39,7 @@ spec:
                 name:
                   description: The name of the new EtcdCluster. To use the name of an existing cluster, delete that cluster first.
                   type: string
-                  maxLength: 50
+                  maxLength: 48
                   pattern: '^[a-z]([a-z0-9-]*[a-z0-9])?$'
                 backup:
                   description: The EtcdBackup to restore, in the same namespace.
