@@ -41,6 +41,7 @@ START_SECONDS_MAX = 600.0
 """How long a new member may take to respond before that counts as a problem."""
 RESTART_SECONDS_MAX = 30.0
 """How long a member may be unhealthy for no known reason before that counts as a problem."""
+CORRUPT = "a CORRUPT alarm names it"
 UNLISTED = -1
 """Stands for the unknown leader of members that aren't in the member list."""
 
@@ -415,12 +416,12 @@ def _clean_up(state: ClusterState) -> Step | None:
 def loss(state: ClusterState, member: Member) -> str:
     """Return why a member must be replaced if it stays as it is, or "" (spec/operator.md R6)."""
     instance = state.instance(member.name)
-    if member.is_corrupt:
-        return "its data is corrupt"
     if instance is None or not instance.has_data:
         return "its volume is gone"
     if instance.is_retired:
         return "its volume is retired"
+    if member.is_corrupt:
+        return CORRUPT
     return "its pod doesn't end" if instance.pod and instance.pod.is_overdue else ""
 
 
@@ -516,17 +517,20 @@ def _votes(state: ClusterState, member: Member) -> bool:
 
 def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     """Return a step that removes `member`, unless the others would then lack a quorum."""
+    # A leader with wrong data blames an intact member, and would give that data to its successor.
+    if loss(state, member) == CORRUPT and len(state.equal_members) < quorum(len(state.voters)):
+        text = (
+            f"{member.name} stays, because no majority without it was found equal. Compare"
+            " `etcdctl endpoint hashkv`, give the PersistentVolumeClaims of the wrong members the"
+            f" label {RETIRED}=true, and run `etcdctl alarm disarm`"
+        )
+        return Wait(text, True)
     others = [m for m in state.voters if m is not member and m.is_healthy and m.has_caught_up]
     is_gone = loss(state, member) and not _votes(state, member)
     staying = [m for m in state.voters if _votes(state, m)] if is_gone else others
     if len(staying) < quorum(len(state.voters) - 1) or not others:
         text = f"{member.name} stays ({reason}): without it there would be no quorum"
         return Wait(text, True)
-    # A leader with wrong data blames an intact member, and would give that data to its successor.
-    witnesses = {m.name for m in others if not loss(state, m)}
-    if member.is_corrupt and not is_gone and len(witnesses) > 1 and witnesses - state.equal_members:
-        text = f"{member.name} stays ({reason}) until the others' data is found equal"
-        return Wait(f"{text}, or its PersistentVolumeClaim gets the label {RETIRED}=true", True)
     if member.id == state.leader:
         return MoveLeader(others[0].id, others[0].name)
     return RemoveMember(member.name, member.id, reason)

@@ -38,8 +38,7 @@ def _help(world: World) -> None:
             world.lose_volume(name)
     intact = world.intact_voters()
     corrupt = world.cluster.corrupt & {entry.id for entry in members.values()}
-    is_doubtful = len(corrupt) > 1 or not world.has_quorum()
-    if is_doubtful and len(intact) - len(corrupt) < quorum(len(voters) - 1):
+    if sum(members[name].id not in corrupt for name in intact) < quorum(len(voters)):
         world.cluster.corrupt -= corrupt
     if world.status.outage and len(intact) < quorum(len(voters)):
         world.request_recovery(world.random.choice(intact))

@@ -534,3 +534,9 @@ def test_member_that_is_gone_is_removed_before_a_lost_one_that_still_votes() -> 
     )
     step = plan(state)
     assert isinstance(step, steps.RemoveMember) and step.name == gone.name
+
+
+def test_alarm_alone_does_not_decide_between_two_members() -> None:
+    world = settled(2)
+    world.cluster.corrupt.add(max(entry.id for entry in world.cluster.members.values()))
+    assert not actions(world, 50) and "alarm disarm" in str(world.tick())

@@ -320,7 +320,9 @@ class World:
             members=members,
             known_voters=frozenset(name for name, is_learner in known.items() if not is_learner),
             leader=self.observed.leader,
-            equal_members=frozenset(asked),
+            equal_members=frozenset(
+                m.name for m in members or () if m.is_healthy and not m.is_learner
+            ),
             problem="No response" if running else "No quorum",
             outage=status.outage,
             replace_after_seconds=REPLACE_AFTER_SECONDS,
