@@ -63,6 +63,9 @@ class Connection(HTTPChannel):
     _view_bytes = 0
     """The additional memory of that request once it has started."""
 
+    _response_bytes = 0
+    """The response, or the part of a streamed one, that the handler keeps until it is sent."""
+
     _handler: asyncio.Task[None] | None = None
     _websocket: Any = None
     """The protocol after an upgrade. This connection passes the transport's events on to it."""
@@ -117,6 +120,9 @@ class Connection(HTTPChannel):
             self._handler.add_done_callback(lambda handler: budget.set_running(handler, 0))
         self._report()
 
+    def set_response_bytes(self, size_bytes: int) -> None:
+        self._response_bytes = size_bytes  # reported as soon as the handler waits for the client
+
     def abort(self) -> None:
         self._close()
         self.transport.abortConnection()
@@ -169,7 +175,7 @@ class Connection(HTTPChannel):
         if self._is_closed:
             return
         unsent = len(self.transport.dataBuffer) + self.transport._tempDataLen
-        held = CONNECTION_BYTES + self._input_bytes() + unsent
+        held = CONNECTION_BYTES + self._input_bytes() + self._response_bytes + unsent
         if self._handler is None:
             held += self._request_bytes
         elif self._websocket or (self._waitingForTransport and self.requests[0].startedWriting):
@@ -188,7 +194,9 @@ class Connection(HTTPChannel):
         """Detach the request from this connection. Its handler counts until it has ended."""
         self._report_running()
         self._budget.add_garbage(self._request_bytes + max(0, self._view_bytes - VIEW_BYTES))
-        self._handler, self._request_bytes, self._view_bytes = None, 0, 0
+        self._budget.add_garbage(self._response_bytes)
+        self._handler = None
+        self._request_bytes = self._view_bytes = self._response_bytes = 0
 
     def _close(self) -> None:
         if not self._is_closed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import codecs
 import re
+import sys
 from types import SimpleNamespace
 from typing import Any
 from urllib.parse import unquote_to_bytes
@@ -59,6 +60,9 @@ class _Received:
 
 class Handler(ASGIHandler):
     """Django's ASGI handler, changed to read the request body from an existing file."""
+
+    chunk_size = sys.maxsize
+    """The server splits responses (server.py), because the budget needs their whole size."""
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         file = scope.pop(SCOPE_KEY, None)

@@ -13,6 +13,7 @@ from typing import Any
 
 from daphne.http_protocol import HTTPFactory
 from daphne.server import Server
+from django.core.handlers.asgi import ASGIHandler
 from twisted.internet.interfaces import IPushProducer
 from zope.interface import implementer
 
@@ -78,8 +79,15 @@ class ConsoleServer(Server):
         if message["type"] != "http.response.body":
             await super().handle_reply(protocol, message)
             return
+        body, has_more = message.get("body", b""), message.get("more_body", False)
+        if protocol.channel is not None:
+            protocol.channel.set_response_bytes(len(body))
+        for chunk, is_last in ASGIHandler.chunk_bytes(body):
+            await self._send_chunk(protocol, bytes(chunk), has_more=has_more or not is_last)
+
+    async def _send_chunk(self, protocol: Any, chunk: bytes, *, has_more: bool) -> None:
+        message = {"type": "http.response.body", "body": chunk, "more_body": has_more}
         details = self.connections.get(protocol, {})
-        has_more = message.get("more_body", False)
         if has_more and "flow" not in details and protocol.channel is not None:
             details["flow"] = FlowControl()
             protocol.registerProducer(details["flow"], True)

@@ -19,7 +19,7 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 
-from tests.console.support.serving import ServeProcess
+from tests.console.support.serving import ServeProcess, console_for
 from tests.support.servers import PROGRAMS
 
 MIB = 1024 * 1024
@@ -53,7 +53,11 @@ def request(served: ServeProcess, method: str, path: str, **more: Any) -> tuple[
 
 @pytest.fixture(scope="module")
 def session(served: ServeProcess) -> str:
-    """The session cookie of the admin."""
+    return sign_in(served)
+
+
+def sign_in(served: ServeProcess) -> str:
+    """Return the session cookie of the admin."""
     _, page, headers = request(served, "GET", "/login")
     token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', page)[0]
     form = urlencode(
@@ -229,6 +233,22 @@ def test_too_many_connections_with_unread_responses_are_closed(served: ServeProc
             closed.register(client, select.POLLHUP)
         assert closed.poll(30_000)
         assert request(served, "GET", "/healthz")[0] == 200
+
+
+def test_large_unread_responses_count_with_their_whole_size(
+    server, store, prefix: bytes, tmp_path: Path
+) -> None:
+    store.put(prefix, bytes(MIB))  # 6 MiB as JSON
+    path, closed = f"/c/local/keys/export?{urlencode({'prefix': prefix})}", select.poll()
+    with console_for([server], tmp_path) as console, ExitStack() as open_connections:
+        head = f"GET {path} HTTP/1.1\r\nHost: localhost\r\nCookie: {sign_in(console)}\r\n\r\n"
+        for _ in range(40):
+            client = open_connections.enter_context(socket.socket())
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 536)  # for small buffers
+            client.connect(("127.0.0.1", console.console_port))
+            client.sendall(head.encode())
+            closed.register(client, select.POLLHUP)
+        assert closed.poll(30_000)
 
 
 def test_connection_that_sends_without_reading_is_closed(served: ServeProcess) -> None:
