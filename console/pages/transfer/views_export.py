@@ -1,8 +1,9 @@
-"""Exports keys as a file. A range is streamed page by page at one revision, in bounded memory."""
+"""Exports keys as a file. It is streamed page by page at one revision, in bounded memory."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 from asgiref.sync import sync_to_async
 from django.core.handlers.asgi import ASGIRequest
@@ -13,7 +14,7 @@ from console.cluster_api import ClusterError, Reader
 from console.cluster_api.limited_reader import LimitedReader
 from console.domain.byte_text import describe_range, show
 from console.domain.keys.view_options import ViewOptions
-from console.domain.records import read_parts
+from console.domain.records import Part
 from console.domain.roles import Role
 from console.pages.transfer.forms import ExportForm
 from console.web.access import ConsoleRequest, allow
@@ -21,10 +22,14 @@ from console.web.errors import attempt, plain
 from console.web.file_download import as_download, file_name
 from console.web.key_urls import bytes_of
 from kvserver.admin.key_files import FORMATS, encode_entry, encode_error
-from kvserver.client.key_ranges import KeyRange, prefix_range
+from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 
 PAGE_KEYS = 200
+PAGE_BYTES = 2 * 2**20
 TYPES = {"ndjson": "application/x-ndjson", "yaml": "application/yaml"}
+
+_page_readers = ThreadPoolExecutor(2, "export")
+"""Few pages are read at once, because each can take 100 MiB before it is cut to `PAGE_BYTES`."""
 
 
 @allow(Role.VIEWER, own_ranges=True)
@@ -41,9 +46,7 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
         revision = view_options.revision or reader.newest_revision(keys)
         reader.part(keys, 1, revision)
     note_read(request, "export keys", describe_range(keys), f"revision {revision}")
-    pages = export_chunks(reader, keys, revision, kind)
-    body = _iterate_in_thread(pages) if isinstance(request, ASGIRequest) else pages
-    response = StreamingHttpResponse(body, content_type=TYPES[kind])
+    response = _streamed(request, _pages(reader, [keys], revision, kind), kind)
     name = file_name(prefix) if prefix else "all"
     if isinstance(reader, LimitedReader) and reader.parts(keys) != [keys]:
         name += "-partial"
@@ -51,30 +54,55 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
 
 
 @allow(Role.VIEWER, "POST")
-def export_selected(request: ConsoleRequest) -> HttpResponse:
+def export_selected(request: ConsoleRequest) -> StreamingHttpResponse:
     """Export the selected keys as NDJSON."""
     given = ExportForm.posted(request).checked()
-    keys, revision = given["key"], given["rev"]
+    reader, keys = request.reader, given["key"]
+    ranges = [one_key(key) for key in keys]
     with attempt("Exporting keys", section="keys"):
-        found = request.reader.keys_at(keys, revision)
+        revision = given["rev"] or reader.newest_revision(ranges[0])
+        reader.part(ranges[0], 1, revision)
     note_read(request, "export keys", ", ".join(map(show, keys)))
-    body = b"".join(encode_entry(key, "ndjson") for key in found if key)
-    response = HttpResponse(body, content_type=TYPES["ndjson"])
+    response = _streamed(request, _pages(reader, ranges, revision, "ndjson"), "ndjson")
     return as_download(response, f"{request.cluster.slug}-{len(keys)}-keys.ndjson")
 
 
-def export_chunks(reader: Reader, keys: KeyRange, revision: int, kind: str) -> Iterator[bytes]:
+def _pages(reader: Reader, ranges: list[KeyRange], revision: int, kind: str) -> Iterator[bytes]:
     """Yield the export file, one page of keys at a time. After a failure, the last line is the
     error."""
-    parts = read_parts(lambda rest: reader.part(rest, PAGE_KEYS, revision, has_values=True), keys)
+    rest: KeyRange | None
+    limit = PAGE_KEYS
     try:
-        for part in parts:
-            yield b"".join(encode_entry(key, kind) for key in part)
+        for rest in ranges:
+            while rest is not None:
+                part = reader.part(rest, limit, revision, has_values=True)
+                page, rest, limit = _first_page(part, rest, kind)
+                del part  # the memory budget counts only the page
+                yield page
     except ClusterError as error:
         yield encode_error(f"{error.code}: {error.message}", kind)
 
 
+def _first_page(part: Part, keys: KeyRange, kind: str) -> tuple[bytes, KeyRange | None, int]:
+    """Return the first entries of a range, the rest of the range, and the next page's limit."""
+    page = bytearray()
+    for count, key in enumerate(part.keys, 1):
+        page += encode_entry(key, kind)
+        is_cut = count < len(part.keys) and len(page) >= PAGE_BYTES
+        if is_cut or (count == len(part.keys) and part.has_more):
+            fitting = count * PAGE_BYTES // len(page) + 1
+            return bytes(page), KeyRange(after(key.key), keys.end), min(fitting, PAGE_KEYS)
+    return bytes(page), None, PAGE_KEYS
+
+
+def _streamed(request: ConsoleRequest, pages: Iterator[bytes], kind: str) -> StreamingHttpResponse:
+    body = _iterate_in_thread(pages) if isinstance(request, ASGIRequest) else pages
+    return StreamingHttpResponse(body, content_type=TYPES[kind])
+
+
 async def _iterate_in_thread(pages: Iterator[bytes]) -> AsyncIterator[bytes]:
-    next_page = sync_to_async(lambda: next(pages, None), thread_sensitive=False)
+    next_page = sync_to_async(
+        lambda: next(pages, None), thread_sensitive=False, executor=_page_readers
+    )
     while (page := await next_page()) is not None:
         yield page

@@ -189,11 +189,28 @@ def test_rejected_import_file_is_deleted(as_editor, prefix, monkeypatch) -> None
     assert list(directory().iterdir()) == []
 
 
+@pytest.mark.parametrize("is_selected", [False, True])
+def test_large_values_are_exported_in_small_pages(
+    as_viewer, store: Store, prefix, is_selected: bool
+) -> None:
+    values = {prefix + b"%d" % n: bytes(n % 2 * 400_000) for n in range(7)}  # 2.4 MB as JSON
+    for key, value in values.items():
+        store.put(key, value)
+    if is_selected:
+        form = {"key": [show(key) for key in values]}
+        pages = list(as_viewer.post(reverse("export_selected", args=["one"]), form))
+    else:
+        pages = list(as_viewer.get(reverse("export_keys", args=["one"]), {"prefix": show(prefix)}))
+    assert max(map(len, pages)) < 3_000_000
+    entries = read_entries(io.BytesIO(b"".join(pages)), "ndjson")
+    assert {entry.key: entry.value for entry in entries} == values
+
+
 def test_selected_keys_are_exported(as_viewer, store: Store, prefix) -> None:
     store.put_all({prefix + b"a": b"1", prefix + b"b": b"2"})
     keys = [show(prefix + name) for name in (b"b", b"gone")]
     response = as_viewer.post(reverse("export_selected", args=["one"]), {"key": keys})
-    [entry] = read_entries(io.BytesIO(response.content), "ndjson")
+    [entry] = read_entries(io.BytesIO(response.getvalue()), "ndjson")
     assert (entry.key, entry.value) == (prefix + b"b", b"2")
 
 

@@ -195,6 +195,14 @@ def test_watch_export_marks_missing_events(as_viewer, store, prefix, monkeypatch
     assert lines[3] == {"gap": "not exported", "from_revision": str(written[2])}
 
 
+def test_export_is_rejected_while_another_is_built(as_viewer, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(views_export, "WAIT_SECONDS", 0)
+    address, query = reverse("watch_export", args=["one"]), {"prefix": show(prefix)}
+    with views_export._building:
+        assert as_viewer.get(address, query).status_code == 503
+    assert as_viewer.get(address, query).status_code == 200
+
+
 @pytest.mark.also_on_etcd
 def test_watch_export_of_several_ranges_is_ordered_by_revision(as_viewer, store, prefix) -> None:
     written = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"a/2", b"x/1")]
