@@ -52,8 +52,8 @@ def parse_roles(text: str) -> list[GroupRole]:
     found = []
     for part in filter(None, (part.strip() for part in text.split(","))):
         group, separator, granted = part.rpartition("=")
-        role, _, cluster = granted.strip().partition("@")
-        if not separator or not group.strip() or role not in ROLES:
+        role, at, cluster = granted.strip().partition("@")
+        if not separator or not group.strip() or role not in ROLES or (at and not cluster):
             known = ", ".join(ROLES)
             raise ValueError(f"{part!r} is not GROUP=ROLE or GROUP=ROLE@CLUSTER; roles: {known}")
         found.append(GroupRole(group.strip(), ROLES[role], cluster.strip()))

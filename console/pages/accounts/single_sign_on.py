@@ -100,7 +100,11 @@ def name_of(claims: Mapping[str, Any]) -> str:
 def account_of(claims: Mapping[str, Any]) -> Account:
     """Return the account for these claims, creating it if needed, and update its roles."""
     groups = claims.get(settings.OIDC_GROUPS_CLAIM) or []
-    groups = groups if isinstance(groups, list | dict) else [groups]
+    if not claims["sub"]:
+        raise NotAllowed("The identity provider has sent no user ID. Contact a console admin.")
+    if isinstance(groups, dict):
+        groups = [name for name, value in groups.items() if value not in (False, None)]
+    groups = groups if isinstance(groups, list) else [groups]
     access = access_of(settings.OIDC_ROLES, [name for name in groups if isinstance(name, str)])
     identity = f"{claims.get('iss', settings.OIDC_ISSUER)}|{claims['sub']}"
     if not access.is_any:

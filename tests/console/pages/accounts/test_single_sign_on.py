@@ -13,6 +13,7 @@ from django.urls import reverse
 from console.domain.accounts.group_roles import access_of, parse_roles
 from console.domain.roles import Role
 from console.models import Account, AuditRow, Cluster
+from console.pages.accounts.single_sign_on import NotAllowed, account_of
 from tests.console.support.pages import text_of
 from tests.support.oidc_provider import CLIENT, PASSWORD, running_provider
 
@@ -176,7 +177,7 @@ def test_highest_role_of_a_users_groups_applies() -> None:
     assert access_of(rules, []).clusters == {"test": Role.VIEWER}
 
 
-@pytest.mark.parametrize("text", ["a", "=viewer", "a=boss", "a=@prod"])
+@pytest.mark.parametrize("text", ["a", "=viewer", "a=boss", "a=@prod", "a=admin@"])
 def test_invalid_group_role_mapping_is_rejected_with_the_expected_syntax(text: str) -> None:
     with pytest.raises(ValueError, match="GROUP=ROLE"):
         parse_roles(text)
@@ -190,3 +191,9 @@ def test_client_secret_is_sent_as_the_provider_expects(
         server.expected_secret = expected
         settings.OIDC_ISSUER, settings.OIDC_CLIENT_SECRET = server.issuer, "a+b="
         assert sign_in("ada").status_code == status
+
+
+@pytest.mark.parametrize(("subject", "groups"), [("1", {"platform": False}), ("", ["platform"])])
+def test_denied_group_or_empty_subject_gets_no_account(subject: str, groups: Any) -> None:
+    with pytest.raises(NotAllowed):
+        account_of({"sub": subject, "groups": groups, "preferred_username": "eve"})
