@@ -44,3 +44,18 @@ def test_empty_folder_shows_later_deletions(tab: Visit, served_store: Store) -> 
     served_store.put(b"/gone/second", b"v")
     served_store.delete(b"/gone/second")
     expect(deletions).to_contain_text("/gone/second")
+
+
+def test_new_key_after_back_button_has_the_displayed_value(tab: Visit, served_store: Store) -> None:
+    page = tab.page
+    tab.open("/c/local/keys/new?key=/again/first")
+    tab.write_value("only for the first key")
+    page.get_by_role("button", name="Create key").click()
+    expect_success(page, "/again/first")
+    tab.settle()
+    page.go_back()
+    expect(page.locator(".cm-content")).to_have_text("")
+    page.get_by_label("Key", exact=True).fill("/again/second")
+    page.get_by_role("button", name="Create key").click()
+    expect_success(page, "/again/second")
+    assert served_store.get(b"/again/second").value == b""
