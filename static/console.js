@@ -115,7 +115,7 @@
       if (["value", "checked", "selected"].includes(name)) return !element.matches(USER_INPUT);
       if (name === "hidden") return change === "remove"; // scripts show their controls
       if (name === "tabindex") return change === "update"; // keys.js makes the title focusable
-      return name !== "open";
+      return name !== "open" && !(name === "aria-busy" && element.matches("form"));
     },
   });
   function flash(element) {
@@ -182,6 +182,27 @@
       () => {},
     );
   });
+
+  // --- a form is sent once -----------------------------------------------------------------------
+  // A second click would repeat the change and discard the first response, which may have the only
+  // copy of a generated password. A download is exempt, because no new page follows it.
+  const RESEND_MS = 60_000; // for browsers that don't report that loading was stopped
+  let resendTimer = null;
+  function allowResend() {
+    clearTimeout(resendTimer);
+    for (const form of all("form[aria-busy]")) form.ariaBusy = null;
+  }
+  addEventListener("submit", (event) => {
+    const form = event.target;
+    if (event.defaultPrevented || !form.matches("[method=post]")) return;
+    if (form.ariaBusy) return event.preventDefault();
+    allowResend();
+    if (event.submitter?.matches("[data-download]")) return;
+    form.ariaBusy = "true";
+    resendTimer = setTimeout(allowResend, RESEND_MS);
+  });
+  addEventListener("pagehide", allowResend);
+  globalThis.navigation?.addEventListener("navigateerror", allowResend);
 
   // --- time zone: the server formats all times, in the zone that these cookies name --------------
   function setCookie(name, value) {

@@ -282,3 +282,19 @@ def test_live_page_says_since_when_it_is_not_updating_and_recovers(
     page.clock.run_for(5000)
     expect(page.locator("#stalled")).to_be_empty()
     tab.ignore_errors("502|ERR_FAILED|htmx:")
+
+
+def test_form_is_sent_again_only_after_loading_was_stopped(tab: Visit) -> None:
+    tab.open("/c/local/leases/grant")
+    were_sent = tab.page.locator("main form .primary").evaluate(
+        """(button) => {
+          const sent = [];
+          addEventListener("submit", (event) => sent.push(!event.defaultPrevented));
+          button.click();
+          button.click();
+          navigation.dispatchEvent(new Event("navigateerror"));
+          button.click();
+          return sent;
+        }"""
+    )
+    assert were_sent == [True, False, True]
