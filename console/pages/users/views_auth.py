@@ -6,6 +6,7 @@ creates its own etcd user and saves that user's password before it enables authe
 
 from __future__ import annotations
 
+import threading
 from itertools import count
 from typing import Any
 
@@ -34,8 +35,12 @@ from console.pages.users.forms import (
 from console.pages.users.steps import AuthStep
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
+from console.web.errors import plain
 
 CONSOLE_USER = "keydeck-console"
+
+_enabling = threading.Lock()
+"""Of two overlapping requests, one would replace the password that the other has saved."""
 
 
 class SwitchForm(PasswordForm):
@@ -49,6 +54,18 @@ class SwitchForm(PasswordForm):
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def enable_auth(request: WriteRequest) -> HttpResponse:
+    if request.method != "POST":
+        return _preview_or_enable(request)
+    if not _enabling.acquire(blocking=False):
+        text = "Wait a few seconds, then check the result under Access."
+        return plain(request, "Another request is enabling authentication", text, 409)
+    try:
+        return _preview_or_enable(request)
+    finally:
+        _enabling.release()
+
+
+def _preview_or_enable(request: WriteRequest) -> HttpResponse:
     if auth.is_enabled(request.reader):
         return _redirect_unchanged(request, "on")
     names = auth.user_names(request.reader)

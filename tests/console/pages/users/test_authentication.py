@@ -102,6 +102,22 @@ def test_console_user_is_reused_but_that_of_another_console_is_not(
     assert "auth-on" in states(admin.get(url("users")))
 
 
+def test_overlapping_request_to_enable_auth_does_not_lock_the_console_out(
+    admin, auth_admin, monkeypatch
+) -> None:
+    with_root(auth_admin)
+    enable, statuses = auth.enable, []
+
+    def enable_after_second_request(writer) -> None:
+        monkeypatch.setattr(auth, "enable", enable)
+        statuses.append(admin.post(url("enable_auth"), REASON).status_code)
+        enable(writer)
+
+    monkeypatch.setattr(auth, "enable", enable_after_second_request)
+    assert "auth-on" in states(admin.post(url("enable_auth"), REASON, follow=True))
+    assert statuses == [409]
+
+
 def test_enabling_auth_requires_a_reason_and_in_production_the_cluster_name(
     admin,
     auth_admin,
