@@ -21,6 +21,7 @@ from kvserver.admin.observation import Member, MemberStatus
 from kvserver.admin.observer import status_of
 from kvserver.client import Endpoint
 from kvserver.client.waiting import in_thread
+from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
 DEFRAGMENT_SECONDS_MAX = 3600.0
@@ -100,13 +101,13 @@ def disarm(writer: Writer, kind: str, member_id: int) -> bool:
 def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[MemberHash]:
     """Request HashKV at one revision from all members in parallel."""
     reached = [member for member in members if member.reached_at]
-    answers = fan_out(
-        reader._client,
-        [Endpoint.parse(member.reached_at) for member in reached],
-        lambda stubs: stubs.maintenance.HashKV,
-        rpc_pb2.HashKVRequest(revision=revision),
-        HASH_SECONDS_MAX,
-    )
+    answers = _hash_at(reader, reached, revision)
+    if any(answer.failure and answer.failure.code is Code.OUT_OF_RANGE for answer in answers):
+        # etcd 3.4 hashes the compact revision only if it is requested as the newest one.
+        answers = [
+            newest if newest.response and newest.response.header.revision == revision else answer
+            for answer, newest in zip(answers, _hash_at(reader, reached, 0), strict=True)
+        ]
     by_member = {}
     for member, answer in zip(reached, answers, strict=True):
         if answer.response is not None:
@@ -123,6 +124,16 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
     return [by_member[m.id] for m in reached] + [
         MemberHash(m.label, None, 0, m.failure or "no answer") for m in unreachable
     ]
+
+
+def _hash_at(reader: Reader, members: Sequence[Member], revision: int) -> list[EndpointResult]:
+    return fan_out(
+        reader._client,
+        [Endpoint.parse(member.reached_at) for member in members],
+        lambda stubs: stubs.maintenance.HashKV,
+        rpc_pb2.HashKVRequest(revision=revision),
+        HASH_SECONDS_MAX,
+    )
 
 
 def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:

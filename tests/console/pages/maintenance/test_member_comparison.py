@@ -10,8 +10,9 @@ import pytest
 from django.test import Client as Browser
 from django.urls import reverse
 
+from console.cluster_api import Reader
 from console.cluster_api.client_pool import clients
-from console.cluster_api.maintenance import read_on_members
+from console.cluster_api.maintenance import hashes_now, read_on_members
 from console.domain.maintenance.member_comparison import (
     MemberAnswer,
     Reading,
@@ -198,3 +199,13 @@ def test_hash_comparison_names_a_member_only_if_a_majority_agrees(hashes, named)
     results = [MemberHash(f"m{number}", value, 0) for number, value in enumerate(hashes)]
     _, sentence = verdict(results)
     assert [result.label for result in results if result.label in sentence] == named
+
+
+@pytest.mark.parametrize("kind", kinds("3.4"))
+def test_hashes_are_compared_after_compaction_at_the_newest_revision(db, kind, tmp_path) -> None:
+    with running_cluster(kind, tmp_path) as [server], server.client() as client:
+        client.compact(client.put(b"k", b"v").header.revision, physical=True)
+        reader = Reader(Cluster.objects.create(slug="c", name="c", endpoints=server.client_url))
+        hashes, _ = hashes_now(reader, reader.health())
+        clients.close()
+    assert verdict(hashes)[0] == "ok"
