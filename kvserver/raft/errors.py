@@ -4,6 +4,9 @@ from enum import Enum
 
 from kvserver.errors import DamagedLog, FatalError, KeydeckError
 
+DIVERGED = "the members' logs have diverged"
+"""Part of the error of a member whose leader lacks a committed entry. The operator looks for it."""
+
 
 class InvariantViolation(FatalError):
     """A safety property of Raft does not hold; the member must stop."""

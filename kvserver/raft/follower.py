@@ -9,7 +9,13 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvserver.raft import commits, confchange, election
-from kvserver.raft.errors import AcknowledgedEntriesLost, DropReason, ProposalDropped
+from kvserver.raft.errors import (
+    DIVERGED,
+    AcknowledgedEntriesLost,
+    DropReason,
+    ProposalDropped,
+    violation,
+)
 from kvserver.raft.state import Raft
 from kvserver.raft.types import (
     EARLY_COMMIT,
@@ -56,6 +62,13 @@ def handle_append(raft: Raft, message: Message) -> None:
         elif entries or log.committed == committed:
             # An append that only announces a commit needs no response (spec/raft.md §6.1).
             _acknowledge(raft, message.from_, last_new)
+    elif message.index == log.committed > 0 and message.log_term:
+        # No repair: this member may have the only copy of acknowledged writes.
+        raise violation(
+            "%s at the committed entry %d. Were data directories replaced by earlier copies?",
+            DIVERGED,
+            message.index,
+        )
     else:
         _reject(raft, message)
 

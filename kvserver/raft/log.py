@@ -99,8 +99,8 @@ class RaftLog:
 
     def is_up_to_date(self, index: int, term: int) -> bool:
         """Whether a log that ends at (index, term) is at least as up to date as this one (thesis
-        §3.6.1)."""
-        return (term, index) >= (self.last_term, self.last_index)
+        §3.6.1). One that ends before a committed entry never is (spec/raft.md §5)."""
+        return index >= self.committed and (term, index) >= (self.last_term, self.last_index)
 
     def entries_from(self, index: int, bytes_max: int, last: int | None = None) -> list[Entry]:
         """Return entries from `index` on, up to `bytes_max` in total. A larger entry is returned

@@ -288,6 +288,10 @@ class TestSafety:
         response = after(f"2 to 1: Vote term 4 last {last}", member=voter)[-1]
         assert response == "to 2: VoteResponse term 4" + ("" if is_granted else " reject")
 
+    def test_candidate_that_lacks_committed_entries_gets_no_vote_despite_its_term(self) -> None:
+        voter = "voters 1,2,3 log 1:1 2:2 3:2 commit 3 term 3"
+        assert after("2 to 1: Vote term 4 last 2:3", member=voter)[-1].endswith("reject")
+
     def test_entry_of_an_old_term_is_not_committed_by_counting_replicas(self) -> None:
         old = "voters 1,2,3 log 1:1 2:1 commit 1 term 1 prevote off"
         output = after(*ELECT, "2 to 1: AppendResponse term 2 index 2", member=old)

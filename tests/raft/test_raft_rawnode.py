@@ -428,6 +428,11 @@ class TestNetwork:
         member.step(Message(MessageType.APPEND_RESPONSE, 1, 3, 2, index=99))
         assert member.status().progress[3].match == 0
 
+    def test_leader_with_another_committed_entry_stops_the_member_without_a_repair(self) -> None:
+        with pytest.raises(InvariantViolation, match="diverged") as caught:
+            _following().step(Message(MessageType.APPEND, 1, 2, 5, log_term=4, index=1))
+        assert caught.type is InvariantViolation
+
     def test_heartbeat_with_a_commit_index_beyond_the_log_is_fatal(self) -> None:
         """Such a commit index means that this member has lost acknowledged entries
         (spec/raft.md §4)."""

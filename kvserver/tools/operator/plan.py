@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from kvserver.admin.diagnosis import quorum
+from kvserver.raft.errors import DIVERGED
 from kvserver.tools.operator.manifests import RETIRED
 from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState, Instance, Member, Pod
 from kvserver.tools.operator.steps import (
@@ -100,6 +101,8 @@ def disagreement(state: ClusterState) -> str:
 
 
 def _different_data(state: ClusterState) -> str:
+    if stopped := [i.name for i in _expected(state) if i.pod and DIVERGED in i.pod.problem]:
+        return f"The leader lacks entries that were committed on {', '.join(stopped)}"
     pairs = ", ".join(f"{name}: {found}" for name, found in sorted(state.hashes.items()))
     return pairs and f"The hashes of the members' keys, leases or users differ ({pairs})"
 

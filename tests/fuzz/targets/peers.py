@@ -16,7 +16,7 @@ from tests.fuzz.loop import Wire, until, virtual_loop
 from tests.fuzz.member import THREE_MEMBERS, Member, http_request, running, stopped_by
 
 REASONS_TO_STOP = (
-    "asked to commit|conflicts with the log|the received database"
+    "asked to commit|conflicts with the log|logs have diverged|the received database"
     "|takes the revision back|log entry|legacy request|not a raftpb.ConfChange"
 )
 """Errors with which a member may stop, because members trust each other: the leader contradicts

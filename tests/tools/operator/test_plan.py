@@ -8,6 +8,7 @@ from math import inf
 
 import pytest
 
+from kvserver.raft.errors import DIVERGED
 from kvserver.tools.operator import steps
 from kvserver.tools.operator.images import judge
 from kvserver.tools.operator.plan import disagreement, plan, recovery_refusal, serving
@@ -540,3 +541,11 @@ def test_alarm_alone_does_not_decide_between_two_members() -> None:
     world = settled(2)
     world.cluster.corrupt.add(max(entry.id for entry in world.cluster.members.values()))
     assert not actions(world, 50) and "alarm disarm" in str(world.tick())
+
+
+def test_member_that_stops_for_a_diverged_log_is_a_split() -> None:
+    state = settled().observe()
+    first, *others = state.instances
+    first = replace(first, pod=Pod(state.revision, is_ready=False, problem=f"raft: {DIVERGED}"))
+    state = replace(state, replicas=1, instances=(first, *others))
+    assert first.name in disagreement(state) and not plan(state).is_action
