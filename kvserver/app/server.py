@@ -6,7 +6,7 @@ import asyncio
 import gc
 import os
 import random
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from kvserver.app.bootstrap import Recovered, defragment_above_threshold, recover
@@ -35,13 +35,14 @@ from kvserver.platform.clock import Clock, SystemClock
 from kvserver.platform.compiled import is_compiled
 from kvserver.platform.scheduler import Scheduler
 from kvserver.platform.url_resolution import local_host
+from kvserver.raft.errors import DIVERGED
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
-from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.filesystem import RealFileSystem, read_or_empty, replace_file
 from kvserver.storage.member_record import MemberRecord, write_record
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport import Server as Transport
@@ -68,6 +69,8 @@ class MemberServer:
         self._fs = RealFileSystem(syncs=not config.unsafe_no_fsync, log=log)
         self._fatal: asyncio.Future[None] = loop.create_future()
         self._layout = DataDir.at(config.data_dir, config.wal_dir)
+        self._diverged_path = os.path.join(self._layout.member, "diverged")
+        """This file keeps the member stopped, so that no leader's snapshot replaces its data."""
         self._lock = prepare(self._fs, self._layout, log)
         gc.disable()
         try:
@@ -83,6 +86,13 @@ class MemberServer:
 
     def _recover(self) -> Recovered:
         config = self._config
+        if read_or_empty(self._fs, self._diverged_path):
+            if not config.force_new_cluster:
+                raise FatalError(
+                    f"{DIVERGED}, and this member has writes that the leader lacks. Replace it, or"
+                    " continue with its data alone (--force-new-cluster)"
+                )
+            os.remove(self._diverged_path)
         if holds_etcd_database(self._fs, self._layout):
             limits = Limits(config.quota_bytes, config.max_learners, config.drops_v2_keys)
             from_etcd(self._fs, self._layout, limits, self._clock.monotonic, self._log)
@@ -314,6 +324,9 @@ class MemberServer:
         if not self._fatal.done():
             self._core.member.stop()
             self._fatal.set_exception(error)
+            if DIVERGED in str(error):
+                with suppress(OSError):
+                    replace_file(self._fs, self._diverged_path, f"{error}\n".encode())
 
     def _callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Handle an uncaught exception on the event loop.

@@ -248,7 +248,7 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
         ):
             yield f"{instance.name} hasn't worked since its settings changed"
     for member in state.voters:
-        if why := loss(state, member):
+        if (why := loss(state, member)) and not disagreement(state):
             due = state.lost_since.get(member.name, state.now) + state.replace_after_seconds
             when = "" if member.is_healthy else f" at {timestamp(due)}"
             yield f"{member.name} will be replaced{when}: {why}"
