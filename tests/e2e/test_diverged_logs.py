@@ -31,12 +31,12 @@ def test_intact_member_stays_stopped_with_its_data_while_the_others_serve(tmp_pa
             cluster[1].put(b"k", b"other")
 
         intact.spawn()
-        assert intact.wait_exit(60) and DIVERGED in intact.log()
+        assert intact.wait_exit(60) > 0 and DIVERGED in intact.log()
         cluster[1].put(b"k", b"still served")
         for server in others:
             server.kill()
         intact.spawn()  # a leader might now send its database, without any comparison
-        assert intact.wait_exit(30)
+        assert intact.wait_exit(30) > 0
         intact.flags = [*intact.flags, "--force-new-cluster"]
         intact.start()
         assert cluster[0].get(b"k") == b"acknowledged"

@@ -105,6 +105,9 @@ class Reader:
         if self.producer:
             self.producer.pauseProducing()
 
+    def set_response_bytes(self, size_bytes: int) -> None:
+        self.response_bytes = size_bytes
+
     def registerProducer(self, producer, streaming: bool) -> None:
         assert self.producer is None and streaming
         self.producer = producer
@@ -146,7 +149,7 @@ async def test_server_sends_a_short_response_without_waiting_for_flow_control() 
     server = ConsoleServer(application=None, endpoints=["tcp:0"])
     server.connections = {reader: {}}
     await asyncio.wait_for(server.handle_reply(reader, body(b"all", more=False)), SECONDS_MAX)
-    assert reader.got == [b"all"]
+    assert reader.got == [b"all"] and reader.response_bytes == 3
 
 
 @pytest.mark.parametrize(
