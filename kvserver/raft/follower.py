@@ -48,6 +48,8 @@ def handle_append(raft: Raft, message: Message) -> None:
             return  # Malformed. The WAL would refuse such entries at the next start.
         term = entry.term
     if message.index < log.committed:
+        if index <= log.committed and term > (log.term(log.committed) or term):
+            raise _diverged(index)
         _acknowledge(raft, message.from_, log.committed)
     elif log.storage.term(message.index) == message.log_term:
         last_new = log.merge(message.index, entries)
@@ -63,14 +65,15 @@ def handle_append(raft: Raft, message: Message) -> None:
             # An append that only announces a commit needs no response (spec/raft.md §6.1).
             _acknowledge(raft, message.from_, last_new)
     elif message.index == log.committed > 0 and message.log_term:
-        # No repair: this member may have the only copy of acknowledged writes.
-        raise violation(
-            "%s at the committed entry %d. Were data directories replaced by earlier copies?",
-            DIVERGED,
-            message.index,
-        )
+        raise _diverged(message.index)
     else:
         _reject(raft, message)
+
+
+def _diverged(index: int) -> Exception:
+    """Return an error that starts no repair, because this member may have the only copy."""
+    question = "Were data directories replaced by earlier copies?"
+    return violation("%s at the committed entry %d. %s", DIVERGED, index, question)
 
 
 def _acknowledge(raft: Raft, to: int, index: int) -> None:

@@ -433,6 +433,13 @@ class TestNetwork:
             _following().step(Message(MessageType.APPEND, 1, 2, 5, log_term=4, index=1))
         assert caught.type is InvariantViolation
 
+    def test_leader_with_a_shorter_log_and_a_later_term_stops_the_member(self) -> None:
+        member = _following()
+        entries = (normal(2, 1), normal(3, 1))
+        member.step(Message(MessageType.APPEND, 1, 2, 1, 1, 1, entries, commit=3))
+        with pytest.raises(InvariantViolation, match="diverged"):
+            member.step(Message(MessageType.APPEND, 1, 2, 5, 1, 1, (normal(2, 5),)))
+
     def test_heartbeat_with_a_commit_index_beyond_the_log_is_fatal(self) -> None:
         """Such a commit index means that this member has lost acknowledged entries
         (spec/raft.md §4)."""
