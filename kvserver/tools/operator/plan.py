@@ -43,6 +43,7 @@ START_SECONDS_MAX = 600.0
 RESTART_SECONDS_MAX = 30.0
 """How long a member may be unhealthy for no known reason before that counts as a problem."""
 CORRUPT = "a CORRUPT alarm names it"
+LEADER_LACKS = "The leader lacks entries that were committed on "
 UNLISTED = -1
 """Stands for the unknown leader of members that aren't in the member list."""
 
@@ -101,8 +102,12 @@ def disagreement(state: ClusterState) -> str:
 
 
 def _different_data(state: ClusterState) -> str:
-    if stopped := [i.name for i in _expected(state) if i.pod and DIVERGED in i.pod.problem]:
-        return f"The leader lacks entries that were committed on {', '.join(stopped)}"
+    # A new pod hasn't exited yet, so a member stays named until it is ready or retired.
+    named = state.last_disagreement.partition(LEADER_LACKS)[2].split(", ")
+    unready = (found for found in _expected(state) if not state.is_ready(found.name))
+    stopped = [i.name for i in unready if i.name in named or (i.pod and DIVERGED in i.pod.problem)]
+    if stopped:
+        return LEADER_LACKS + ", ".join(stopped)
     pairs = ", ".join(f"{name}: {found}" for name, found in sorted(state.hashes.items()))
     return pairs and f"The hashes of the members' keys, leases or users differ ({pairs})"
 

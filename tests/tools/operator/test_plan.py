@@ -549,3 +549,8 @@ def test_member_that_stops_for_a_diverged_log_is_a_split() -> None:
     first = replace(first, pod=Pod(state.revision, is_ready=False, problem=f"raft: {DIVERGED}"))
     state = replace(state, replicas=1, instances=(first, *others))
     assert first.name in disagreement(state) and not plan(state).is_action
+
+    starting = replace(first, pod=Pod(state.revision, is_ready=False))
+    state = replace(state, instances=(starting, *others), last_disagreement=disagreement(state))
+    assert first.name in disagreement(state)
+    assert not disagreement(replace(state, instances=(replace(first, is_retired=True), *others)))
