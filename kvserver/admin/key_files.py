@@ -20,6 +20,11 @@ LINE_BYTES_MAX = 16 * 1024 * 1024
 """The length limit of a line: enough for the largest value that a server accepts by default, even
 with every byte escaped."""
 
+FIELDS_MAX = 100
+"""The limit on the fields of an entry before it is checked. Each needs many times its size."""
+
+JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
+
 INT64_MAX = 2**63 - 1
 FORMATS = ("ndjson", "yaml")
 FIELDS = {"key", "key_base64", "value", "value_base64", "lease"}
@@ -137,9 +142,15 @@ def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
             raise KeyFileError(f"line {number}: longer than {LINE_BYTES_MAX} bytes")
         if text.strip():
             try:
-                yield number, json.loads(text, object_pairs_hook=tuple)
+                yield number, _json(text.decode("utf-8-sig"))
             except (ValueError, RecursionError) as error:
                 raise KeyFileError(f"line {number}: no JSON: {error}") from None
+
+
+def _json(line: str) -> Any:
+    if JSON_STRING.sub("", line, count=2 * FIELDS_MAX).count(",") >= FIELDS_MAX:
+        raise ValueError("too many fields")
+    return json.loads(line, object_pairs_hook=tuple)
 
 
 def _yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
@@ -188,6 +199,8 @@ def _mappings(events: Iterator[Any]) -> Iterator[tuple[int, Any]]:
                 continue
             if event.implicit[0] and event.value in {"", "~", "null"}:
                 raise KeyFileError(f"line {at}: {name} is nothing; empty text is written ''")
+            if len(found) >= FIELDS_MAX:
+                raise KeyFileError(f"line {line}: too many fields")
             found.append((name, event.value))
             name = None
 

@@ -75,6 +75,8 @@ BAD = [
     ("yaml", b"- key: a\n  value: v\n  key: b\n  value: w\n", "line 1: duplicate field 'key'"),
     ("yaml", b"- key: a\n  value: !!binary /w==\n", "line 2: tags are not read"),
     ("yaml", b"- {key: a", "no YAML"),
+    ("ndjson", b'{"key": [' + b"[]," * 100 + b"[]]}", "too many fields"),
+    ("yaml", b"- {" + b"a: b, " * 101 + b"}", "too many fields"),
     ("yaml", b"- a\n", "a list of entries is expected"),
     ("yaml", b"\xff\xfe\xff", "YAML"),
     ("ndjson", key_files.encode_error("UNAVAILABLE: gone", "ndjson"), "is not complete"),
