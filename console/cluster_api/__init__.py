@@ -6,6 +6,7 @@ so opening a page can't change a cluster."""
 
 from console.cluster_api.client_pool import check_endpoint, clients
 from console.cluster_api.errors import (
+    Busy,
     ClusterError,
     Compacted,
     Denied,
@@ -20,6 +21,7 @@ from console.cluster_api.reader import Reader
 from console.cluster_api.writer import Writer
 
 __all__ = [
+    "Busy",
     "ClusterError",
     "Compacted",
     "Denied",

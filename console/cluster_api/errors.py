@@ -51,6 +51,10 @@ class TooLarge(ClusterError):
     """The response exceeds the console's maximum message size."""
 
 
+class Busy(ClusterError):
+    """The console has too many large reads in progress (read_slots.py)."""
+
+
 class OutcomeUnknown(ClusterError):
     """A write got no response or found the database full, so it may have been executed."""
 

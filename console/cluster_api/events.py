@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from console.cluster_api import conversion
 from console.cluster_api.errors import cluster_errors
+from console.cluster_api.read_slots import read_slot
 from console.domain.records import Event, History
 from kvserver.admin.replay import Replay
 from kvserver.client import Client
@@ -44,9 +45,12 @@ class Scan:
         )
 
     def __iter__(self) -> Iterator[Event]:
+        read_slot.take()
         with cluster_errors():
             for batch in self._replay.batches():
-                yield from map(conversion.event, batch)
+                for event in map(conversion.event, batch):
+                    read_slot.count(event.size_bytes)
+                    yield event
 
     def covered(self, events: tuple[Event, ...] = (), left_out: int = 0) -> History:
         replay = self._replay

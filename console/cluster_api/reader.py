@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -20,6 +21,7 @@ from console.cluster_api.errors import (
 from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
 from console.cluster_api.member_facts import member_facts
+from console.cluster_api.read_slots import SMALL_BYTES, read_slot
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
@@ -35,6 +37,7 @@ READ_SECONDS = 6.0
 STATUS_SECONDS = 2.0
 
 T = TypeVar("T")
+Response = TypeVar("Response", rpc_pb2.RangeResponse, rpc_pb2.TxnResponse)
 
 
 class Reader:
@@ -115,6 +118,9 @@ class Reader:
         """Read one key at `revision` (0: newest). Return the key, or None if it doesn't exist,
         together with the cluster's newest revision."""
         answer = self._range(key, revision=revision)
+        read_slot.count(size_bytes := answer.ByteSize())
+        if size_bytes > SMALL_BYTES:
+            read_slot.take()  # decoding and rendering need many times the value's size
         found = conversion.key(answer.kvs[0], has_value=True) if answer.kvs else None
         return found, answer.header.revision
 
@@ -122,6 +128,8 @@ class Reader:
         """Read several keys at one revision in a read-only transaction (spec/kv.md T6). If the
         response is too large, several smaller transactions are used. If the cluster rejects
         transactions because it is full (spec/kv.md L4), the keys are read one by one."""
+        if not keys:
+            return []
         request = rpc_pb2.TxnRequest()  # the client's `Get` has no revision
         for key in keys:
             get = rpc_pb2.RangeRequest(
@@ -129,7 +137,9 @@ class Reader:
             )
             request.success.add(request_range=get)
         try:
-            answer = self._read(lambda client: client.read(lambda stubs: stubs.kv.Txn, request))
+            answer = self._read_values(
+                keys[0], lambda client: client.read(lambda stubs: stubs.kv.Txn, request)
+            )
         except TooLarge:
             if len(keys) == 1:
                 raise
@@ -212,6 +222,8 @@ class Reader:
 
     def locks(self, prefix: bytes) -> list[HeldLock]:
         """List the locks and elections under a prefix. Also raises `TooManyLeases`."""
+        if prefix:
+            self.take_read_slot(prefix)  # all values under it are read
         return self._read(lambda client: find_locks(client, prefix, READ_SECONDS))
 
     def health(self) -> Health:
@@ -241,7 +253,26 @@ class Reader:
     def _range(self, key: bytes, end: bytes = b"", **options: Any) -> rpc_pb2.RangeResponse:
         """Read keys, with the `options` of `Client.range`."""
         options["serializable"] = self.is_serializable
-        return self._read(lambda client: client.range(key, end, **options))
+        if not end or options.get("count_only") or options.get("keys_only"):
+            return self._read(lambda client: client.range(key, end, **options))
+        return self._read_values(key, lambda client: client.range(key, end, **options))
+
+    def take_read_slot(self, key: bytes) -> None:
+        """Wait for a slot for a large read that begins at `key`. Raises `ClusterError`."""
+        if read_slot.is_contended:
+            with suppress(Denied):  # an unavailable cluster must not occupy all slots
+                self._range(key, count_only=True)
+        read_slot.take()
+
+    def _read_values(self, key: bytes, call: Callable[[Client], Response]) -> Response:
+        """Like `_read`, for a response that may be very large."""
+        was_missing = read_slot.is_missing
+        self.take_read_slot(key)
+        answer = self._read(call)
+        read_slot.count(size_bytes := answer.ByteSize())
+        if was_missing and size_bytes <= SMALL_BYTES:
+            read_slot.release()
+        return answer
 
     def _read(self, call: Callable[[Client], T]) -> T:
         """Make a call that changes nothing. It may be repeated, and raises `ClusterError`."""

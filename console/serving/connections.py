@@ -17,8 +17,9 @@ from kvserver.platform.process_limits import raise_limit
 WAITING_MAX = 1024
 
 CONNECTION_BYTES = 64 * 1024
-VIEW_BYTES = MIB
-"""A thread, its database connection and a typical response."""
+VIEW_BYTES = 3 * MIB
+"""A thread, its database connection and a typical response. At most 64 views fit in the budget,
+which is within PostgreSQL's default of 100 connections."""
 
 WEBSOCKET_BYTES = 64 * 1024
 """A WebSocket's protocol and handler, which can outlast the connection."""

@@ -30,6 +30,7 @@ from console.audit_log import reveal
 from console.cluster_api import Reader, Writer, clients
 from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.personal_credentials import recall
+from console.cluster_api.read_slots import read_slot
 from console.domain.roles import Role
 from console.domain.values import masking
 from console.models import Account, Cluster
@@ -110,7 +111,7 @@ def allow(
                 return response
             if refusal := admit(request, rule, kwargs) or redirect_from_time(request):
                 return refusal
-            with masking.request_scope():
+            with masking.request_scope(), read_slot.view_scope():
                 if isinstance(rule.who, Role) and request.GET.get("reveal"):
                     query = request.GET
                     reveal(request, query.get("key") or query.get("prefix") or request.path)

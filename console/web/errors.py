@@ -13,6 +13,7 @@ from django.shortcuts import render
 from django.utils.deprecation import MiddlewareMixin
 
 from console.cluster_api import (
+    Busy,
     ClusterError,
     Compacted,
     Denied,
@@ -65,6 +66,11 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
         "The response is too large",
         502,
         "The cluster's response exceeds the console's message size limit.",
+    ),
+    Busy: (
+        "The console is busy",
+        503,
+        "Other pages are reading a lot of data. Try again shortly.",
     ),
     OutcomeUnknown: (
         "The outcome is unknown",

@@ -158,10 +158,10 @@ class WatchConsumer(LiveConsumer):
     ) -> None:
         sent: dict[str, str] = {}
         rate = _Rate()
-        connection = self.cluster.changed_at
+        connection = self.cluster.changed_at, self.cluster.credentials
         while True:
-            if self.cluster.changed_at != connection:
-                # The connection settings have changed, but the feed still uses the old ones.
+            if (self.cluster.changed_at, self.cluster.credentials) != connection:
+                # The settings or the etcd user have changed, but the feed still uses the old ones.
                 await self.close(CLOSE_CONNECTION_CHANGED)
                 return
             fragments = []

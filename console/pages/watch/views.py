@@ -11,8 +11,9 @@ from django.shortcuts import render
 from django.urls import reverse
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import ClusterError, Denied, Reader
+from console.cluster_api import Denied, Reader
 from console.cluster_api.limited_reader import LimitedReader, within_own_ranges
+from console.cluster_api.read_slots import read_slot
 from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.paging import EVERYTHING
@@ -22,7 +23,7 @@ from console.monitoring.authors import changes_of
 from console.pages.watch.context import export_url, listed_ranges, rows_of, url
 from console.pages.watch.scope import KINDS, RANGES_MAX, Scope, label, pairs_of, scope_of
 from console.web.access import ConsoleRequest, allow
-from console.web.errors import cluster_error
+from console.web.errors import attempt
 from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange
 
@@ -38,7 +39,7 @@ class RangeHistory:
     keys: KeyRange
     newest: int = 0
     history: History | None = None
-    error: ClusterError | None = None
+    error: Denied | None = None
 
 
 @allow(Role.VIEWER)
@@ -58,11 +59,9 @@ def watch(request: ConsoleRequest) -> HttpResponse:
         page["typed"] = (request.GET.getlist("prefix") or [""])[-1]
         if not scope.requested:  # don't fall back to all keys after a typo
             return render(request, "watch/page.html", page, status=400)
-    ranges = read_histories(request.reader, scope)
+    with attempt("Watching a range of keys", **page):
+        ranges = read_histories(request.reader, scope)
     refusals = [result.error for result in ranges if result.error]
-    failure = next((error for error in refusals if not isinstance(error, Denied)), None)
-    if failure:
-        return cluster_error(request, failure, "Watching a range of keys", **page)
     denied = {
         result.keys: f"{result.error.code} {result.error.message}"
         for result in ranges
@@ -100,11 +99,15 @@ def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
                 return RangeHistory(keys, newest, History((), start, 0, start - 1, newest, 0, True))
             until = min(newest, start + PAGE_REVISIONS - 1)
             return RangeHistory(keys, newest, reader.history(keys, start=start, until=until))
-        except ClusterError as error:
+        except Denied as error:
             return RangeHistory(keys, error=error)
 
+    reader.take_read_slot(scope.ranges[0].start)  # for the pool's threads
     with ThreadPoolExecutor(len(scope.ranges)) as pool:
-        return list(pool.map(read_range, scope.ranges))
+        ranges = list(pool.map(read_range, scope.ranges))
+    histories = (result.history for result in ranges if result.history)
+    read_slot.count(sum(event.size_bytes for history in histories for event in history.events))
+    return ranges
 
 
 def _events_context(

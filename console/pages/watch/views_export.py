@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import heapq
 import json
-import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -22,11 +21,7 @@ from console.web.file_download import as_download, file_name
 from console.web.key_urls import number_of
 
 EXPORT_EVENTS_MAX = 20_000
-EXPORT_BYTES_MAX = 64 * 1024 * 1024
-WAIT_SECONDS = 10.0
-
-_building = threading.Lock()
-"""One export is built at a time, because the memory budget counts only finished responses."""
+EXPORT_BYTES_MAX = 32 * 1024 * 1024
 
 
 @allow(Role.VIEWER)
@@ -35,15 +30,6 @@ def export(request: ConsoleRequest) -> HttpResponse:
 
     A line with `gap` marks missing events.
     """
-    if not _building.acquire(timeout=WAIT_SECONDS):
-        return plain(request, "Another export is in progress", "Try again shortly.", 503)
-    try:
-        return _build(request)
-    finally:
-        _building.release()
-
-
-def _build(request: ConsoleRequest) -> HttpResponse:
     scope = scope_of(request.GET)
     first, last = (number_of(request.GET.get(name, "")) for name in ("from", "to"))
     if scope.errors:

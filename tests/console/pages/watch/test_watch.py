@@ -19,7 +19,7 @@ from console.cluster_api.feed import EventCounts, Feed, Part, feed_of
 from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.roles import Role
-from console.models import Account, Cluster
+from console.models import Account, Cluster, PersonalCredentials
 from console.pages.watch import consumer, views, views_export
 from console.pages.watch.context import url
 from console.web import live
@@ -193,14 +193,6 @@ def test_watch_export_marks_missing_events(as_viewer, store, prefix, monkeypatch
     assert lines[0] == {"gap": "compacted", "compact_revision": str(first)}
     assert [line.get("revision") for line in lines[1:3]] == [str(written[0]), str(written[1])]
     assert lines[3] == {"gap": "not exported", "from_revision": str(written[2])}
-
-
-def test_export_is_rejected_while_another_is_built(as_viewer, prefix, monkeypatch) -> None:
-    monkeypatch.setattr(views_export, "WAIT_SECONDS", 0)
-    address, query = reverse("watch_export", args=["one"]), {"prefix": show(prefix)}
-    with views_export._building:
-        assert as_viewer.get(address, query).status_code == 503
-    assert as_viewer.get(address, query).status_code == 200
 
 
 @pytest.mark.also_on_etcd
@@ -502,7 +494,9 @@ async def test_request_from_a_foreign_origin_cannot_watch(
     assert await closed_with(socket(None, "/ws/c/one/watch")) == 4401
 
 
-@pytest.mark.parametrize("loss", ["signed out", "role taken", "connection changed"])
+@pytest.mark.parametrize(
+    "loss", ["signed out", "role taken", "connection changed", "other etcd user"]
+)
 async def test_revoked_role_ends_the_watch(
     server: ServerProcess, prefix, store, monkeypatch, loss: str
 ) -> None:
@@ -517,11 +511,13 @@ async def test_revoked_role_ends_the_watch(
             import_module(settings.SESSION_ENGINE).SessionStore(session).delete()
         elif loss == "role taken":
             Account.objects.get(username="vera").grants.all().delete()
+        elif loss == "other etcd user":
+            monkeypatch.setattr(Cluster, "credentials", PersonalCredentials("other", "secret"))
         else:
             Cluster.objects.get().save()  # changes the connection's `changed_at`
 
     await revoke_access()
-    code = {"signed out": 4401, "role taken": 4403, "connection changed": 4512}[loss]
+    code = {"signed out": 4401, "role taken": 4403}.get(loss, 4512)
     assert await watch.closed_with() == code
     await watch.close()
     assert consumer.WatchConsumer.ranges_open.total() == 0

@@ -1,0 +1,71 @@
+"""Limits how many views have large values in memory at the same time.
+
+The size of a response is known only after it has arrived, and one page can need over 100 MiB. So a
+view takes a slot before it reads several values, and keeps it until it ends unless they were small.
+Jobs and exports have a limited number of threads, and use no slots."""
+
+from __future__ import annotations
+
+import gc
+import queue
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from console.cluster_api.errors import Busy
+
+SLOTS = 3
+WAIT_SECONDS = 20.0
+SMALL_BYTES = 256 * 1024
+"""The largest response that a view may keep without a slot."""
+
+GARBAGE_BYTES_MAX = 2 * 2**20
+
+_taken: queue.Queue[None] = queue.Queue(SLOTS)
+
+
+class _ReadSlot(threading.local):
+    """The slot of the view that runs in the current thread."""
+
+    _is_in_view = _is_taken = False
+    _read_bytes = 0
+
+    @contextmanager
+    def view_scope(self) -> Iterator[None]:
+        was_in_view, self._is_in_view = self._is_in_view, True
+        try:
+            yield
+        finally:
+            self._is_in_view = was_in_view
+            self.release()
+
+    @property
+    def is_missing(self) -> bool:
+        return self._is_in_view and not self._is_taken
+
+    @property
+    def is_contended(self) -> bool:
+        return self.is_missing and not _taken.empty()
+
+    def take(self) -> None:
+        """Wait for a slot, unless the view has one. Raises `Busy`."""
+        if self.is_missing:
+            try:
+                _taken.put(None, timeout=WAIT_SECONDS)
+            except queue.Full:
+                raise Busy("RESOURCE_EXHAUSTED", "too many large reads", "") from None
+            self._is_taken = True
+
+    def count(self, size_bytes: int) -> None:
+        self._read_bytes += size_bytes
+
+    def release(self) -> None:
+        read_bytes, self._read_bytes = self._read_bytes, 0
+        if self._is_taken:
+            if read_bytes > GARBAGE_BYTES_MAX:
+                gc.collect()  # Django keeps a rendered template's context in a reference cycle
+            self._is_taken = False
+            _taken.get_nowait()
+
+
+read_slot = _ReadSlot()
