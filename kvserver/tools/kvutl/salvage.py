@@ -56,7 +56,8 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
     fs, target = RealFileSystem(), DataDir.at(output)
     source = data_directory(one_file(arguments, "salvage"), wal_dir)
     members = ",".join(f"{name}={url}" for url in urls.split(","))
-    cluster = new_cluster(name, members, "etcd-cluster", urls)
+    # With the old cluster's IDs, its leader would append its log to that of the new member.
+    cluster = new_cluster(name, members, os.urandom(16).hex(), urls)
     _check_directories(fs, source, target)
     if record := read_record(fs, source.member):
         refuse_wrong_wal_dir(fs, source, record, may_have_moved=bool(wal_dir))

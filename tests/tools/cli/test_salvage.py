@@ -291,3 +291,13 @@ async def test_member_that_is_no_voter_may_lack_writes(
     Wal.create(RealFileSystem(), str(old / "member/wal"), learner, segment_bytes=65536).close()
     out, _, revision = await salvaged(old, capsys)
     assert "without this one" in out and revision > 1_000_000_000
+
+
+def test_salvaged_member_has_new_ids(originals: Path, tmp_path: Path, capsys: Capture) -> None:
+    """With the old IDs, the old cluster's leader would append its log to the new member's."""
+    old, new = str(originals / "restored"), str(tmp_path / "new")
+    assert kvutl(["salvage", old, f"--output={new}"]) == 0
+    for path in (old, new):
+        assert kvutl(["dump-logs", path]) == 0
+    words = capsys.readouterr().out.split()
+    assert len({word for word in words if word.startswith(("nodeID=", "clusterID="))}) == 4
