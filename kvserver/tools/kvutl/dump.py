@@ -33,6 +33,7 @@ from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.snap.starting_point import StoredLog, read_stored_log
 from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.reader import LogReader
+from kvserver.storage.wal.segment import list_segments, select_from
 from kvserver.tools.cli.arguments import (
     INTEGER,
     CommandFailed,
@@ -251,8 +252,12 @@ def _read_log(layout: DataDir, start_index: int) -> StoredLog:
     if not fs.is_dir(layout.wal):
         raise CommandFailed(f"open {layout.wal}: no such file or directory. Is --wal-dir right?")
     if start_index or not fs.is_dir(layout.snap):
-        reader = LogReader((max(start_index - 1, 0), None))
-        return StoredLog(reader.read_files(fs, layout.wal, None), None)
+        segments, _ = list_segments(fs, layout.wal)
+        oldest = segments[0].first_index if segments else 0  # earlier segments were purged
+        reader = LogReader((max(start_index, oldest, 1) - 1, None))
+        for name in select_from(segments, max(start_index - 1, oldest), layout.wal):
+            reader.read_file(fs, f"{layout.wal}/{name}", is_last=name == segments[-1])
+        return StoredLog(reader.finish(), None)
     return read_stored_log(fs, layout.wal, Snapshotter(fs, layout.snap), None)
 
 

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 from kvserver.proto import internal_pb2
+from kvserver.raft.types import Entry, EntryType, HardState
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.wal.wal import Wal
 from kvserver.tools.kvutl.dump import _request_text
 from kvserver.tools.kvutl.main import run
 from tests.tools.cli.calling import call
@@ -37,3 +41,14 @@ def test_check_of_another_directory_reports_no_damage(tmp_path: Path) -> None:
 def test_dumped_request_has_no_token() -> None:
     request = internal_pb2.InternalRaftRequest(authenticate={"name": "u", "simple_token": "secret"})
     assert "secret" not in _request_text(request)
+
+
+def test_dump_of_a_purged_log_begins_with_its_oldest_entry(tmp_path: Path) -> None:
+    directory = tmp_path / "wal"
+    with closing(Wal.create(RealFileSystem(), str(directory), b"", segment_bytes=4096)) as wal:
+        for index in (1, 2, 3):
+            wal.save(HardState(1, 1, index), [Entry(index, 1, EntryType.NORMAL, b"x" * 5000)])
+    min(directory.glob("*.wal")).unlink()
+    dump = partial(kvutl, "dump-logs", str(tmp_path), f"--wal-dir={directory}")
+    assert dump("--raw").out.count("Entry: ") == 2
+    assert "WAL entries: 2" in dump("--start-index=1").out
