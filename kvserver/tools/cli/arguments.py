@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import csv
 import difflib
+import os
 import re
 import signal
 import sys
@@ -23,7 +24,7 @@ from typing import Any, NoReturn, TypeVar
 
 import click
 from click.core import ParameterSource
-from click.shell_completion import get_completion_class
+from click.shell_completion import CompletionItem, get_completion_class
 from google.protobuf.message import DecodeError
 
 from kvserver.errors import KeydeckError
@@ -71,6 +72,15 @@ def os_reason(error: OSError) -> str:
     return (error.strerror or str(error)).lower()
 
 
+class Text(click.types.UnprocessedParamType):
+    """Any text. Shells complete it as a file name, as they do without a completion script."""
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[CompletionItem]:
+        return [CompletionItem(incomplete, type="file")]
+
+
 class ParsedType(click.ParamType[object]):
     """A parameter type defined by a `parse` function, which raises ValueError for bad input."""
 
@@ -110,6 +120,7 @@ def _parse_switch(text: str) -> bool:
     return text in TRUE
 
 
+TEXT = Text()
 INTEGER = ParsedType("int", _parse_integer)
 DURATION = ParsedType("duration", parse_duration)
 
@@ -136,14 +147,13 @@ class Settings:
 
     def __init__(self) -> None:
         self.given: set[str] = set()
-        """The names of the options that were set on the command line."""
+        """The names of the options that were set, on the command line or by a variable."""
 
-    def store(self, name: str, value: object, *, is_given: bool) -> None:
-        """Store the value of a global option. `is_given` means that the value came from the command
-        line; such a value overrides one from the environment."""
-        if is_given:
+    def store(self, name: str, value: object, source: ParameterSource | None) -> None:
+        """Store the value of a global option. The command line overrides the environment."""
+        if source in (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT):
             self.given.add(name)
-        if is_given or not hasattr(self, name):
+        if source is ParameterSource.COMMANDLINE or name not in vars(self):
             setattr(self, name, value)
 
 
@@ -151,6 +161,8 @@ class GlobalOption(click.Option):
     """An option that every command accepts. Its value is stored in `Settings`."""
 
     def __init__(self, names: Sequence[str], **settings: Any) -> None:
+        if isinstance(settings.get("default"), str):
+            settings.setdefault("type", TEXT)
         super().__init__(names, expose_value=False, callback=_store_global, **settings)
 
 
@@ -176,8 +188,7 @@ class GlobalStrings(GlobalOption):
 
 def _store_global(ctx: click.Context, option: click.Parameter, value: object) -> None:
     assert option.name is not None and isinstance(ctx.obj, Settings)
-    is_given = ctx.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
-    ctx.obj.store(option.name, value, is_given=is_given)
+    ctx.obj.store(option.name, value, ctx.get_parameter_source(option.name))
 
 
 class WithGlobalOptions(click.Command):
@@ -201,8 +212,11 @@ class Command(WithGlobalOptions):
         if arguments:
             self.params.insert(
                 0,
-                click.Argument(["arguments"], nargs=-1, type=click.UNPROCESSED, metavar=arguments),
+                click.Argument(["arguments"], nargs=-1, metavar=arguments),
             )
+        for parameter in self.params:
+            if parameter.type is click.STRING:
+                parameter.type = TEXT
         self.has_program = has_program
         """Whether a program to run may follow `--`. The command's callback gets it as `program`."""
 
@@ -385,7 +399,10 @@ def run(
 
 def prepare_process() -> None:
     """Set up the process: exit without a traceback on Ctrl-C or a closed pipe, and escape control
-    characters in terminal output."""
+    characters in terminal output. In a locale with another encoding than UTF-8, start again in
+    Python's UTF-8 mode: names, passwords and values must keep their bytes, as in etcd's tools."""
+    if sys.getfilesystemencoding() != "utf-8" and sys.orig_argv[1] != "-Xutf8":
+        os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])
     escape_terminal_output()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     exit_on_closed_output()

@@ -15,7 +15,7 @@ from kvserver.proto import auth_pb2
 from kvserver.tools.cli.arguments import Switch, bad_arguments, expect_count
 from kvserver.tools.cli.fields import header_fields, role_fields, role_list_fields
 from kvserver.tools.cli.output import write_lines
-from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
+from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, ask_password
 from kvserver.tools.kvctl.keys import key_range
 
 ROOT = "root"
@@ -123,12 +123,10 @@ def _new_password(name: str, *, is_interactive: bool) -> str:
         if len(words) > 1:  # etcdctl would use only the first word
             bad_arguments("a password on standard input can't contain spaces")
         return words[0]
-    first: str = click.prompt(
-        f"Password of {name}", hide_input=True, default="", show_default=False
-    )
+    first = ask_password(f"Password of {name}", default="")
     if not first:
         bad_arguments("empty password")
-    second = click.prompt(f"Type password of {name} again for confirmation", hide_input=True)
+    second = ask_password(f"Type password of {name} again for confirmation")
     if first != second:
         bad_arguments("given passwords are different")
     return first

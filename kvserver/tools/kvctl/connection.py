@@ -39,6 +39,7 @@ from kvserver.tools.cli.arguments import (
     os_reason,
 )
 from kvserver.tools.cli.output import FORMATS, Output
+from kvserver.tools.cli.private_files import unwinding_on_signals
 
 KEEPALIVE_SECONDS_MIN = 10.0
 """The shortest keepalive ping interval that a gRPC client allows (spec/wire-api.md §3.3)."""
@@ -308,7 +309,12 @@ def credentials(user: str, password: str, prompt: str) -> tuple[str | None, str 
     if password:
         return user, password
     name, colon, password = user.partition(":")
-    return name, password if colon else click.prompt(prompt, hide_input=True)
+    return name, password if colon else ask_password(prompt)
+
+
+def ask_password(prompt: str, default: str | None = None) -> str:
+    with unwinding_on_signals():  # so that Ctrl-C turns the terminal's echo on again
+        return str(click.prompt(prompt, default, hide_input=True, show_default=False))
 
 
 def _read_file(path: str) -> bytes | None:

@@ -26,6 +26,7 @@ from kvserver.client.resumable_watch import Events, ResumableWatch
 from kvserver.client.waiting import monotonic
 from kvserver.proto import clients_pb2, rpc_pb2
 from kvserver.tools.cli.printing import human_size
+from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.clients import client_cells, range_text
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_all_members
@@ -53,9 +54,12 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
         Console(width=100, markup=False).print(*tables(before, after, writes.take(), keys))
         return
     # Keys may contain text that rich would interpret as markup.
-    with Live(
-        console=Console(file=sys.__stdout__, markup=False), screen=True, auto_refresh=False
-    ) as live:
+    with (
+        unwinding_on_signals(),
+        Live(
+            console=Console(file=sys.__stdout__, markup=False), screen=True, auto_refresh=False
+        ) as live,
+    ):
         while True:
             keys = count_keys(connection, interval)
             after = sample(connection, observer)

@@ -30,7 +30,9 @@ from kvserver.tools.kvctl.connection import (
     member_endpoints,
 )
 
-CLUSTER = GlobalSwitch(["--cluster"], help="use the endpoints of all members")
+CLUSTER = GlobalSwitch(
+    ["--cluster"], envvar="ETCDCTL_CLUSTER", help="use the endpoints of all members"
+)
 
 
 endpoint = CtlGroup("endpoint", params=[CLUSTER], help="Ask each endpoint for itself.")

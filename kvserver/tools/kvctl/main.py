@@ -168,7 +168,10 @@ def run_kvctl(arguments: Sequence[str]) -> int:
 def main() -> NoReturn:
     prepare_process()
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # it would log each failed TLS handshake
-    code = run_kvctl(sys.argv[1:])
+    try:
+        code = run_kvctl(sys.argv[1:])
+    except SystemExit as signalled:
+        code = int(signalled.code or 0)
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)  # gRPC's threads can prevent the interpreter from exiting

@@ -15,6 +15,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_FAILED,
     CommandFailed,
+    GlobalSwitch,
     bad_arguments,
     expect_count,
 )
@@ -29,7 +30,6 @@ from kvserver.tools.kvctl.connection import (
     member_endpoints,
     parse_id,
 )
-from kvserver.tools.kvctl.endpoints import CLUSTER
 
 # -- move-leader
 
@@ -104,7 +104,7 @@ def disarm_all(client: Client) -> rpc_pb2.AlarmResponse:
 @ctl_command(
     "defrag",
     arguments=" ",
-    params=[CLUSTER],
+    params=[GlobalSwitch(["--cluster"], help="use the endpoints of all members")],
     help="Give the free space of each endpoint's database back to the file system.",
 )
 def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:

@@ -83,7 +83,7 @@ def make_mirror(
         max_txn_ops,
     )
     threading.Thread(target=mirror.print_count, daemon=True).start()
-    mirror.copy_changes(rev or mirror.copy_keys() + 1)
+    mirror.copy_changes(max(rev, 0) or mirror.copy_keys() + 1)
 
 
 class Mirror:

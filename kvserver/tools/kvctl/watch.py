@@ -156,14 +156,18 @@ class EventPrinter:
             return
         output = self._connection.output
         start = revision or self._connection.client.revision(request.key, request.range_end) + 1
+        # A member reports no progress while a watch waits for its first revision (spec/watch.md
+        # W11), so such a watch begins at the current one, whose events are skipped.
+        first = start - 1 if self._prints_progress and not revision else start
         resumable = self._watch = ResumableWatch(
-            self._connection.client.transport, request, start=start
+            self._connection.client.transport, request, start=first
         )
         try:
             for item in resumable:
                 if isinstance(item, Events):
-                    _show(output, item.header, item.events)
-                    self._run_program(item)
+                    if events := [e for e in item.events if e.kv.mod_revision >= start]:
+                        _show(output, item.header, events)
+                        self._run_program(Events(events, item.header))
                 elif isinstance(item, Gap):
                     _print_cancel_reason(COMPACTED_MESSAGE)
                     _show(output, item.header, [], compact_revision=item.last)

@@ -9,6 +9,7 @@ import shutil
 import signal
 import stat
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -486,3 +487,39 @@ def test_txn_refuses_a_value_that_it_cannot_parse(kvctl: Run, value: str) -> Non
 
 def test_history_refuses_a_range_end_with_prefix(kvctl: Run) -> None:
     assert "too many arguments" in kvctl("history", "a", "z", "--prefix").err
+
+
+def test_cluster_variable_selects_all_members(server: ServerProcess) -> None:
+    address = server.client_url.partition("//")[2]
+    result = call("endpoint", "status", ETCDCTL_ENDPOINTS=address, ETCDCTL_CLUSTER="true")
+    assert result.out.startswith(server.client_url)
+
+
+def test_text_is_utf_8_in_every_locale(server: ServerProcess, done: Done) -> None:
+    command = [sys.executable, "-m", "kvserver.tools.kvctl", f"--endpoints={server.client_url}"]
+    ascii_only = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0"}
+    subprocess.run([*command, "role", "add", "café"], env=ascii_only, check=True)
+    assert "café" in done("role", "list")
+
+
+def test_watch_of_an_idle_cluster_prints_progress_and_no_old_event(tmp_path: Path) -> None:
+    flags = ["--watch-progress-notify-interval=100ms"]
+    with running_cluster(KEYDECK, tmp_path, flags=flags) as [member]:
+        endpoint = f"--endpoints={member.client_url}"
+        call(endpoint, "put", "k", "old")
+        command = ["timeout", "30", sys.executable, "-m", "kvserver.tools.kvctl", endpoint, "watch"]
+        with subprocess.Popen(
+            [*command, "k", "--progress-notify"], stdout=subprocess.PIPE
+        ) as watch:
+            assert watch.stdout
+            line = watch.stdout.readline()
+            watch.terminate()
+    assert line == b"progress notify: 2\n"
+
+
+@pytest.mark.parametrize("words", ["import", "export --output"])
+def test_completion_offers_files(words: str) -> None:
+    shell = {"COMP_WORDS": f"kvctl {words} x", "COMP_CWORD": str(len(words.split()) + 1)}
+    environment = os.environ | shell | {"_KVCTL_COMPLETE": "bash_complete"}
+    command = [sys.executable, "-m", "kvserver.tools.kvctl"]
+    assert subprocess.check_output(command, env=environment) == b"file,x\n"

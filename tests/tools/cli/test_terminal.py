@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pty
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -23,8 +24,8 @@ KEY = f"t/{HOSTILE}\nfake"
 
 
 def on_terminal(program: str, *arguments: str, until: bytes = b"") -> bytes:
-    """Run a program on a pseudo-terminal and return its output, up to `until` if given. Asserts
-    that the output doesn't contain `HOSTILE`."""
+    """Run a program on a pseudo-terminal and return its output. Interrupt it after `until`, if
+    given. Asserts that the output doesn't contain `HOSTILE`."""
     primary, secondary = pty.openpty()
     command = [sys.executable, "-m", f"kvserver.tools.{program}", *arguments]
     environment = os.environ | {"TERM": "xterm", "COLUMNS": "200", "LINES": "100"}
@@ -32,8 +33,11 @@ def on_terminal(program: str, *arguments: str, until: bytes = b"") -> bytes:
     with subprocess.Popen(command, stdout=secondary, stderr=secondary, env=environment) as process:
         os.close(secondary)
         with suppress(OSError):  # the end of a terminal's output
-            while not (until and until in shown) and (more := os.read(primary, 65536)):
+            while more := os.read(primary, 65536):
                 shown += more
+                if until and until in shown:
+                    until = b""
+                    process.send_signal(signal.SIGINT)
         process.kill()
     os.close(primary)
     assert b"\x1b]0" not in shown
@@ -62,10 +66,16 @@ def test_kvctl_escapes_control_characters_on_a_terminal(endpoint: str, command: 
     assert b"\nfake" not in shown
 
 
-def test_top_escapes_control_characters_and_still_draws_the_screen(endpoint: str) -> None:
+def test_top_escapes_control_characters_and_restores_the_screen(endpoint: str) -> None:
     shown = on_terminal("kvctl", endpoint, "top", "--interval=1", until=b"Most written")
     assert ESCAPED[:10] in shown
     assert b"\x1b[?1049h" in shown
+    assert b"\x1b[?1049l" in shown
+
+
+def test_output_format_variable_applies_on_a_terminal(endpoint: str, monkeypatch) -> None:
+    monkeypatch.setenv("ETCDCTL_WRITE_OUT", "json")
+    assert b'{"header"' in on_terminal("kvctl", endpoint, "member", "list")
 
 
 def test_import_escapes_control_characters_in_preview_and_error(
