@@ -109,16 +109,34 @@ class AppendWriter:
         return b"%c%b%b" % (APPEND, LENGTH.pack(len(body)), body)
 
 
+class PartialFrame:
+    """Collects the pieces of an incomplete frame until parsing can continue. Joining them after
+    every read would take quadratic time."""
+
+    def __init__(self, start: bytes, needed_bytes: int) -> None:
+        self._pieces = [start]
+        self._missing_bytes = needed_bytes - len(start)
+
+    def add(self, data: bytes) -> bytes:
+        """Add a piece. Return all pieces if they have the needed size, and otherwise nothing."""
+        self._pieces.append(data)
+        self._missing_bytes -= len(data)
+        return b"" if self._missing_bytes > 0 else b"".join(self._pieces)
+
+
 class MessageReader:
     """Reads messages from the bytes of a `message` stream, which may be split anywhere."""
 
     def __init__(self) -> None:
-        self._buffer = b""
+        self._partial: PartialFrame | None = None
 
     def feed(self, data: bytes) -> list[Message]:
         """Add received bytes, and return the completed messages. Raises `MalformedMessage`."""
-        data = self._buffer + data if self._buffer else data
-        messages, offset, size = [], 0, len(data)
+        if self._partial is not None:
+            data = self._partial.add(data)
+            if not data:
+                return []
+        messages, offset, end, size = [], 0, 0, len(data)
         while size - offset >= LENGTH.size:
             length = _length(data, offset)
             end = offset + LENGTH.size + length
@@ -128,7 +146,7 @@ class MessageReader:
             if message.from_ or message.type is not MessageType.HEARTBEAT:
                 messages.append(message)
             offset = end
-        self._buffer = data[offset:]
+        self._partial = PartialFrame(data[offset:], end - offset) if offset < len(data) else None
         return messages
 
 
@@ -138,66 +156,71 @@ class AppendReader:
     def __init__(self, sender: int, receiver: int) -> None:
         self._sender = sender
         self._receiver = receiver
-        self._buffer = b""
+        self._partial: PartialFrame | None = None
         self._term = 0
         self._index = 0
 
     def feed(self, data: bytes) -> list[Message]:
         """Add received bytes, and return the completed messages. Raises `MalformedMessage`."""
-        data = self._buffer + data if self._buffer else data
-        messages, offset = [], 0
+        if self._partial is not None:
+            data = self._partial.add(data)
+            if not data:
+                return []
+        messages, offset, end = [], 0, 0
         while offset < len(data):
             kind = data[offset]
             if kind == HEARTBEAT:
                 offset += 1
                 continue
             if kind == ENTRIES:
-                found = self._entries(data, offset + 1)
+                message, end = self._entries(data, offset + 1)
             elif kind == APPEND:
-                found = self._append(data, offset + 1)
+                message, end = self._append(data, offset + 1)
             else:
                 raise MalformedMessage(f"unknown frame type {kind} on the stream of appends")
-            if found is None:
+            if message is None:
                 break
-            message, offset = found
+            offset = end
             messages.append(message)
-        self._buffer = data[offset:]
+        self._partial = PartialFrame(data[offset:], end - offset) if offset < len(data) else None
         return messages
 
-    def _append(self, data: bytes, offset: int) -> tuple[Message, int] | None:
+    def _append(self, data: bytes, offset: int) -> tuple[Message | None, int]:
+        """Return a frame's message and end, or None and the size that `data` needs at least."""
         if len(data) < offset + LENGTH.size:
-            return None
+            return None, offset + LENGTH.size
         end = offset + LENGTH.size + _length(data, offset)
         if len(data) < end:
-            return None
+            return None, end
         message = decode_message(data[offset + LENGTH.size : end])
         self._term = message.term
         self._index = message.entries[-1].index if message.entries else message.index
         return message, end
 
-    def _entries(self, data: bytes, offset: int) -> tuple[Message, int] | None:
+    def _entries(self, data: bytes, offset: int) -> tuple[Message | None, int]:
+        """Like `_append`, for a frame that has only entries."""
         # Hot path: `_length` is inlined, because a call takes 1 us with cold caches.
         size, unpack = len(data), LENGTH.unpack_from
         if size < offset + LENGTH.size:
-            return None
+            return None, offset + LENGTH.size
         count: int = unpack(data, offset)[0]
         if count * ENTRY_BYTES_MIN > PEER_FRAME_BYTES_MAX:
             raise MalformedMessage(f"a frame of {count} entries is more than a frame may hold")
         offset += LENGTH.size
         if size - offset < count * ENTRY_BYTES_MIN:
-            return None
+            return None, offset + count * ENTRY_BYTES_MIN
         bodies = []
         for _ in range(count):
             first = offset + LENGTH.size
             if size < first:
-                return None
+                return None, first
             length = unpack(data, offset)[0]
             if length > PEER_FRAME_BYTES_MAX:
                 raise _too_long()
             offset = first + length
             bodies.append(data[first:offset])
         if size < offset + LENGTH.size:
-            return None
+            return None, offset + LENGTH.size
         commit: int = unpack(data, offset)[0]
         entries = tuple([decode_entry(body) for body in bodies])
         kind, term = MessageType.APPEND, self._term

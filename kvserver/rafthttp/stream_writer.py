@@ -13,9 +13,9 @@ from kvserver.raft.types import Message
 from kvserver.rafthttp.frames import AppendWriter, MessageWriter
 from kvserver.rafthttp.stats import PeerStats
 
-CHUNK_BYTES_MAX = 1024 * 1024
+CHUNK_BYTES_MAX = 256 * 1024
 """The maximum number of bytes passed to the socket at once. The limit lets a slow receiver slow
-down the sender."""
+down the sender. Larger frames are split, because the write timeout applies to each chunk."""
 
 
 class PeerStreamWriter:
@@ -33,6 +33,8 @@ class PeerStreamWriter:
         self._writer = writer
         self._on_closed = on_closed
         self._frames: list[bytes] = []
+        self._offset = 0
+        """How many bytes of the first queued frame have been sent."""
         self.queued_messages = 0
         self.queued_bytes = 0
         self._waiter: asyncio.Future[None] | None = None
@@ -54,7 +56,8 @@ class PeerStreamWriter:
             return False
         frame = self._writer.encode(message)
         size = len(frame)
-        if not self._frames and self._write_piece is not None and self._write_piece(frame):
+        skips_queue = not self._frames and size <= CHUNK_BYTES_MAX
+        if skips_queue and self._write_piece is not None and self._write_piece(frame):
             self._stats.sent_bytes += size
             return True
         self.queued_messages += 1
@@ -112,14 +115,18 @@ class PeerStreamWriter:
     def _pop_chunk(self) -> bytes:
         self.stuck_heartbeats = 0  # a slow stream still makes progress
         frames = self._frames
-        if self.queued_bytes <= CHUNK_BYTES_MAX:
+        if self.queued_bytes <= CHUNK_BYTES_MAX and not self._offset:
             data = b"".join(frames)
             frames.clear()
             self.queued_messages = self.queued_bytes = 0
             return data
-        data = frames.pop(0)
+        data = frames[0][self._offset : self._offset + CHUNK_BYTES_MAX]
+        self._offset += len(data)
         self.queued_bytes -= len(data)
-        self.queued_messages = max(self.queued_messages - 1, 0)
+        if self._offset == len(frames[0]):
+            del frames[0]
+            self._offset = 0
+            self.queued_messages = max(self.queued_messages - 1, 0)
         return data
 
     def _wake(self) -> None:

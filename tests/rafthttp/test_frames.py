@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -180,3 +181,16 @@ def test_streams_that_share_an_entry_cache_deliver_the_messages_that_were_sent()
         assert reader.feed(frame) == [message]
         assert MessageWriter(cache).encode(message)[LENGTH.size :] == encode_message(message)
     assert frame_types == {1, 2}
+
+
+@pytest.mark.parametrize("is_msgapp", [False, True])
+def test_large_frames_in_small_pieces_are_read_in_linear_time(is_msgapp: bool) -> None:
+    writer = AppendWriter(EntryCache()) if is_msgapp else MessageWriter(EntryCache())
+    reader = AppendReader(B, C) if is_msgapp else MessageReader()
+    for index in (1, 2):  # both frame types of msgapp
+        message = append(index, 2, entries=(entry(index + 1, data=bytes(8 << 20)),))
+        found, end = [], time.thread_time() + 2
+        for piece in pieces(writer.encode(message), 256):
+            found += reader.feed(piece)
+            assert time.thread_time() < end
+        assert found == [message]

@@ -159,6 +159,22 @@ async def test_slow_peer_stream_that_makes_progress_does_not_count_as_stuck() ->
     assert stream.stuck_heartbeats == 4
 
 
+async def test_large_message_is_sent_in_chunks_that_each_count_as_progress() -> None:
+    stream, received = make_stream(Lost()), b""
+    stream.write_with(Socket())
+    messages = [appended(10 * CHUNK_BYTES_MAX), heartbeat(1)]
+    for message in messages:
+        stream.send(message)
+    body = stream.body()
+    while stream.queued_bytes:
+        stream.send_heartbeat()
+        chunk = await anext(body)
+        assert len(chunk) <= CHUNK_BYTES_MAX
+        assert stream.stuck_heartbeats == 0
+        received += chunk
+    assert MessageReader().feed(received) == messages
+
+
 def test_consecutive_queued_append_responses_are_collapsed_into_the_last_one() -> None:
     def acknowledged(index: int, to: int = 1, *, reject: bool = False) -> Message:
         return Message(MessageType.APPEND_RESPONSE, to, 2, 5, index=index, reject=reject)
