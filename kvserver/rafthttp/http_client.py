@@ -8,6 +8,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import NamedTuple, cast
 from urllib.parse import SplitResult, urlsplit
+from weakref import WeakValueDictionary
 
 import httptools
 
@@ -15,6 +16,7 @@ from kvserver.errors import KeydeckError
 from kvserver.limits import (
     ELECTION_SECONDS,
     PEER_DIAL_SECONDS_BASE,
+    PEER_DIALS_MAX,
     PEER_IDLE_PER_URL_MAX,
     PEER_IDLE_SECONDS_MAX,
     SNAPSHOT_STALL_SECONDS,
@@ -187,6 +189,7 @@ class HttpClient:
         self._local_address = (local_host, 0) if local_host else None
         self._idle: dict[HttpConnection, tuple[str, asyncio.TimerHandle]] = {}
         """Idle connections, oldest first, with their URLs and the timers that close them."""
+        self._dial_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._is_stopped = False
 
     async def open(self, url: str, on_head: HeadHandler | None = None) -> HttpConnection:
@@ -260,9 +263,26 @@ class HttpClient:
                 except PeerUnreachable:
                     if not is_repeatable:
                         raise
-            return await self._round_trip(await self.open(url), url, data, timeout_seconds)
+            connection = await self._connect(url, path)
+            return await self._round_trip(connection, url, data, timeout_seconds)
         except TimeoutError:
             raise PeerUnreachable(f"{method} {url}{path}: timed out") from None
+
+    async def _connect(self, url: str, path: str) -> HttpConnection:
+        """Open a connection for a short request, or take one that became idle during the wait for
+        a slot. Raises `PeerUnreachable` or `TimeoutError`.
+
+        Without the limit, a burst of TLS handshakes times out in a busy member's accept queue, and
+        the retries keep that queue full, also for raft's streams."""
+        slots = self._dial_slots.setdefault(url + path, asyncio.Semaphore(PEER_DIALS_MAX))
+        must_wait = slots.locked()
+        async with asyncio.timeout(self.dial_seconds_max):
+            await slots.acquire()
+        try:
+            idle = self._take_idle(url) if must_wait else None
+            return idle or await self.open(url)
+        finally:
+            slots.release()
 
     async def _round_trip(
         self, connection: HttpConnection, url: str, data: bytes, seconds_max: float

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from kvserver.limits import PEER_DIALS_MAX
 from kvserver.rafthttp import http_client
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 
@@ -66,10 +67,18 @@ async def test_consecutive_requests_share_a_connection() -> None:
     async with member_and_client(RESPONSE) as (member, client):
         assert [await post(client, member.url) for _ in range(5)] == ["ok"] * 5
         assert (len(member.connections), member.requests) == (1, 5)
-        await asyncio.gather(*(post(client, member.url) for _ in range(20)))
-        assert len(member.connections) == 20, "at the same time they cannot"
-        await asyncio.gather(*(post(client, member.url) for _ in range(20)))
-        assert len(member.connections) == 20
+        await asyncio.gather(*(post(client, member.url) for _ in range(5)))
+        assert len(member.connections) == 5, "at the same time they cannot"
+        await asyncio.gather(*(post(client, member.url) for _ in range(5)))
+        assert len(member.connections) == 5
+
+
+async def test_burst_of_requests_reuses_connections_instead_of_opening_one_each() -> None:
+    count = 30 * PEER_DIALS_MAX
+    async with member_and_client(RESPONSE) as (member, client):
+        client.dial_seconds_max = WAIT_SECONDS
+        await asyncio.gather(*(post(client, member.url) for _ in range(count)))
+        assert len(member.connections) < count
 
 
 @pytest.mark.parametrize("is_announced", [True, False])
