@@ -79,7 +79,11 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
         _handle_rejection(raft, message, progress)
         return
     if message.index > raft.log.last_index:
-        return  # No follower can acknowledge entries that we do not have.
+        # The follower has committed entries that this log lacks. An append after a term that no
+        # entry has makes it stop and report that (spec/raft.md §5); etcd only rejects it.
+        to, term = message.from_, raft.term
+        raft.send(Message(MessageType.APPEND, to, raft.id, term, term + 1, message.index))
+        return
     has_advanced = progress.acknowledged(message.index)
     confirms_probe = progress.state is ProgressState.PROBE and progress.match == message.index
     if not has_advanced and not confirms_probe:

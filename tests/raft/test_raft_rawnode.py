@@ -440,6 +440,15 @@ class TestNetwork:
         with pytest.raises(InvariantViolation, match="diverged"):
             member.step(Message(MessageType.APPEND, 1, 2, 5, 1, 1, (normal(2, 5),)))
 
+    def test_leader_with_a_shorter_log_of_the_same_term_stops_the_member(self) -> None:
+        leader, member = leader_of_three(), _following()
+        entries = tuple(normal(index, 2) for index in range(2, 100))
+        member.step(Message(MessageType.APPEND, 1, 2, 2, 1, 1, entries, commit=99))
+        leader.step(Message(MessageType.APPEND_RESPONSE, 1, 3, 2, index=99))
+        (sent,) = leader.ready().messages_now
+        with pytest.raises(InvariantViolation, match="diverged"):
+            member.step(Message(sent.type, 1, 2, sent.term, sent.log_term, sent.index))
+
     def test_heartbeat_with_a_commit_index_beyond_the_log_is_fatal(self) -> None:
         """Such a commit index means that this member has lost acknowledged entries
         (spec/raft.md §4)."""
