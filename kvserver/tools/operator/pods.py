@@ -74,7 +74,7 @@ def instances(
                 ready_revision=annotations.get(READY_REVISION, ""),
                 has_joined=JOINED in labels,
                 is_leaving=LEAVING in labels,
-                is_retired=RETIRED in labels,
+                is_retired=labels.get(RETIRED, "false") != "false",
                 is_removed=labels.get(RETIRED) == REMOVED,
                 is_recovering=RECOVERING in labels,
                 pod=pod,
