@@ -5,8 +5,11 @@ It reads them with the server's functions, so that the two reject the same direc
 from __future__ import annotations
 
 import os
+import sqlite3
 import sys
 from collections.abc import Iterator
+from contextlib import closing
+from hashlib import blake2b
 
 import click
 from google.protobuf.message import DecodeError
@@ -160,10 +163,25 @@ def _reason(error: Exception) -> str:
 
 def check_records(database: Database, *, prints_summary: bool = False) -> Iterator[str]:
     """Check the database's `key` bucket, and yield a message for each problem. It finds misordered
-    revisions, unreadable records and gaps in a key's version numbers."""
+    revisions, unreadable records and gaps in a key's version numbers.
+
+    Many keys need a temporary file of about 40 bytes each, instead of memory. Raises OSError."""
+    try:
+        with closing(sqlite3.connect("")) as seen:
+            seen.execute("PRAGMA cache_size = -32768")  # KiB
+            seen.execute("CREATE TABLE keys (digest PRIMARY KEY, version, created) WITHOUT ROWID")
+            yield from _check_records(database, seen, prints_summary)
+    except sqlite3.Error as error:
+        raise OSError(f"a temporary file in TMPDIR can't be written: {error}") from None
+
+
+def _check_records(
+    database: Database, seen: sqlite3.Connection, prints_summary: bool
+) -> Iterator[str]:
     names = database.buckets()
     compacted = _number(database, META, SCHEDULED_COMPACT_REVISION)
-    newest: dict[bytes, kv_pb2.KeyValue] = {}
+    leases = _leases(database)
+    missing_leases: dict[bytes, int] = {}
     revision = records = 0
     for pairs in database.items(KEY) if KEY in names else ():
         for revision_key, record in pairs:
@@ -183,15 +201,22 @@ def check_records(database: Database, *, prints_summary: bool = False) -> Iterat
             except DecodeError:
                 yield f"Revision {main} is not readable"
                 continue
-            kv.value = b""  # values are not compared
-            yield from _check_version(kv, revision_key, newest.get(kv.key), compacted)
-            newest[kv.key] = kv
-    leases = _leases(database)
-    for kv in newest.values():
-        if kv.lease and kv.lease not in leases:
-            yield f"The key {quoted(kv.key)} has the lease {kv.lease:x}, which doesn't exist"
+            yield from _check_version(kv, revision_key, _replace(seen, kv), compacted)
+            missing_leases.pop(kv.key, None)
+            if kv.lease and kv.lease not in leases:
+                missing_leases[kv.key] = kv.lease
+    for key, lease in missing_leases.items():
+        yield f"The key {quoted(key)} has the lease {lease:x}, which doesn't exist"
     if prints_summary:
         print(f"database ({database.format}): {records} records, up to revision {revision}")
+
+
+def _replace(seen: sqlite3.Connection, kv: kv_pb2.KeyValue) -> kv_pb2.KeyValue | None:
+    """Store a key's version and create revision, and return the previous ones."""
+    digest = blake2b(kv.key, digest_size=16).digest()
+    row = seen.execute("SELECT version, created FROM keys WHERE digest = ?", (digest,)).fetchone()
+    seen.execute("REPLACE INTO keys VALUES (?, ?, ?)", (digest, kv.version, kv.create_revision))
+    return kv_pb2.KeyValue(version=row[0], create_revision=row[1]) if row else None
 
 
 def _check_version(

@@ -92,7 +92,10 @@ def _status(target: Target, name: str) -> Any:
     with tempfile.NamedTemporaryFile() as file:
         target.read(name, file.file)  # type: ignore[arg-type]
         file.flush()
-        if subprocess.run([*kvutl, "verify", file.name], stdout=sys.__stderr__).returncode:
+        code = subprocess.run([*kvutl, "verify", file.name], stdout=sys.__stderr__).returncode
+        if code < 0:
+            raise BackupError(f"the check of {name} was ended by signal {-code}")
+        if code:
             return None
         return json.loads(subprocess.check_output([*kvutl, "status", file.name, "-w", "json"]))
 
