@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
 from contextlib import suppress
+from dataclasses import replace
 
 from console.cluster_api import conversion
 from console.cluster_api.errors import ClusterError, Compacted, domain_error
@@ -137,11 +138,26 @@ def _hash_at(reader: Reader, members: Sequence[Member], revision: int) -> list[E
 
 
 def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
-    """Request HashKV from every member at the newest revision that all members have reached. Return
-    the hashes and that revision."""
-    members = [row.member for row in health.rows]
-    revision = min((m.status.revision for m in members if m.status), default=0)
-    return hashes(reader, members, revision), revision
+    """Request HashKV from every member at the newest revision that any member has reported. Return
+    the hashes and that revision.
+
+    A linearizable read waits until its member has caught up. A member whose revision is still lower
+    after that has different data, and is hashed at the lower revision."""
+    members, revision = [row.member for row in health.rows], health.revision
+    reached = [member for member in members if member.reached_at]
+    endpoints = [Endpoint.parse(member.reached_at) for member in reached]
+    reads = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=b"\0", count_only=True))
+    lower = {
+        member.id: read.revision
+        for member, read in zip(reached, reads, strict=True)
+        if read.is_answer and read.revision < revision
+    }
+    found = hashes(reader, [member for member in members if member.id not in lower], revision)
+    if lower:
+        at = min(lower.values())
+        others = hashes(reader, [member for member in members if member.id in lower], at)
+        found += [replace(result, lower_revision=at) for result in others]
+    return found, revision
 
 
 def read_on_members(
@@ -150,8 +166,8 @@ def read_on_members(
     """Read a key from each member. Returns the readings in the order of `members`, and the revision
     at which they are compared."""
     endpoints = [Endpoint.parse(member.reached_at) for member in members if member.reached_at]
-    linearizable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key))
     serializable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key, serializable=True))
+    linearizable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key))
     at = min((answer.revision for answer in serializable if answer.is_answer), default=0)
     pinned = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key, serializable=True, revision=at))
     answers = zip(linearizable, serializable, pinned, strict=True)

@@ -38,7 +38,8 @@ class MemberAnswer:
 @dataclass(frozen=True, slots=True)
 class Reading:
     """The results of reading one key from one member. `pinned` is the result at a fixed revision,
-    which is the same for all compared members."""
+    which is the same for all compared members. All serializable reads precede the linearizable
+    ones."""
 
     label: str
     linearizable: MemberAnswer
@@ -59,7 +60,7 @@ class ComparedReading:
 
 def compare_readings(readings: Sequence[Reading]) -> list[ComparedReading]:
     newest = max(
-        (answer for r in readings for answer in (r.linearizable, r.serializable)),
+        (reading.serializable for reading in readings),
         key=lambda answer: answer.revision,
         default=MemberAnswer(),
     )
@@ -92,11 +93,17 @@ def summarize(rows: Sequence[ComparedReading], pinned_at: int) -> tuple[str, str
         if row.reading.serializable.is_answer and not row.reading.linearizable.is_answer
     ]
     if not answered:
-        return "danger", "No member responded."
+        return "warn", "No member responded."
     if any(row.differs for row in answered):
         return "danger", (
             f"The members disagree about this key at revision {pinned_at}. "
             "Compare their hashes first."
+        )
+    seen = max(row.reading.serializable.revision for row in rows)
+    if lower := [row.reading.label for row in rows if 0 < row.reading.linearizable.revision < seen]:
+        return "danger", (
+            f"The members' data differs: revision {seen} is missing on {', '.join(lower)}. "
+            "Compare their hashes."
         )
     level, sentences = "ok", [f"At revision {pinned_at} all {len(answered)} members agree."]
     if len(answered) == 1:

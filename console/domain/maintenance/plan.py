@@ -5,7 +5,7 @@ Members are defragmented one at a time, because etcd serves no requests meanwhil
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -82,10 +82,21 @@ class MemberHash:
     hash: int | None
     compacted: int
     failure: str = ""
+    lower_revision: int = 0
+    """The revision of the hash, if the member has caught up without reaching the requested one."""
 
     @property
     def hex(self) -> str:
         return "" if self.hash is None else f"{self.hash:08x}"
+
+
+def majority(hashes: Sequence[MemberHash]) -> list[str]:
+    """Return the labels of the members that hold the same data, if they are a majority."""
+    groups = defaultdict(list)
+    for result in hashes:
+        if result.hash is not None:
+            groups[result.hash, result.lower_revision].append(result.label)
+    return next((labels for labels in groups.values() if len(labels) > len(hashes) // 2), [])
 
 
 def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
@@ -95,7 +106,8 @@ def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
     answered = [result for result in hashes if result.hash is not None]
     if not answered:
         return "danger", "No member returned a hash."
-    if len({result.compacted for result in answered}) > 1:
+    is_same_revision = len({result.lower_revision for result in answered}) == 1
+    if is_same_revision and len({result.compacted for result in answered}) > 1:
         return (
             "warn",
             (
@@ -103,9 +115,9 @@ def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
                 "their hashes can't be compared yet."
             ),
         )
-    [(common, count)] = Counter(result.hash for result in answered).most_common(1)
-    if others := ", ".join(result.label for result in answered if result.hash != common):
-        if count > len(hashes) // 2:
+    if not is_same_revision or len({result.hash for result in answered}) > 1:
+        if agreeing := majority(hashes):
+            others = ", ".join(result.label for result in answered if result.label not in agreeing)
             return "danger", f"The data of {others} differs from that of the majority."
         return "danger", "The members hold different data, and no majority agrees."
     if len(answered) < len(hashes):

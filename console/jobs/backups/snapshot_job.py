@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, BinaryIO, Protocol
 
@@ -14,9 +14,11 @@ from django.utils.timezone import now
 
 from console.audit_log import Outcome, etcdctl_for, note, recorded
 from console.cluster_api import ClusterError, Reader
+from console.cluster_api.maintenance import hashes_now
 from console.cluster_api.snapshots import SnapshotStream, backup_status
 from console.domain.backups import backup_index
 from console.domain.backups.archive import Archive, ArchiveError
+from console.domain.maintenance.plan import majority
 from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, Snapshot, SnapshotSchedule
 from console.monitoring.sampler import sampler
@@ -52,7 +54,7 @@ class Dependencies:
 def dependencies_for(cluster: Cluster) -> Dependencies:
     reader = Reader(cluster)
     return Dependencies(
-        lambda: source(sampler.poll(cluster).health),
+        lambda: intact_source(reader, sampler.poll(cluster).health),
         lambda member: SnapshotStream(reader, member),
     )
 
@@ -72,6 +74,21 @@ def source(health: Health, wanted: str = "") -> Member | None:
     if not health.has_quorum:
         rows.sort(key=lambda row: (row.member.is_learner, row.raft_lag))
     return rows[0].member if rows else None
+
+
+def intact_source(reader: Reader, health: Health) -> Member | None:
+    """Like `source`, but during a CORRUPT alarm choose a member that has the data of the majority.
+    The alarm itself may name an intact member. Raises `Stopped`."""
+    if not health.has_finding("data-corrupt"):
+        return source(health)
+    intact = majority(hashes_now(reader, health)[0])
+    if not intact:
+        raise Stopped(
+            "There is a CORRUPT alarm, and no majority of the members has confirmed the same data. "
+            "Download a snapshot from each member instead."
+        )
+    rows = tuple(row for row in health.rows if row.member.label in intact)
+    return source(replace(health, rows=rows))
 
 
 def stages() -> list[JobStep]:

@@ -23,7 +23,10 @@ from console.domain.maintenance.plan import MemberHash, verdict
 from console.domain.maintenance.preflight import data_checks, space_checks
 from console.domain.records import Key
 from console.domain.roles import Role
+from console.jobs.backups import snapshot_job
+from console.jobs.worker import Stopped
 from console.models import Cluster
+from kvserver.admin.diagnosis import Health
 from kvserver.admin.fan_out import EndpointResult
 from kvserver.admin.observation import Member, MemberStatus
 from kvserver.proto import rpc_pb2
@@ -33,7 +36,7 @@ from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import cell, numbers, states, text_of
 from tests.console.support.store import Store
 from tests.support.clusters import running_cluster
-from tests.support.observations import health_of
+from tests.support.observations import health_of, responding
 from tests.support.servers import ServerProcess, kinds
 
 
@@ -108,7 +111,7 @@ def test_key_comparison_names_the_members_whose_reads_failed() -> None:
     level, sentence = summarize(rows, 9)
     assert level == "warn"
     assert members_in(sentence) == ["m1", "m2"]
-    assert summarize(compare_readings([reading("m2", failed, failed)]), 0)[0] == "danger"
+    assert summarize(compare_readings([reading("m2", failed, failed)]), 0)[0] == "warn"
 
 
 def test_space_check_compares_the_database_size_of_each_member_with_its_quota() -> None:
@@ -140,7 +143,7 @@ def test_key_comparison_reads_at_the_newest_revision_that_all_members_have(monke
         SimpleNamespace(_client=None), [members[0], silent, members[1]], b"k"
     )
     assert revision_read == 7
-    assert [(r.serializable, r.revision) for r in requests] == [(False, 0), (True, 0), (True, 7)]
+    assert [(r.serializable, r.revision) for r in requests] == [(True, 0), (False, 0), (True, 7)]
     assert [r.label for r in readings] == ["m1", "m3", "m2"]
     assert readings[1].pinned.failure == "gone"
 
@@ -209,3 +212,57 @@ def test_hashes_are_compared_after_compaction_at_the_newest_revision(db, kind, t
         hashes, _ = hashes_now(reader, reader.health())
         clients.close()
     assert verdict(hashes)[0] == "ok"
+
+
+READER = SimpleNamespace(_client=None)
+
+
+def fake_members(monkeypatch, *revisions: tuple[int, int]) -> Health:
+    """Fake members with one history and a CORRUPT alarm that names m3. Each has a revision in its
+    status, and one after it has caught up."""
+
+    def fan_out(client, endpoints, pick, request, seconds):
+        def response(endpoint):
+            if isinstance(request, rpc_pb2.HashKVRequest):
+                return rpc_pb2.HashKVResponse(hash=request.revision)
+            _, revision = revisions[int(endpoint.host[1]) - 1]
+            return rpc_pb2.RangeResponse(header={"revision": revision})
+
+        return [EndpointResult(endpoint, response(endpoint), None, 0.0) for endpoint in endpoints]
+
+    monkeypatch.setattr("console.cluster_api.maintenance.fan_out", fan_out)
+    return health_of(
+        responding(number, revision=reported, errors=("memberID:3 alarm:CORRUPT",))
+        for number, (reported, _) in enumerate(revisions, 1)
+    )
+
+
+@pytest.mark.parametrize(
+    ("second", "expected"),
+    [((7, 9), ("ok", [])), ((7, 7), ("danger", ["m2"])), ((11, 11), ("danger", ["m2"]))],
+    ids=["lagging", "lost writes", "extra writes"],
+)
+def test_hash_comparison_tells_lag_from_different_revisions(monkeypatch, second, expected) -> None:
+    hashes, _ = hashes_now(READER, fake_members(monkeypatch, (9, 9), second, (9, 9)))
+    level, sentence = verdict(hashes)
+    assert (level, members_in(sentence)) == expected
+
+
+def test_key_comparison_reports_an_outdated_linearizable_read() -> None:
+    new, old = member_answer(9, b"w", 9), member_answer(7, b"v")
+    rows = compare_readings([reading("m1", new, new, old), reading("m2", old, old)])
+    level, sentence = summarize(rows, 7)
+    assert (level, members_in(sentence)) == ("danger", ["m2"])
+
+
+def test_snapshot_during_a_corrupt_alarm_has_the_data_of_the_majority(monkeypatch) -> None:
+    health = fake_members(monkeypatch, (9, 9), (7, 7), (9, 9))
+    assert snapshot_job.intact_source(READER, health).label == "m3"
+    with pytest.raises(Stopped):
+        snapshot_job.intact_source(READER, fake_members(monkeypatch, (9, 9), (7, 7)))
+
+
+def test_write_during_a_key_comparison_is_not_reported_as_lag() -> None:
+    new, old = member_answer(9, b"w", 9), member_answer(7, b"v")
+    rows = compare_readings([reading("m1", new, old), reading("m2", new, old)])
+    assert summarize(rows, 7)[0] == "ok"
