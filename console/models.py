@@ -549,6 +549,9 @@ class Silence(models.Model):
         return list(cls.objects.filter(ends_at__gt=now()))
 
     def covers(self, alert: Alert) -> bool:
+        # Alerts about different members share a kind, and differ in their titles.
+        if self.kind.startswith(("member-", "slow-")) and self.title != alert.title:
+            return False
         return self.cluster_id == alert.cluster_id and self.kind in ("", alert.kind)
 
 

@@ -10,7 +10,7 @@ from console.domain.cluster.verdict import LINKS, MEMBERS
 from kvserver.admin.diagnosis import Health, Severity
 
 CHECKS_MIN = 3
-"""The number of consecutive checks after which an alert fires or is resolved."""
+"""The number of checks after which an alert fires or is resolved."""
 BACKUP_GRACE = timedelta(minutes=30)
 LAG_MAX = timedelta(minutes=5)
 """How far a continuous backup may be behind."""

@@ -135,7 +135,11 @@ def _update(
     nothing: a problem that can't be seen may still exist."""
     for alert in alerts.filter(resolved_at=None).exclude(kind__in=[p.kind for p in problems]):
         if alert.fired_at is None:
-            alert.delete()
+            # A critical problem stays pending for a while, so that a crash loop raises an alert.
+            if alert.severity == Alert.Severity.CRITICAL and alert.clear_checks + 1 < CHECKS_MIN:
+                alerts.filter(pk=alert.pk).update(clear_checks=alert.clear_checks + 1)
+            else:
+                alert.delete()
         elif is_complete or alert.kind == NOT_MONITORED.kind:
             alert.clear_checks += 1
             alert.resolved_at = now() if alert.clear_checks >= CHECKS_MIN else None

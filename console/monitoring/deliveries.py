@@ -63,7 +63,8 @@ def queue_messages() -> None:
         old, new = (
             (State.PENDING, State.SILENCED) if is_silenced else (State.SILENCED, State.PENDING)
         )
-        alert.deliveries.filter(event=Event.FIRING, state=old).update(state=new)
+        messages = alert.deliveries.filter(event=Event.FIRING, state=old)
+        (messages if is_silenced else messages.filter(title=alert.title)).update(state=new)
         for recipient in recipients:
             if alert.severity >= recipient.level_min:
                 _queue(alert, recipient, Event.FIRING, new)

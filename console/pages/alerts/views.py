@@ -64,6 +64,10 @@ def silence(request: ConsoleRequest) -> HttpResponse:
     """Silence one alert, or all alerts of a cluster."""
     targets = _targets(request.user)
     choices = [(value, str(target)) for value, target in targets.items()]
+    if request.method == "GET" and request.GET.get("target", "") not in ("", *targets):
+        # The form would preselect another alert, or a whole cluster.
+        messages.info(request, "This alert is no longer firing.")
+        return redirect("alerts")
     form = SilenceForm.posted(
         request, targets=choices, initial={"target": request.GET.get("target")}
     )

@@ -277,6 +277,14 @@ def test_connection_with_personal_users_alerts_through_its_stored_user(prod) -> 
     assert Alert.objects.get().resolution and not firing()
 
 
+@pytest.mark.parametrize(("healthy_checks", "fires"), [(CHECKS_MIN - 1, True), (CHECKS_MIN, False)])
+def test_short_outages_fire_if_they_follow_each_other(observe, healthy_checks, fires) -> None:
+    for _ in range(CHECKS_MIN):
+        observe(HEALTHY, healthy_checks)
+        observe(SILENT, 1)
+    assert Alert.objects.firing().exists() == fires
+
+
 def test_error_with_one_cluster_does_not_stop_the_others(observe, monkeypatch) -> None:
     Cluster.objects.create(slug="broken", name="broken", endpoints="http://127.0.0.1:1")
     monkeypatch.setattr(alerts, "_check_backups", lambda cluster: 1 / (cluster.slug == "prod"))
@@ -317,6 +325,19 @@ def test_silence_of_one_alert_lets_its_resolution_and_others_pass(observe, recip
     deliver()
     assert hook.values("kind", "state")[4:] == [("member-down", "firing")]
     assert [row.action for row in AuditRow.objects.all()] == ["end silence", "silence alerts"]
+
+
+def test_silence_of_one_member_lets_alerts_about_another_pass(observe, recipient, as_root) -> None:
+    observe(DOWN)
+    as_root.post(reverse("silence"), {"target": f"alert-{Alert.objects.get().pk}", "hours": 1})
+    hook = recipient()
+    deliver()
+    observe(health_of([responding(1), silent(2), responding(3)]))
+    assert hook.values("title", "state") == [("m2 is down", "firing")]
+
+
+def test_link_to_silence_a_resolved_alert_offers_no_other_target(prod, as_root) -> None:
+    assert as_root.get(reverse("silence"), {"target": "alert-1"}).status_code == 302
 
 
 def test_roles_limit_seeing_and_silencing_alerts(observe, prod) -> None:
