@@ -91,4 +91,5 @@ def _leased_keys(client: Client) -> Iterator[kv_pb2.KeyValue]:
     with ThreadPoolExecutor(CALLS_AT_ONCE) as pool:
         names = set[bytes]().union(*pool.map(names_of, listed.leases))
     for name in sorted(names - {b""}):
-        yield from client.iterate(name + b"/")
+        keys = client.iterate(name + b"/")  # includes the keys of locks with longer names
+        yield from (kv for kv in keys if lock_name(kv.key, kv.lease) == name)

@@ -141,6 +141,11 @@ def test_negative_lease_is_listed_with_its_sign(server: ServerProcess, done: Don
     assert "-00000000000004d" in leases
 
 
+def test_holder_of_a_nested_lock_is_not_its_own_waiter(server: ServerProcess, done: Done) -> None:
+    with Client(server.client_url) as client, client.lock("outer"), client.lock("outer/inner"):
+        assert [lock["waiting"] for lock in json.loads(done("locks", "-w", "json"))] == [[], []]
+
+
 def test_locks_command_shows_holder_and_waiters(server: ServerProcess, done: Done) -> None:
     def wait_for_lock() -> None:
         with client.lock("locks/a", ttl_seconds=60):
