@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kvserver.client import CallFailed, errors
-from kvserver.errors import AuthFailed, Code, NoSpace
+from kvserver.errors import AuthFailed, Code, NoSpace, TooManyOps
 
 
 class ClusterError(Exception):
@@ -48,7 +48,8 @@ class SignInRejected(ClusterError):
 
 
 class TooLarge(ClusterError):
-    """The response exceeds the console's maximum message size."""
+    """The response exceeds the console's maximum message size, or a transaction has more
+    operations than the cluster allows."""
 
 
 class Busy(ClusterError):
@@ -87,4 +88,6 @@ def domain_error(error: CallFailed) -> ClusterError:
 
 
 def _is_too_large(error: CallFailed) -> bool:
+    if error.message == TooManyOps.message:
+        return True
     return error.code is Code.RESOURCE_EXHAUSTED and "larger than max" in error.message

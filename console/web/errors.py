@@ -63,9 +63,9 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
         "The cluster doesn't accept the name or the password of the etcd user.",
     ),
     TooLarge: (
-        "The response is too large",
+        "The request or its response is too large",
         502,
-        "The cluster's response exceeds the console's message size limit.",
+        "It exceeds a limit of the cluster or of the console.",
     ),
     Busy: (
         "The console is busy",

@@ -74,6 +74,8 @@ class Facts:
     """The number of keys that need no change."""
     listed_at: int = 0
     """If nonzero, the rows delete all keys that a range had at this revision, in key order."""
+    is_split: bool = False
+    """Whether the cluster has rejected this change as one transaction."""
     is_ready: bool = False
 
 

@@ -13,7 +13,7 @@ from itertools import chain, groupby, islice
 from typing import Any, ClassVar
 
 from console.audit_log import Outcome, etcdctl_for, recorded
-from console.cluster_api import ClusterError, OutcomeUnknown, Unreachable, Writer
+from console.cluster_api import ClusterError, OutcomeUnknown, TooLarge, Unreachable, Writer
 from console.domain.byte_text import show
 from console.domain.keys.txn import TxnResult, none_newer
 from console.domain.roles import Role
@@ -33,6 +33,7 @@ RANGE_KEYS_MAX = 10_000
 """The number of keys that one transaction deletes by range. More can stall a cluster."""
 COMMAND_KEYS_MAX = 8
 FULL = "The cluster has reached its quota and accepts no new data."
+TOO_LARGE = "The cluster doesn't allow a transaction of this size. Resume to write in smaller ones."
 
 
 def _txn_of(rows: Sequence[Row]) -> Txn:
@@ -121,11 +122,26 @@ class WriteJob(_PlanJob):
         if plan.facts.listed_at and self.step["total"] > batches.OPS_MAX:
             parts = blocks(rows, RANGE_KEYS_MAX)
             rows = chain.from_iterable(part for part in parts if not self._delete_ranges(part))
+        self.rows_max = batches.OPS_MAX
         for batch in batches_of(plan, rows):
-            is_everything = len(batch) == self.step["total"]
-            while batch and (changed := self._write(batch)):
-                self._skip([row for row in batch if row.number in changed])
-                batch = [] if is_everything else [row for row in batch if row.number not in changed]
+            is_atomic = len(batch) == self.step["total"] and not plan.facts.is_split
+            self._write_batch(batch, is_atomic=is_atomic)
+
+    def _write_batch(self, rows: list[Row], *, is_atomic: bool) -> None:
+        """Write the unchanged rows, in parts if the cluster has a lower --max-txn-ops."""
+        while part := rows[: self.rows_max]:
+            try:
+                changed = self._write(part)
+            except TooLarge:
+                if len(part) == 1:
+                    raise
+                if is_atomic:
+                    raise Stopped(TOO_LARGE) from None
+                self.rows_max = len(part) // 2
+                continue
+            self._skip([row for row in part if row.number in changed])
+            ended = changed or {row.number for row in part}
+            rows = [] if is_atomic else [row for row in rows if row.number not in ended]
 
     def _delete_ranges(self, rows: list[Row]) -> bool:
         """Delete neighbouring keys as ranges, in one revision. Returns False if the keys have to
@@ -143,7 +159,10 @@ class WriteJob(_PlanJob):
             tuple(none_newer(keys, listed_at) for keys in ranges),
             tuple(Delete(keys.start, keys.end) for keys in ranges),
         )
-        return self._send(rows, txn, etcdctl_for(self.job.cluster).txn(txn)).succeeded
+        try:
+            return self._send(rows, txn, etcdctl_for(self.job.cluster).txn(txn)).succeeded
+        except TooLarge:
+            return False
 
     def _write(self, rows: list[Row]) -> set[int]:
         """Write all rows. If that is not possible, return the numbers of those that have changed

@@ -17,7 +17,7 @@ from console.domain.byte_text import parse
 from console.domain.roles import Role
 from console.domain.transfer.differences import effect
 from console.jobs.transfer.plan import Expired, Facts, directory, open_plan
-from console.jobs.transfer.write_job import FULL
+from console.jobs.transfer.write_job import FULL, TOO_LARGE
 from console.models import Job
 from console.pages.keys.context import keys_context
 from console.pages.maintenance.job_context import poll_status
@@ -130,6 +130,7 @@ def resume_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     result = found.result
     facts = Facts(found.kind, result["title"], "remainder", {"applied": result["plan"]})
     facts.folder, facts.resumes = result["folder"], result["first"]
+    facts.is_split = found.detail == TOO_LARGE
     return _follow_up(request, [found], facts)
 
 

@@ -182,7 +182,7 @@ def _effect(request: ConsoleRequest, plan: Plan, shown: Filter, page: list[int])
         "selected": selected,
         "total": sum(plan.counts().values()),
         "hidden": selected - sum(plan.counts(shown, only_selected=True).values()),
-        "is_atomic": len(batch) == selected,
+        "is_atomic": len(batch) == selected and not plan.facts.is_split,
         "cautions": [found for caution in Caution if (found := _caution(plan, caution))],
     }
 

@@ -1,4 +1,5 @@
-"""Changing keys on a cluster that is over its quota, where etcd 3.4 rejects all transactions."""
+"""Changing keys on a cluster that rejects transactions: it is over its quota (etcd 3.4), or has a
+low --max-txn-ops."""
 
 from __future__ import annotations
 
@@ -38,10 +39,10 @@ def cluster(db: None, member: ServerProcess) -> Cluster:
     return Cluster.objects.create(slug="one", name="one", endpoints=member.client_url)
 
 
-def exceed_quota(member: ServerProcess) -> None:
+def restart_with(member: ServerProcess, flag: str) -> None:
     clients.close()
     member.terminate()
-    member.flags = (*member.flags, "--quota-backend-bytes=1")
+    member.flags = (*member.flags, flag)
     member.start()
 
 
@@ -52,7 +53,7 @@ def test_unchanged_keys_are_deleted_while_the_database_is_full(
     revision = put("one few/a few/b many/a many/b many/c")
     stale = [ask(as_editor, "delete_keys", prefix=prefix + name) for name in (b"few/", b"many/")]
     put("few/b many/b", b"theirs")
-    exceed_quota(member)
+    restart_with(member, "--quota-backend-bytes=1")
 
     assert not Writer(cluster).delete(prefix + b"one", base_mod_revision=1).is_done
     assert Writer(cluster).delete(prefix + b"one", base_mod_revision=revision).is_done
@@ -71,7 +72,7 @@ def test_preview_and_result_of_a_write_to_a_full_database_lead_to_maintenance(
     put("a/key")
     page = ask(as_editor, "copy_keys", prefix=prefix + b"a/", target=prefix + b"b/")
     assert "full" not in states(page)
-    exceed_quota(member)
+    restart_with(member, "--quota-backend-bytes=1")
     link = f"a[href='{reverse('maintenance', args=['one'])}']"
 
     result = apply(as_editor, page)
@@ -80,3 +81,15 @@ def test_preview_and_result_of_a_write_to_a_full_database_lead_to_maintenance(
     sampler.forget(cluster)
     assert select(follow(as_editor, result, "Resume"), f"[data-state=full] {link}")
     assert "full" not in states(ask(as_editor, "delete_keys", prefix=prefix))
+
+
+def test_change_over_a_lowered_txn_limit_is_resumed_in_batches(as_editor, member, put, prefix):
+    put("a/1 a/2 a/3 a/4 a/5")
+    restart_with(member, "--max-txn-ops=3")
+    page = ask(as_editor, "move_keys", prefix=prefix + b"a/", target=prefix + b"b/")
+    result = apply(as_editor, page)
+    assert "atomic" in states(page)
+    assert effect(result) == "Nothing was changed"
+    page = follow(as_editor, result, "Resume")
+    assert "in-batches" in states(page)
+    assert effect(apply(as_editor, page)) == "Moved 5 keys"
