@@ -44,6 +44,12 @@ class Scan:
             has_prev=True,
         )
 
+    def without_prev(self) -> Scan:
+        """Leave out the previous versions. etcd reads them one by one before it sends any event,
+        which can take minutes after a large deletion."""
+        self._replay.has_prev = False
+        return self
+
     def __iter__(self) -> Iterator[Event]:
         read_slot.take()
         with cluster_errors():

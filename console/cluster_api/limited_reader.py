@@ -146,6 +146,9 @@ class _MergedScan(Scan):
     def __init__(self, scans: Sequence[Scan]) -> None:
         self._scans = scans
 
+    def without_prev(self) -> Scan:
+        return _MergedScan([scan.without_prev() for scan in self._scans])
+
     def __iter__(self) -> Iterator[Event]:
         return iter(heapq.merge(*self._scans, key=lambda event: event.revision))
 

@@ -36,7 +36,7 @@ def windows(reader: Reader, keys: KeyRange, *, first: int, last: int) -> Iterato
     size = FIRST_WINDOW_REVISIONS
     while last >= first:
         start = max(first, last - size + 1)
-        scan = reader.scan(keys, start=start, until=last)
+        scan = reader.scan(keys, start=start, until=last).without_prev()
         kept: deque[TimelineEntry] = deque()
         kept_bytes = 0
         for entry in entries_of(scan):

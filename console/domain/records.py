@@ -110,7 +110,7 @@ class Written:
 @dataclass(frozen=True, slots=True)
 class Event:
     """One change of one key. `prev` is the key's previous version, or None if the key is new or
-    that version was compacted."""
+    that version was compacted or not requested."""
 
     revision: int
     key: bytes

@@ -63,7 +63,7 @@ class Replay:
         self._key, self._range_end = key, range_end
         self._seconds = seconds
         self._last = known_last or until
-        self._has_prev = has_prev
+        self.has_prev = has_prev
         self._until = until
         self._stops_at_compaction = stops_at_compaction
         self.first_revision = max(start, 1)
@@ -138,7 +138,7 @@ class Replay:
                 key=self._key,
                 range_end=self._range_end,
                 start_revision=self.last_revision + 1,
-                prev_kv=self._has_prev,
+                prev_kv=self.has_prev,
             )
         )
 

@@ -218,6 +218,16 @@ def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
     return steps
 
 
+def _events_at(reader: Reader, revision: int) -> Iterable[Event]:
+    """Read the events of a revision. Previous versions are slow to read, and are only needed to
+    find the moves among puts and deletions."""
+    scan = reader.scan(EVERYTHING, start=revision, until=revision).without_prev()
+    events = list(scan)
+    if scan.covered().is_complete and len({event.is_delete for event in events}) == 1:
+        return events
+    return reader.events_at(EVERYTHING, revision)
+
+
 def before_revision(
     reader: Reader, plan: Plan, start: str, end: str, revision: int, *, only_deleted: bool
 ) -> Differences:
@@ -226,7 +236,7 @@ def before_revision(
     reader, keys = within_own_ranges(reader), KeyRange(parse(start), parse(end))
     reader.count(keys, revision)  # fails for a future revision
     # The replay ends before anything else is read, so that it can't time out.
-    events = reader.events_at(EVERYTHING, revision)
+    events = _events_at(reader, revision)
     steps = _steps_of(event for event in events if event.is_delete or not only_deleted)
     inside = [step for step in steps if any(write.key in keys for write in step)]
     yield from _undone(reader, inside, revision - 1, _leases(reader), moves_edits=False)

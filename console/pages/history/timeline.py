@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from django.utils.timezone import now
 
 from console.audit_log import etcdctl_for
+from console.cluster_api import Compacted, Reader
 from console.cluster_api.timeline import windows
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
@@ -42,16 +43,24 @@ class Row:
     entry: TimelineEntry
     change: Change
     restore_url: str
+    lines: Sequence[diff.Row] = ()
 
-    @property
-    def lines(self) -> list[diff.Row]:
-        """The first changed lines, if one value was written."""
-        event = self.entry.sample[0]
-        found = describe(event, DIFF_BYTES_MAX) if self.entry.count == 1 and event.now else None
-        changed = [row for row in found.rows if row.kind in {"add", "del"}] if found else []
-        if len(changed) > LINES_SHOWN:
-            return [*changed[:LINES_SHOWN], diff.Row("gap", f"{len(changed) - LINES_SHOWN} more")]
-        return changed
+
+def _changed_lines(reader: Reader, entry: TimelineEntry) -> list[diff.Row]:
+    """The first changed lines, if one value was written."""
+    event = entry.sample[0]
+    if entry.count > 1 or event.is_delete or event.size_bytes > DIFF_BYTES_MAX:
+        return []
+    if event.kind == "put":
+        try:
+            event = replace(event, prev=reader.key(event.key, event.revision - 1)[0])
+        except Compacted:
+            return []
+    found = describe(event, DIFF_BYTES_MAX)
+    changed = [row for row in found.rows if row.kind in {"add", "del"}] if found else []
+    if len(changed) > LINES_SHOWN:
+        return [*changed[:LINES_SHOWN], diff.Row("gap", f"{len(changed) - LINES_SHOWN} more")]
+    return changed
 
 
 def rows_of(cluster: Cluster, entries: Iterable[TimelineEntry], **options: object) -> list[Row]:
@@ -97,7 +106,7 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
             break
     has_more = searched_from > first
     return {
-        "rows": rows,
+        "rows": [replace(row, lines=_changed_lines(request.reader, row.entry)) for row in rows],
         "authors": sorted(authors - {""}),
         "has_unknown_authors": "" in authors,
         "is_approximate": any(bounds and not bounds.is_exact for bounds in (since, until)),

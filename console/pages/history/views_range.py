@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
@@ -90,7 +90,6 @@ class DeletedKey:
     existed."""
 
     event: Event
-    size_bytes: int | None
 
     @property
     def key(self) -> bytes:
@@ -110,13 +109,12 @@ def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
 
     If an earlier request ran out of time, `position` is the revision at which to continue."""
     newest = request.reader.newest_revision(keys)
-    scan = request.reader.scan(keys, start=max(1, position), until=newest)
+    scan = request.reader.scan(keys, start=max(1, position), until=newest).without_prev()
     deleted: dict[bytes, DeletedKey] = {}
     for event in scan:
         deleted.pop(event.key, None)
         if event.is_delete:
-            size = event.prev.size_bytes if event.prev else None
-            deleted[event.key] = DeletedKey(replace(event, prev=None), size)
+            deleted[event.key] = DeletedKey(event)
     covered = scan.covered()
     compacted = covered.compacted or request.reader.compacted(keys, newest)
     gone = list(deleted.values())[::-1]

@@ -250,7 +250,7 @@ def test_list_of_deleted_keys_omits_recreated_keys(as_editor, store, prefix) -> 
     store.delete(prefix + b"back")
     store.put(prefix + b"back", b"v")
     text = range_page(as_editor, prefix, show="deleted")
-    assert texts(text, "table.deleted tbody :is(th, .n)") == [f"{show(prefix)}gone", "5 B"]
+    assert texts(text, "table.deleted tbody th") == [f"{show(prefix)}gone"]
     link = html.unescape(re.search(r'<a href="([^"]*restore[^"]*)"', text)[1])
     assert as_editor.post(link, {"base": 0, "lease": "none"}).status_code == 302
     assert store.get(prefix + b"gone").value == b"value"

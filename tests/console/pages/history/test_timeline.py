@@ -8,6 +8,7 @@ from console.cluster_api import events, timeline
 from console.domain.byte_text import show
 from console.jobs import runner
 from console.models import AuditRow
+from kvserver.admin.replay import WatchStream
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.txn import Delete, Put, Txn, txn_request
 from tests.console.support.pages import (
@@ -184,3 +185,19 @@ def test_restore_previous_undoes_both_halves_of_a_move_together(as_editor, store
     apply(as_editor, follow(as_editor, apply(as_editor, page), "Preview again"))
     assert store.get(prefix + b"new/a").value == b"v"
     assert "note" not in states(as_editor.get(whole, follow=True))
+
+
+@pytest.mark.parametrize("tab", ["changes", "deleted"])
+def test_deletion_is_listed_and_restored_without_replaying_old_values(
+    as_editor, store, prefix, monkeypatch, tab
+) -> None:
+    def checked_create(stream, request):
+        assert not request.prev_kv, "this can take minutes on etcd"
+        return create(stream, request)
+
+    create = WatchStream.create
+    monkeypatch.setattr(WatchStream, "create", checked_create)
+    store.put_all({prefix + b"a": b"v", prefix + b"b": b"v"})
+    send(store, Delete(prefix, prefix_end(prefix)))
+    link = restore_links(history(as_editor, prefix, show=tab))[0]
+    assert effect(as_editor.get(link, follow=True)) == "Create 2 keys"
