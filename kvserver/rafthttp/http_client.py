@@ -246,12 +246,14 @@ class HttpClient:
         body: bytes = b"",
         timeout_seconds: float = 5.0,
         is_repeatable: bool = True,
+        may_be_slow: bool = False,
     ) -> PeerResponse:
         """Send a request with a short body, and return the response. Raises `PeerUnreachable`.
 
         `timeout_seconds`: for the response, once there is a connection. `is_repeatable`: whether
         the request may be sent twice. The other side may close an idle connection at the moment it
         is used again, and then it is not known whether the request was processed.
+        `may_be_slow`: such requests wait for a connection in a separate queue, not ahead of others.
         """
         fields = {"Content-Length": str(len(body)), **(headers or {})}
         data = request_head(url, method, path, fields) + body
@@ -263,18 +265,18 @@ class HttpClient:
                 except PeerUnreachable:
                     if not is_repeatable:
                         raise
-            connection = await self._connect(url, path)
+            connection = await self._connect(url, f"{url}{path} {may_be_slow}")
             return await self._round_trip(connection, url, data, timeout_seconds)
         except TimeoutError:
             raise PeerUnreachable(f"{method} {url}{path}: timed out") from None
 
-    async def _connect(self, url: str, path: str) -> HttpConnection:
+    async def _connect(self, url: str, queue: str) -> HttpConnection:
         """Open a connection for a short request, or take one that became idle during the wait for
-        a slot. Raises `PeerUnreachable` or `TimeoutError`.
+        a slot in `queue`. Raises `PeerUnreachable` or `TimeoutError`.
 
         Without the limit, a burst of TLS handshakes times out in a busy member's accept queue, and
         the retries keep that queue full, also for raft's streams."""
-        slots = self._dial_slots.setdefault(url + path, asyncio.Semaphore(PEER_DIALS_MAX))
+        slots = self._dial_slots.setdefault(queue, asyncio.Semaphore(PEER_DIALS_MAX))
         must_wait = slots.locked()
         async with asyncio.timeout(self.dial_seconds_max):
             await slots.acquire()

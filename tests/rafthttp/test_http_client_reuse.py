@@ -81,6 +81,19 @@ async def test_burst_of_requests_reuses_connections_instead_of_opening_one_each(
         assert len(member.connections) < count
 
 
+async def test_request_does_not_wait_for_the_connections_of_slow_requests() -> None:
+    count = 30 * PEER_DIALS_MAX
+    async with member_and_client(CLOSING) as (member, client):
+        client.dial_seconds_max = WAIT_SECONDS
+        slow = asyncio.gather(
+            *(client.request(member.url, "POST", "/leases", may_be_slow=True) for _ in range(count))
+        )
+        await asyncio.create_task(post(client, member.url))
+        served = member.requests
+        await slow
+        assert served < count // 2
+
+
 @pytest.mark.parametrize("is_announced", [True, False])
 async def test_closed_connection_is_not_reused(is_announced: bool) -> None:
     async with member_and_client(CLOSING if is_announced else RESPONSE) as (member, client):

@@ -85,12 +85,14 @@ class LeaseForwarder:
             taken = held.pop_all()
         end = max(arrived_at, self._answered_at) + member.request_timeout_seconds
         # A variable for the task would form a reference cycle with the traceback of its error.
-        tasks = [member.loop.create_task(self._forward(path, body, end))]
+        tasks = [member.loop.create_task(self._forward(path, body, end, may_be_slow))]
         tasks[0].add_done_callback(partial(_release, taken))
         await asyncio.wait(tasks)
         return tasks.pop().result()
 
-    async def _forward(self, path: str, body: bytes, end: float) -> PeerResponse | None:
+    async def _forward(
+        self, path: str, body: bytes, end: float, may_be_slow: bool
+    ) -> PeerResponse | None:
         """Send a lease request to the leader, and to each new leader, until the time `end`."""
         member = self._member
         attempts: dict[int, asyncio.Task[PeerResponse]] = {}
@@ -107,7 +109,7 @@ class LeaseForwarder:
                     continue
                 for member_id in targets:
                     if member_id not in attempts:
-                        request = self._request_from(member_id, path, body)
+                        request = self._request_from(member_id, path, body, may_be_slow)
                         attempts[member_id] = member.loop.create_task(request)
                 await asyncio.wait(
                     attempts.values(),
@@ -133,14 +135,18 @@ class LeaseForwarder:
             return [voter for voter in voters if voter != member.member_id] or [0]
         return [member.leader]
 
-    async def _request_from(self, member_id: int, path: str, body: bytes) -> PeerResponse:
+    async def _request_from(
+        self, member_id: int, path: str, body: bytes, may_be_slow: bool
+    ) -> PeerResponse:
         """POST a lease request to a member, and retry until the HTTP status is 200 or 404."""
         client = self._network.client
         while True:
             known = self._member.membership.get(member_id)
             for url in known.peer_urls if known else ():
                 try:
-                    answer = await client.request(url, "POST", path, PROTOBUF, body)
+                    answer = await client.request(
+                        url, "POST", path, PROTOBUF, body, may_be_slow=may_be_slow
+                    )
                 except KeydeckError:
                     continue
                 if answer.status in (200, 404):

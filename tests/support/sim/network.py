@@ -352,6 +352,7 @@ class SimHttpClient(HttpClient):
         body: bytes = b"",
         timeout_seconds: float = 5.0,
         is_repeatable: bool = True,
+        may_be_slow: bool = False,
     ) -> PeerResponse:
         process = self._process
         fabric = process.fabric
