@@ -62,6 +62,11 @@ def claims_of(request: HttpRequest) -> dict[str, Any]:
 
 
 class _Client(DjangoOAuth2App):
+    def fetch_jwk_set(self, force: bool = False) -> Any:
+        """Read the signing keys at each sign-in. authlib would cache them until a token has an
+        unknown key ID, and so miss a key that was withdrawn, or replaced under the same ID."""
+        return super().fetch_jwk_set(force=True)
+
     def fetch_access_token(self, redirect_uri: str | None = None, **options: Any) -> Any:
         """Send the client's credentials unchanged and, if they are rejected, percent-encoded. Only
         some providers decode them as RFC 6749 §2.3.1 requires, and their error codes differ."""

@@ -7,24 +7,22 @@ OpenID identity."""
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import timedelta
 from types import ModuleType
 from typing import Any
 
 from django.conf import settings
-from django.contrib.auth import login
 from django.core.exceptions import BadRequest
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse
-from django.utils import timezone
 
 from console.audit_log import Outcome, note
 from console.domain.accounts.group_roles import Access, access_of
 from console.domain.byte_text import is_plain
 from console.models import Account, Cluster, ClusterGrant
 from console.pages.accounts.forms import SignInForm
+from console.pages.accounts.views import start_session
 from console.web.access import Who, allow
 from console.web.redirects import next_path
 
@@ -78,9 +76,7 @@ def sso_end(request: HttpRequest) -> HttpResponse:
     except NotAllowed as error:
         return _sign_in_error(request, name_of(claims), str(error), 403)
     next_url = request.session.pop(NEXT_URL_SESSION_KEY, "/")
-    login(request, account)
-    request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
-    note(request, "sign in", account.username)
+    start_session(request, account)
     return redirect(next_url)
 
 

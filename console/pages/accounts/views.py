@@ -49,13 +49,19 @@ def sign_in(request: HttpRequest) -> HttpResponse:
         note(request, "sign in", username, outcome=Outcome.REFUSED)
         return _sign_in_page(form, next_url, "Incorrect username or password.", 401)
     attempt.succeeded()
-    login(request, account)
-    # Use a fixed date, because a maximum age would restart with every change of the session.
-    request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
-    note(request, "sign in", username)
+    start_session(request, account)
     response = redirect(next_url)
     _remember_browser(response, username)
     return response
+
+
+def start_session(request: HttpRequest, account: Account) -> None:
+    if request.user == account:
+        request.session.cycle_key()  # `login` would keep the key, and so renew a stolen cookie
+    login(request, account)
+    # Use a fixed date, because a maximum age would restart with every change of the session.
+    request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
+    note(request, "sign in", account.username)
 
 
 def _sign_in_page(form: SignInForm, next_url: str, error: str, status: int) -> HttpResponse:

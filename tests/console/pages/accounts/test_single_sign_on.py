@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import deepcopy
 from typing import Any
 
 import pytest
 import requests
 from django.test import Client as Browser
 from django.urls import reverse
+from joserfc.jwk import RSAKey
 
 from console.domain.accounts.group_roles import access_of, parse_roles
 from console.domain.roles import Role
@@ -45,9 +47,9 @@ def clusters(settings: Any, provider: str) -> None:
     settings.OIDC_ROLES = parse_roles("platform=admin, shop=editor@prod, shop=viewer")
 
 
-def sign_in(name: str) -> Any:
+def sign_in(name: str, browser: Browser | None = None) -> Any:
     """Sign in at the provider as `name`, and return the console's response to the callback."""
-    browser = Browser()
+    browser = browser or Browser()
     start = browser.get(reverse("sso_start"), {"next": "/accounts"})
     assert start.status_code == 302
     authorization = requests.get(
@@ -197,3 +199,19 @@ def test_client_secret_is_sent_as_the_provider_expects(
 def test_denied_group_or_empty_subject_gets_no_account(subject: str, groups: Any) -> None:
     with pytest.raises(NotAllowed):
         account_of({"sub": subject, "groups": groups, "preferred_username": "eve"})
+
+
+def test_sso_works_after_the_provider_replaces_its_key_under_the_same_id(settings: Any) -> None:
+    with running_provider({"ada": {"groups": ["platform"]}}) as server:
+        settings.OIDC_ISSUER = server.issuer
+        assert sign_in("ada").status_code == 302
+        server.key = RSAKey.generate_key(2048, parameters={"kid": "one"})
+        assert sign_in("ada").status_code == 302
+
+
+def test_signing_in_again_does_not_renew_a_copy_of_the_session_cookie() -> None:
+    browser, thief = sign_in("ada").client, Browser()
+    thief.cookies = deepcopy(browser.cookies)
+    sign_in("ada", browser)
+    assert browser.get(reverse("accounts")).status_code == 200
+    assert thief.get(reverse("accounts")).status_code == 302
