@@ -21,6 +21,9 @@ BYTES_PER_STEP = 64 * 1024 * 1024
 """The total size of values that one step of a key search may read."""
 
 MATCHES_PER_STEP = 200
+MATCHED_BYTES_PER_STEP = 4 * 1024 * 1024
+"""Masking a matched value is slow, and other pages may be waiting for the step's read slot."""
+
 EXCERPT_BYTES = 48
 """The number of bytes shown on each side of a match in a value."""
 
@@ -126,7 +129,8 @@ def scan(
     limit = VALUES_PER_CALL if needle.in_values else KEYS_PER_CALL
     calls_max = VALUE_CALLS_PER_STEP if needle.in_values else CALLS_PER_STEP
     matches: list[Match] = []
-    scanned = left = size = 0
+    scanned = left = size = matched_bytes = 0
+    is_full = False
     for calls in range(1, calls_max + 1):
         start = keys.start if last_key is None else after(last_key)
         part = read(KeyRange(start, keys.end), limit, revision)
@@ -139,11 +143,13 @@ def scan(
             excerpt = needle.find(key)
             if excerpt:
                 matches.append(Match(key, _without_secrets(excerpt, needle, key)))
-                if len(matches) == MATCHES_PER_STEP:
+                matched_bytes += len(key.value or b"")
+                if len(matches) == MATCHES_PER_STEP or matched_bytes >= MATCHED_BYTES_PER_STEP:
+                    is_full = True
                     break
         if scanned >= left or not part.keys:
             return SearchStep(tuple(matches), scanned, left, None, revision, calls)
-        if len(matches) == MATCHES_PER_STEP or size > BYTES_PER_STEP or is_out_of_time():
+        if is_full or size > BYTES_PER_STEP or is_out_of_time():
             break
         limit = max(1, min(KEYS_PER_CALL, BYTES_PER_CALL * scanned // max(1, size)))
     return SearchStep(tuple(matches), scanned, left, last_key, revision, calls)

@@ -177,3 +177,9 @@ def test_search_shows_an_explanation_when_its_revision_is_compacted(
     url = reverse("key_search", args=["one"])
     response = as_viewer.get(url, {"prefix": show(prefix), "q": "x", "pin": old, "after": "a"})
     assert response.status_code == 410
+
+
+def test_search_step_ends_after_few_large_matches() -> None:
+    pairs, needle = {b"%d" % n: b"x" * 2**20 for n in range(5)}, Needle(b"x", in_values=True)
+    assert len(scan(fake_reader(pairs), EVERYTHING, needle).matches) == 4
+    assert search_all(pairs, needle) == list(pairs)
