@@ -70,15 +70,16 @@ class Scan:
             is_complete=replay.is_complete,
         )
 
-    def newest(self) -> History:
+    def newest(self, shared_by: int = 1) -> History:
         """Read the key range's past events and return the newest ones, up to the count and size
-        limits. The result also says how many older events were left out."""
+        limits. The result also says how many older events were left out. `shared_by` is the
+        number of scans that divide the size limit among them."""
         kept: deque[Event] = deque()
         kept_bytes = left_out = 0
         for event in self:
             kept.append(event)
             kept_bytes += event.size_bytes
-            while len(kept) > EVENTS_MAX or kept_bytes > BYTES_MAX:
+            while len(kept) > EVENTS_MAX or kept_bytes > BYTES_MAX // shared_by:
                 kept_bytes -= kept.popleft().size_bytes
                 left_out += 1
         return self.covered(tuple(kept), left_out)

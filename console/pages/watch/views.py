@@ -98,7 +98,8 @@ def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
             if start > newest:
                 return RangeHistory(keys, newest, History((), start, 0, start - 1, newest, 0, True))
             until = min(newest, start + PAGE_REVISIONS - 1)
-            return RangeHistory(keys, newest, reader.history(keys, start=start, until=until))
+            scan = reader.scan(keys, start=start, until=until)
+            return RangeHistory(keys, newest, scan.newest(shared_by=len(scope.ranges)))
         except Denied as error:
             return RangeHistory(keys, error=error)
 

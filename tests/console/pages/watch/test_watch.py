@@ -127,7 +127,7 @@ def test_watch_page_says_when_it_omits_events_because_of_its_limits(
 @pytest.mark.also_on_etcd
 def test_watch_page_needs_two_calls_per_range(as_viewer, store, prefix, monkeypatch) -> None:
     calls = []
-    for name in ("newest_revision", "history"):
+    for name in ("newest_revision", "scan"):
         original = getattr(Reader, name)
         monkeypatch.setattr(
             Reader,
