@@ -208,7 +208,8 @@ class LogReader:
             position = index - self._at_index - 1
             if position < 0:
                 # The entry is covered by the snapshot, like most entries after a restart. Not
-                # creating an `Entry` halves the time to read it.
+                # creating an `Entry` halves the time to read it. It still replaces later entries.
+                self.contents.entries.clear()
                 return
             entry = entry_value(message, data)
         except (DecodeError, ValueError) as error:
@@ -261,5 +262,8 @@ class LogReader:
                     f"log and {self._at_term} in the snapshot. {RESTORE_ADVICE}"
                 )
             self._is_matched = True
+            entries = self.contents.entries
+            if entries and entries[0].term < record.term:
+                entries.clear()  # a new leader's snapshot has replaced them
         self.last_index = max(self.last_index, record.index)
         self.contents.snapshots.append(record)

@@ -127,6 +127,21 @@ def test_entry_with_an_existing_index_replaces_the_end_of_the_log() -> None:
     assert open_at(fs).read_all().entries == [*entries(1, 2), *entries(3, 4, term=2)]
 
 
+@pytest.mark.parametrize("is_received", [False, True])
+def test_entries_that_were_replaced_up_to_the_snapshot_stay_discarded(is_received: bool) -> None:
+    fs = disk()
+    wal = create(fs)
+    wal.save(HardState(1, 11, 0), entries(1, 6))
+    wal.save(HardState(2, 12, 2), [] if is_received else entries(3, 4, term=2))
+    wal.save_snapshot(4, 2, ConfState((11, 12)))
+    wal.close()
+    wal = open_at(fs, (4, 2))
+    assert wal.read_all().entries == []
+    wal.save(HardState(2, 12, 4), entries(5, 5, term=2))
+    wal.close()
+    assert open_at(fs, (4, 2)).read_all().entries == entries(5, 5, term=2)
+
+
 def test_wal_with_a_gap_in_its_entries_is_rejected() -> None:
     fs = disk()
     wal = create(fs)
