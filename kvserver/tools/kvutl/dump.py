@@ -3,9 +3,11 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any
 
@@ -31,8 +33,14 @@ from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.mvcc.revision import is_tombstone, main_of, sub_of
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.snap.starting_point import StoredLog, read_stored_log
-from kvserver.storage.wal.payload import decode_metadata
-from kvserver.storage.wal.reader import LogReader
+from kvserver.storage.wal.errors import WalTorn
+from kvserver.storage.wal.payload import (
+    decode_hard_state,
+    decode_metadata,
+    decode_snapshot_record,
+    entry_value,
+)
+from kvserver.storage.wal.reader import SegmentReader, WalContents
 from kvserver.storage.wal.segment import list_segments, select_from
 from kvserver.tools.cli.arguments import (
     INTEGER,
@@ -49,6 +57,7 @@ from kvserver.tools.kvutl.database import Database, data_directory, open_databas
 from kvserver.tools.kvutl.message_text import message_text
 from kvserver.tools.kvutl.options import utl_command
 from kvserver.wire.internal_request import decode_internal_request
+from kvserver.wire.wal_frame import RecordType
 
 # -- dump-db
 
@@ -231,10 +240,14 @@ def dump_logs(
     for name in types:
         if name not in ENTRY_TYPES:
             bad_arguments(f"Invalid entry-type {name}; it must be one of: {', '.join(ENTRY_TYPES)}")
-    log = _read_log(data_directory(path, wal_dir), start_index or int(raw))
+    layout = data_directory(path, wal_dir)
+    if not os.path.isdir(layout.wal):
+        raise CommandFailed(f"open {layout.wal}: no such file or directory. Is --wal-dir right?")
     if raw:
-        write_lines(_raw_lines(log))
+        write_lines(_raw_line(kind, data) for kind, data in _wal_records(layout.wal, start_index))
+        write_lines(["EOF: All entries were processed."])
         return
+    log = _read_log(layout, start_index)
     entries = [entry for entry in log.contents.entries if not end_index or entry.index < end_index]
     write_lines(_head(log, entries, start_index))
     shown = [entry for entry in entries if any(_has_type(entry, name) for name in types)]
@@ -249,16 +262,34 @@ def dump_logs(
 def _read_log(layout: DataDir, start_index: int) -> StoredLog:
     """Read the log from `start_index` on, or for 0 after the newest snapshot."""
     fs = RealFileSystem()
-    if not fs.is_dir(layout.wal):
-        raise CommandFailed(f"open {layout.wal}: no such file or directory. Is --wal-dir right?")
-    if start_index or not fs.is_dir(layout.snap):
-        segments, _ = list_segments(fs, layout.wal)
-        oldest = segments[0].first_index if segments else 0  # earlier segments were purged
-        reader = LogReader((max(start_index, oldest, 1) - 1, None))
-        for name in select_from(segments, max(start_index - 1, oldest), layout.wal):
-            reader.read_file(fs, f"{layout.wal}/{name}", is_last=name == segments[-1])
-        return StoredLog(reader.finish(), None)
-    return read_stored_log(fs, layout.wal, Snapshotter(fs, layout.snap), None)
+    if not start_index and fs.is_dir(layout.snap):
+        return read_stored_log(fs, layout.wal, Snapshotter(fs, layout.snap), None)
+    contents = WalContents()
+    for kind, data in _wal_records(layout.wal, start_index):
+        if kind == RecordType.METADATA:
+            contents.metadata = data
+        elif kind == RecordType.STATE:
+            contents.hard_state = decode_hard_state(data)
+        elif kind == RecordType.ENTRY:
+            entry = entry_value(raft_pb2.Entry.FromString(data), data)
+            while contents.entries and contents.entries[-1].index >= entry.index:
+                contents.entries.pop()
+            if entry.index >= start_index:
+                contents.entries.append(entry)
+    return StoredLog(contents, None)
+
+
+def _wal_records(directory: str, index: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and data of each record, from the segment with `index` or the oldest one.
+    Purged segments and received snapshots leave gaps, which are no damage."""
+    fs, crc = RealFileSystem(), 0
+    names, _ = list_segments(fs, directory)
+    for name in select_from(names, max(index, names[0].first_index if names else 0), directory):
+        path = f"{directory}/{name}"
+        segment = SegmentReader(path, fs.read_file(path), crc, is_last=name == names[-1])
+        with suppress(WalTorn):
+            yield from (record for record in segment if record[0] != RecordType.CRC)
+        crc = segment.crc
 
 
 def _head(log: StoredLog, entries: list[Entry], start_index: int) -> Iterator[str]:
@@ -281,16 +312,22 @@ def _head(log: StoredLog, entries: list[Entry], start_index: int) -> Iterator[st
     yield f"{'term':4}\t{'index':>10}\ttype\tdata"
 
 
-def _raw_lines(log: StoredLog) -> Iterator[str]:
-    ids = decode_metadata(log.contents.metadata)
-    yield f"Metadata: NodeID:{ids.node_id} ClusterID:{ids.cluster_id} "
-    for entry in log.contents.entries:
-        kind = "" if entry.type == EntryType.NORMAL else f"Type:Entry{_conf_name(entry)} "
-        data = f"Data:{quoted(entry.data)} " if entry.data else ""
-        yield f"Entry: Term:{entry.term} Index:{entry.index} {kind}{data}"
-    state = log.contents.hard_state
-    yield f"HardState: term:{state.term} vote:{state.vote} commit:{state.commit} "
-    yield "EOF: All entries were processed."
+def _raw_line(kind: int, data: bytes) -> str:
+    if kind == RecordType.METADATA:
+        ids = decode_metadata(data)
+        return f"Metadata: NodeID:{ids.node_id} ClusterID:{ids.cluster_id} "
+    if kind == RecordType.STATE:
+        state = decode_hard_state(data)
+        return f"HardState: term:{state.term} vote:{state.vote} commit:{state.commit} "
+    if kind == RecordType.SNAPSHOT:
+        snapshot = decode_snapshot_record(data)
+        return f"Snapshot: index:{snapshot.index} term:{snapshot.term} "
+    if kind != RecordType.ENTRY:
+        return f"Unexpected WAL log type: {kind}"
+    entry = entry_value(raft_pb2.Entry.FromString(data), data)
+    name = "" if entry.type == EntryType.NORMAL else f"Type:Entry{_conf_name(entry)} "
+    text = f"Data:{quoted(entry.data)} " if entry.data else ""
+    return f"Entry: Term:{entry.term} Index:{entry.index} {name}{text}"
 
 
 def _conf_name(entry: Entry) -> str:
@@ -368,11 +405,13 @@ def decoder(command: str) -> Iterator[Callable[[Entry], str]]:
 
     def columns(entry: Entry) -> str:
         assert process.stdin is not None and process.stdout is not None
+        # The program may fill its output pipe before it has read the whole line.
+        answer = reader.submit(process.stdout.readline)
         print(entry.data.hex(), file=process.stdin, flush=True)
-        status, bar, text = process.stdout.readline().rstrip("\n").partition("|")
+        status, bar, text = answer.result().rstrip("\n").partition("|")
         if not bar:
             return f"\tdecoder output format is not right, print output anyway\t{status}"
         return f"\t{status}\t{text}"
 
-    with process:
+    with process, ThreadPoolExecutor(1) as reader:
         yield columns

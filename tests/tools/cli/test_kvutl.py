@@ -8,10 +8,10 @@ from functools import partial
 from pathlib import Path
 
 from kvserver.proto import internal_pb2
-from kvserver.raft.types import Entry, EntryType, HardState
+from kvserver.raft.types import ConfState, Entry, EntryType, HardState
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.wal.wal import Wal
-from kvserver.tools.kvutl.dump import _request_text
+from kvserver.tools.kvutl.dump import _request_text, decoder
 from kvserver.tools.kvutl.main import run
 from tests.tools.cli.calling import call
 
@@ -52,3 +52,20 @@ def test_dump_of_a_purged_log_begins_with_its_oldest_entry(tmp_path: Path) -> No
     dump = partial(kvutl, "dump-logs", str(tmp_path), f"--wal-dir={directory}")
     assert dump("--raw").out.count("Entry: ") == 2
     assert "WAL entries: 2" in dump("--start-index=1").out
+
+
+def test_dump_of_a_log_continues_after_a_received_snapshot(tmp_path: Path) -> None:
+    directory = tmp_path / "wal"
+    with closing(Wal.create(RealFileSystem(), str(directory), b"", segment_bytes=4096)) as wal:
+        wal.save_snapshot(7, 1, ConfState((1,)))
+        for index, term in (8, 1), (9, 1), (8, 2):
+            wal.save(HardState(term, 1, 7), [Entry(index, term, EntryType.NORMAL, b"")])
+    dump = partial(kvutl, "dump-logs", str(tmp_path), f"--wal-dir={directory}")
+    assert dump("--raw").out.count("Entry: ") == 3
+    assert "WAL entries: 1" in dump("--start-index=1").out
+
+
+def test_decoder_may_answer_before_it_has_read_a_large_entry() -> None:
+    data = b"x" * 1_000_000
+    with decoder("cat") as columns:
+        assert columns(Entry(1, 1, EntryType.NORMAL, data)).endswith(data.hex())
