@@ -134,6 +134,7 @@ def test_download_writes_a_private_snapshot_file(client: Client, tmp_path: Path)
     [
         ("backup list none", "there is no backup in none"),
         ("backup verify none", "there is no backup in none"),
+        ("backup adopt new", "there is no backup in new"),
         ("backup delete backup 1", "history 1 is the only one"),
         ("backup run ftp://host", "a backup URL is a directory, s3://"),
         ("backup run file", "can't read file: not a directory"),
@@ -217,9 +218,8 @@ def test_runner_survives_a_kill_and_a_frozen_s3_server(client, s3: S3Server, tmp
     assert "gap" not in done("backup", "list", url, **reader)
     periods = json.loads(done("backup", "list", url, "-w=json", **reader))["periods"]
     assert periods[-1]["lastRevision"] == last
-    assert done("backup", "verify", "--all", url, **reader).startswith(
-        f"Restored revision {last}\n"
-    )
+    verified = json.loads(done("backup", "verify", "--all", url, "-w=json", **reader))
+    assert verified["revision"] == last
     data = str(tmp_path / "data")
     done("snapshot", "restore", url, f"--data-dir={data}", program=run_kvutl, **reader)
     assert done("hashkv", data, program=run_kvutl).startswith(

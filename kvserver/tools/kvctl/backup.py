@@ -300,7 +300,15 @@ def verify(
     moment = find_moment(arguments[0], at, rev, history)
     with unwinding_on_signals():
         restored = verify_moment(moment)
-    print(f"Restored revision {moment.revision}", *report(moment, restored), sep="\n")
+    data = {
+        "revision": moment.revision,
+        "time": moment.time,
+        "keys": restored.keys,
+        "sizeBytes": restored.size_bytes,
+        "warnings": restored.notes,
+    }
+    lines = [f"Restored revision {moment.revision}", *report(moment, restored)]
+    Output("json" if settings.write_out == "json" else "simple").show(lines, data=data)
 
 
 @backup.command(
@@ -330,10 +338,13 @@ def download(
     help="Begin a new history with this cluster, after `backup run` has refused it.",
 )
 def adopt(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    from kvserver.backup import adopt, open_target
+    from kvserver.backup import adopt, open_target, read_catalog
 
     expect_count(arguments, 1, "backup adopt needs one URL or directory")
-    snapshot = adopt(Connection(settings).client, open_target(arguments[0]))
+    catalog = read_catalog(open_target(arguments[0]))
+    if not catalog.periods and not catalog.problems:
+        raise CommandFailed(f"there is no backup in {catalog.target.url}")
+    snapshot = adopt(Connection(settings).client, catalog.target)
     print(f"A new history begins at revision {snapshot.revision}. Start `kvctl backup run` now.")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from itertools import islice
@@ -62,7 +63,7 @@ def tree(settings: CtlSettings, arguments: tuple[str, ...], depth: int, separato
     top = Folder()
     for kv in kvs:
         top.add(kv.key.removeprefix(prefix).split(os.fsencode(separator)), depth)
-    write_lines([prefix or b"(all keys)", *top.lines("", os.fsencode(separator))])
+    write_lines([prefix or b"(all keys)", *top.lines(os.fsencode(separator))])
 
 
 class Folder:
@@ -85,13 +86,18 @@ class Folder:
         folder.count += 1
         folder.is_key = True
 
-    def lines(self, indent: str, separator: bytes) -> Iterator[str]:
-        for number, (name, child) in enumerate(self.children.items(), 1):
-            is_last = number == len(self.children)
+    def lines(self, separator: bytes) -> Iterator[str]:
+        stack = [("", deque(self.children.items()))]  # a key may be too deep for recursion
+        while stack:
+            indent, rest = stack.pop()
+            if not rest:
+                continue
+            name, child = rest.popleft()
             is_folder = child.count > child.is_key
             shown = name + (separator + f"  {child.count - child.is_key}".encode()) * is_folder
-            yield f"{indent}{'└── ' if is_last else '├── '}{one_line(shown)}"
-            yield from child.lines(indent + ("    " if is_last else "│   "), separator)
+            yield f"{indent}{'├── ' if rest else '└── '}{one_line(shown)}"
+            stack.append((indent, rest))
+            stack.append((indent + ("│   " if rest else "    "), deque(child.children.items())))
 
 
 # -- export

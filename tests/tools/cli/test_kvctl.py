@@ -237,6 +237,11 @@ def test_undelete_restores_deleted_keys(kvctl: Run, done: Done) -> None:
     assert (result.code, result.err[:28]) == (1, "Error: no deleted key found\n"[:28])
 
 
+def test_tree_command_prints_thousands_of_levels(done: Done) -> None:
+    done("put", "deep/" * 1500, "x")
+    assert len(done("tree", "deep/", "--depth=0").splitlines()) == 1501
+
+
 def test_tree_command_counts_the_keys_under_each_prefix(done: Done) -> None:
     for key in ("tree/a/1", "tree/a/2", "tree/a/b/c", "tree/a", "tree/z"):
         done("put", key, "x")
