@@ -62,3 +62,11 @@ def test_commands_of_the_units_start_a_member_its_console_and_its_backup(tmp_pat
     )
     page.write_text(PAGE.format(server=server, console=console, backup=backup))
     run_page(page, PROGRAMS)
+
+
+def test_units_run_as_permanent_users() -> None:
+    """With DynamicUser, systemd bypasses or refuses a disk that is mounted for the data."""
+    units = "".join(unit.read_text() for unit in UNITS.glob("*.service"))
+    assert "DynamicUser" not in units
+    created = re.findall(r"(?m)^u (\S+)", (UNITS / "sysusers.conf").read_text())
+    assert sorted(re.findall("(?m)^User=(.*)", units)) == sorted(created)
