@@ -170,6 +170,7 @@ class SeriesWriter:
         quick restore could repeat a version with other users, so a snapshot has to confirm them."""
         self._unstored_compactions: deque[Compaction] = deque()
         self._addresses: set[str] = set()
+        self._member_ids: set[int] = set()
         self._batch: list[Revision] = []
         self._head = Head()
 
@@ -199,7 +200,7 @@ class SeriesWriter:
         parent = place.parent
         if seen.auth.is_enabled:
             self._client.get_user("root")  # needs the role root, as snapshots do
-        self._addresses = lineage.addresses_of(self._client)
+        self._follow_members()
         first = source.read_sample(self._client, seen.compact_revision)
         is_behind = first.revision < seen.revision or first.surplus_max < seen.surplus_min
         if first.cluster_id != seen.cluster_id or is_behind:
@@ -330,6 +331,15 @@ class SeriesWriter:
             self._progress.sampled = clock.monotonic()
         return sample.revision
 
+    def _follow_members(self) -> None:
+        """A member may be removed because its data is wrong, and may have sent the snapshot. The
+        series then ends, so that the backup is compared with the cluster."""
+        self._addresses = lineage.addresses_of(self._client)
+        member_ids = {member.ID for member in self._client.list_members().members}
+        if self._member_ids - member_ids:
+            self._recording.end("a member was removed")
+        self._member_ids = member_ids
+
     def _follow_compaction(self, sample: Sample, before: int, since: Point) -> None:
         if (revision := sample.compact_revision) > before and not self._recording.ended.is_set():
             since = Point(max(since.revision, revision), since.time_ms)
@@ -414,7 +424,7 @@ class SeriesWriter:
     def _snapshot_if_due(self) -> float:
         """Store a snapshot unless a recent one leads to the present. Return the seconds to wait."""
         with suppress(CallFailed):
-            self._addresses = lineage.addresses_of(self._client)
+            self._follow_members()
         series = read_catalog(self._target).series
         period = period_up_to(self._target, series, self._origin.series)
         if self._has_snapshot and period is None:
@@ -499,7 +509,7 @@ class SeriesWriter:
     def _upload_last_changes(self) -> None:
         """Store all changes that were made before the stop, as long as the watch makes progress."""
         recording, last = self._recording, 0
-        with suppress(CallFailed):
+        with suppress(BackupError, CallFailed):
             last, deadline = self._sample(), clock.monotonic() + STOP_SECONDS
             while (
                 not (self._has_users or recording.ended.is_set()) and clock.monotonic() < deadline

@@ -45,7 +45,8 @@ clock = SystemClock()
 
 
 def read_sample(client: Client, compacted: int = 0) -> Sample:
-    """`compacted` is the compact revision of the previous sample."""
+    """`compacted` is the compact revision of the previous sample. Raises `BackupError` during a
+    CORRUPT alarm, so that nothing is stored."""
     asked, offset = clock.wall(), clock.wall() - clock.monotonic()
     header = client.range(FROM_NUL, count_only=True).header
     answered, revision = clock.wall(), header.revision
@@ -62,6 +63,8 @@ def read_sample(client: Client, compacted: int = 0) -> Sample:
         )
     auth = users.read_version(client)
     status = client.status()  # behind a load balancer, it may be that of a member that is behind
+    if any("CORRUPT" in text for text in status.errors):
+        raise BackupError("the cluster has a CORRUPT alarm, so a member may send wrong data")
     index = status.raftIndex
     surplus = index - client.revision(), index - min(revision, status.header.revision)
     times = asked, answered, offset

@@ -45,7 +45,7 @@ from kvserver.client import CallFailed, Client, Delete, Denied, Put
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.watch_stream import WatchStream
 from kvserver.errors import BackupError, Code
-from kvserver.proto import auth_pb2, lease_pb2
+from kvserver.proto import auth_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.tools.kvutl.database import open_database
 from kvserver.tools.kvutl.main import run as kvutl
@@ -934,6 +934,32 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             wait_until(lambda: not writer._breaks, SECONDS_MAX, "the users are confirmed")
             assert runner.progress.gaps == 0
             assert_equal(client, read_catalog(target).find())
+
+
+def test_corrupt_alarm_pauses_backups_until_it_is_disarmed(client: Client, target) -> None:
+    alarm = rpc_pb2.AlarmRequest(action="ACTIVATE", alarm="CORRUPT")
+    with backing_up(client, target) as runner:
+        client.write(lambda stubs: stubs.maintenance.Alarm, alarm)
+        try:
+            with pytest.raises(BackupError, match="CORRUPT"):
+                save_snapshot(client, target)
+            wait_until(lambda: "CORRUPT" in runner.progress.error, SECONDS_MAX, "an error")
+        finally:
+            client.disarm_alarm(0, "CORRUPT")
+        client.put("after", "1")
+        wait_restorable(runner)
+    assert_equal(client, read_catalog(target).find())
+
+
+def test_removal_of_a_member_compares_the_backup_again(client: Client, target, monkeypatch) -> None:
+    monkeypatch.setattr(series_writer, "CHECK_SECONDS", 0.1)
+    learner = client.add_member(["http://127.0.0.1:1"], is_learner=True).member
+    with backing_up(client, target) as runner:
+        first = runner._writer
+        client.remove_member(learner.ID)
+        wait_until(lambda: runner._writer is not first, SECONDS_MAX, "another series begins")
+        wait_restorable(runner)
+    assert runner.progress.gaps == 0
 
 
 def restored_users(moment: Moment) -> tuple[bool, dict[str, auth_pb2.User], str]:
