@@ -44,7 +44,8 @@ LATENCY_LIMITS = (
         "Check the network, or raise --heartbeat-interval and --election-timeout on all members.",
     ),
 )
-ALARM_TEXT = re.compile(r"memberID:\s*(\d+)\s+alarm:\s*(\w+)")
+ALARM_TEXT = re.compile(r"(?:memberID:\s*(\d+)\s+)?alarm:\s*(\w+)")
+"""etcd omits the ID 0, which means that it can't tell which member differs."""
 FREE_SPACE_COMMAND = "kvctl compaction REVISION && kvctl defrag --cluster"
 
 
@@ -196,6 +197,11 @@ class Health:
         return self.has_finding("quorum-lost")
 
     @property
+    def is_corrupt(self) -> bool:
+        """Whether the members' data is known to differ, with or without an alarm."""
+        return self.has_finding("data-corrupt")
+
+    @property
     def is_leaderless(self) -> bool:
         """Whether members respond but none reports a leader, which includes elections."""
         is_reported = any(_reports_no_leader(row.member) for row in self.rows)
@@ -262,10 +268,10 @@ def _find_leader(members: Sequence[Member], statuses: Sequence[MemberStatus]) ->
 
 def _find_alarms(members: Sequence[Member], statuses: Sequence[MemberStatus]) -> tuple[Alarm, ...]:
     """Return the active alarms, from the members that have applied the most entries."""
-    names = {member.id: member.label for member in members}
+    names = {member.id: member.label for member in members} | {0: "the cluster"}
     newest = max((status.applied_index for status in statuses), default=0)
     found = {
-        (match[2], int(match[1]))
+        (match[2], int(match[1] or 0))
         for status in statuses
         for text in status.errors
         if status.applied_index == newest and (match := ALARM_TEXT.search(text))

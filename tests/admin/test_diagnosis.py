@@ -225,6 +225,7 @@ def test_failures_to_connect_or_sign_in_never_give_destructive_advice() -> None:
             State.CORRUPT,
             "kvctl endpoint hashkv",
         ),
+        (responding(2, errors=("alarm:CORRUPT ",)), "data-corrupt", State.CORRUPT, "hashkv"),
     ],
 )
 def test_problem_of_one_member_has_a_finding_with_advice(
