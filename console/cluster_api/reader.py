@@ -25,10 +25,11 @@ from console.cluster_api.read_slots import SMALL_BYTES, read_slot
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
-from kvserver.admin.diagnosis import Health, diagnose
+from kvserver.admin.diagnosis import Finding, Health, diagnose
 from kvserver.admin.locks import HeldLock, find_locks
 from kvserver.admin.metrics import LATENCIES, QUOTA, Metrics, read_metrics
 from kvserver.admin.observation import Member
+from kvserver.admin.revision_check import check_revisions
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.client.key_ranges import KeyRange
 from kvserver.proto import rpc_pb2
@@ -232,6 +233,11 @@ class Reader:
         ends = certificates.ends(observation.members)
         members = tuple(member_facts.added_to(m, self._config) for m in observation.members)
         return diagnose(replace(observation, members=members, certificate_ends=ends))
+
+    def compare_revisions(self, health: Health) -> Finding | None:
+        """Return a finding if linearizable reads prove that the members' data differs."""
+        client = self._client.with_options(timeout_seconds=STATUS_SECONDS)
+        return next(check_revisions(client, health), None)
 
     def latency_metrics(self, member: Member) -> Metrics:
         """The latency histograms of a member that has responded. Raises OSError."""

@@ -14,6 +14,7 @@ from console.models import Cluster
 from console.monitoring.revision_drop import RevisionDrop
 from kvserver.admin.diagnosis import Finding, Health, Severity, State
 from kvserver.admin.observation import Member
+from kvserver.admin.revision_check import has_revision_gap
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
 """The threads that poll members, so that a page can stop waiting after a timeout."""
@@ -50,6 +51,7 @@ class _Slot:
     seen_at: dict[int, float] = field(default_factory=dict)
     last: dict[int, Member] = field(default_factory=dict)
     revision_drop: RevisionDrop = field(default_factory=RevisionDrop)
+    divergence: Finding | None = None
     stamp: object = None
 
 
@@ -152,11 +154,22 @@ class Sampler:
             health = _with_finding(health, _endpoints_down(reached))
         if dropped := slot.revision_drop.check(health, now):
             health = _with_finding(health, dropped)
+        slot.divergence = _divergence(cluster, health, slot.divergence)
+        if slot.divergence:
+            health = _with_finding(health, slot.divergence)
         voters = [m for m in members if m.status and not m.is_learner]
         is_direct = any(used.intersection(member.endpoints) for member in voters)
         others = [m.reached_at for m in voters if m.reached_at not in used]
         to_add = others if is_direct and len(used) == 1 else []
         return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
+
+
+def _divergence(cluster: Cluster, health: Health, known: Finding | None) -> Finding | None:
+    """Find different data without an alarm. A `known` finding lasts as long as the gap, because
+    writes between the reads can hide it from them."""
+    if not health.has_quorum or health.is_corrupt or not has_revision_gap(health):
+        return None
+    return Reader(cluster).compare_revisions(health) or known
 
 
 def _with_finding(health: Health, finding: Finding) -> Health:

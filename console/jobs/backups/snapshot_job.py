@@ -77,14 +77,14 @@ def source(health: Health, wanted: str = "") -> Member | None:
 
 
 def intact_source(reader: Reader, health: Health) -> Member | None:
-    """Like `source`, but during a CORRUPT alarm choose a member that has the data of the majority.
-    The alarm itself may name an intact member. Raises `Stopped`."""
-    if not health.has_finding("data-corrupt"):
+    """Like `source`, but if the members' data differs, choose one of the majority. A CORRUPT
+    alarm may name an intact member. Raises `Stopped`."""
+    if not health.is_corrupt:
         return source(health)
     intact = majority(hashes_now(reader, health)[0])
     if not intact:
         raise Stopped(
-            "There is a CORRUPT alarm, and no majority of the members has confirmed the same data. "
+            "The members' data differs, and no majority has confirmed the same data. "
             "Download a snapshot from each member instead."
         )
     rows = tuple(row for row in health.rows if row.member.label in intact)

@@ -51,7 +51,7 @@ def _page(request: ConsoleRequest, **rejected: Form) -> HttpResponse:
         cluster=request.cluster, kind=Job.Kind.SNAPSHOT, state=Job.State.RUNNING
     ).first()
     archive = snapshot_job.archive()
-    member = snapshot_job.source(health)
+    member = None if health.is_corrupt else snapshot_job.source(health)
     etcdctl = etcdctl_for(request.cluster)
     context = page_context("snapshots") | {
         "rows": [(row, LEVELS.get(row.state, ""), _file_exists(row), row.name) for row in rows],

@@ -9,12 +9,12 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import pairwise
 
 import click
 
 from kvserver import guides
 from kvserver.admin.diagnosis import Finding, Health, Severity, diagnose
+from kvserver.admin.revision_check import check_revisions
 from kvserver.client import CallFailed, Client, Endpoint
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import EXIT_FAILED
@@ -97,26 +97,6 @@ def examine(client: Client, seconds: float) -> Health:
         if endpoint.is_tls and (end := certificate_end(endpoint, seconds)):
             certificate_ends[member.reached_at] = end
     return diagnose(replace(observation, members=tuple(members), certificate_ends=certificate_ends))
-
-
-def check_revisions(client: Client, health: Health) -> Iterator[Finding]:
-    """Read from the members in turn. With equal data, the revision of linearizable reads never goes
-    back; that of a status does if a member lags."""
-    members = [row.member for row in health.rows if row.is_dependable and row.member.status]
-    reads = []
-    for member in members + members[:1]:
-        with suppress(CallFailed):  # a learner, or the user may not read
-            reads.append((member.label, client.with_options(endpoint=member.reached_at).revision()))
-    for (first, earlier), (second, later) in pairwise(reads):
-        if later < earlier:
-            yield Finding(
-                "data-corrupt",
-                Severity.DANGER,
-                "Data corrupt",
-                f"The members' data differs: {first} has revision {earlier}, {second} has {later}.",
-                "Replace the member with the wrong data, or restore all members from one file.",
-                "kvctl endpoint hashkv --cluster",
-            )
 
 
 def check_prefixes(connection: Connection) -> Iterator[Finding]:

@@ -496,6 +496,14 @@ def test_missing_snapshot_file_is_reported_and_cannot_be_downloaded(
     assert browser.post(reverse("download_saved", args=["one", row.pk])).status_code == 404
 
 
+def test_pages_recommend_no_member_while_the_data_differs(cluster, olga, monkeypatch) -> None:
+    monkeypatch.setattr("kvserver.admin.diagnosis.Health.is_corrupt", True)
+    browser = browser_of(olga)
+    page = browser.get(reverse("snapshots", args=["one"])).content.decode()
+    assert '<option value="">Choose a member' in page and "disabled>Save" not in page
+    assert "data-differs" in states(browser.get(reverse("recovery", args=["one"])))
+
+
 def test_recreated_connection_does_not_see_the_old_connections_snapshots(
     as_admin, directory, server
 ) -> None:
