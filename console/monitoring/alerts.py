@@ -40,6 +40,8 @@ from console.monitoring.ticker import Ticker
 from kvserver.admin.diagnosis import Severity
 
 CHECK_SECONDS = 10.0
+PENDING_CHECKS = 5
+"""How many good checks a pending critical problem outlasts. Checks can miss a short outage."""
 RETENTION = timedelta(days=90)
 
 
@@ -136,7 +138,7 @@ def _update(
     for alert in alerts.filter(resolved_at=None).exclude(kind__in=[p.kind for p in problems]):
         if alert.fired_at is None:
             # A critical problem stays pending for a while, so that a crash loop raises an alert.
-            if alert.severity == Alert.Severity.CRITICAL and alert.clear_checks + 1 < CHECKS_MIN:
+            if alert.severity == Alert.Severity.CRITICAL and alert.clear_checks < PENDING_CHECKS:
                 alerts.filter(pk=alert.pk).update(clear_checks=alert.clear_checks + 1)
             else:
                 alert.delete()

@@ -277,7 +277,7 @@ def test_connection_with_personal_users_alerts_through_its_stored_user(prod) -> 
     assert Alert.objects.get().resolution and not firing()
 
 
-@pytest.mark.parametrize(("healthy_checks", "fires"), [(CHECKS_MIN - 1, True), (CHECKS_MIN, False)])
+@pytest.mark.parametrize(("healthy_checks", "fires"), [(5, True), (6, False)])
 def test_short_outages_fire_if_they_follow_each_other(observe, healthy_checks, fires) -> None:
     for _ in range(CHECKS_MIN):
         observe(HEALTHY, healthy_checks)
