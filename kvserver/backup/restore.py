@@ -27,7 +27,7 @@ from kvserver.backup import format
 from kvserver.backup.catalog import PARALLEL_READS, Moment
 from kvserver.backup.errors import Damaged
 from kvserver.backup.format import ChangesFile, UsersFile, time_text
-from kvserver.backup.target import temporary_file
+from kvserver.backup.target import temporary_file, temporary_space
 from kvserver.backup.users import AuthVersion, Users, users_in
 from kvserver.client.key_ranges import KeyRange
 from kvserver.proto import kv_pb2, lease_pb2, rpc_pb2
@@ -37,6 +37,7 @@ from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.bbolt.writer import ImageWriter
+from kvserver.storage.key_table import KeyTable, key_table
 from kvserver.storage.mvcc.hash_scan import SEED
 from kvserver.storage.mvcc.revision import (
     bound_after,
@@ -75,6 +76,7 @@ def write_snapshot(moment: Moment, file: BinaryIO, *, drops_history: bool = Fals
                 writer.add(pairs)
                 file.write(writer.take())
             writer.end()
+        key_count = state.lease_of.count()
     metas = writer.finish()
     file.write(writer.take())
     file.seek(0)
@@ -85,7 +87,7 @@ def write_snapshot(moment: Moment, file: BinaryIO, *, drops_history: bool = Fals
         digest.update(data)
     file.write(digest.digest())
     file.flush()
-    return Restored(len(state.lease_of), file.tell(), state.notes)
+    return Restored(key_count, file.tell(), state.notes)
 
 
 @contextmanager
@@ -118,7 +120,7 @@ def read_records(moment: Moment) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
 def hash_kv(moment: Moment, compact_revision: int) -> int:
     """Return the HashKV of a moment with keys, in a cluster that is compacted to a revision."""
     value: int = SEED
-    with open_state(moment) as state:
+    with temporary_space(), open_state(moment) as state:
         for pairs in state.compacted(compact_revision, moment.revision):
             for position, record in pairs:
                 if main_of(position) > compact_revision or not is_tombstone(position):
@@ -129,11 +131,11 @@ def hash_kv(moment: Moment, compact_revision: int) -> int:
 @contextmanager
 def open_state(moment: Moment) -> Iterator[State]:
     snapshot = moment.snapshot
-    with temporary_file() as file:
+    with temporary_file() as file, key_table() as lease_of:
         moment.target.read(snapshot.name, file)
         file.flush()
         try:
-            yield State(moment, _verified(file, snapshot.digest))
+            yield State(moment, _verified(file, snapshot.digest), lease_of)
         except (ImageError, DecodeError) as error:
             where = f"{snapshot.name} in {moment.target.url}"
             raise Damaged(f"{where} is damaged: {error}") from None
@@ -154,9 +156,9 @@ def _verified(file: BinaryIO, digest: str) -> Image:
 class State:
     """The tables of a snapshot, moved forwards or backwards to a moment."""
 
-    def __init__(self, moment: Moment, image: Image) -> None:
+    def __init__(self, moment: Moment, image: Image, lease_of: KeyTable[int]) -> None:
         self.notes = list(moment.notes)
-        self.lease_of: dict[bytes, int] = {}
+        self.lease_of = lease_of
         """The lease of each key that exists, or 0."""
         self._moment = moment
         self.image = image
@@ -214,32 +216,32 @@ class State:
     def compacted(self, revision: int, seen: int) -> Iterator[list[Pair]]:
         """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3), without those of
         them that were replaced up to the revision `seen`."""
-        files, newest = self._moment.changes, {}
+        files = self._moment.changes
         if revision <= 0:
             yield from self.records(files, self._moment.revision)
             return
-        for pairs in self.records([file for file in files if file.first <= seen], seen):
-            for position, record in pairs:
-                newest[key := kv_pb2.KeyValue.FromString(record).key] = position
-                if is_tombstone(position) and main_of(position) < revision:
-                    del newest[key]
-        kept, end = set(newest.values()), bound_after(revision)
-        mains = [*sorted(map(main_of, kept)), 2**63]
-        files = tuple(
-            file
-            for file in files
-            if file.last > revision or mains[bisect_left(mains, file.first)] <= file.last
-        )
-        for pairs in self.records(files, self._moment.revision):
-            yield [pair for pair in pairs if pair[0] >= end or pair[0] in kept]
+        with key_table() as newest:
+            for pairs in self.records([file for file in files if file.first <= seen], seen):
+                for position, record in pairs:
+                    is_gone = is_tombstone(position) and main_of(position) < revision
+                    key = kv_pb2.KeyValue.FromString(record).key
+                    newest.set(key, None if is_gone else position)
+            files = tuple(
+                file
+                for file in files
+                if file.last > revision
+                or any(newest.values_between(revision_key(file.first, 0), bound_after(file.last)))
+            )
+            end = bound_after(revision)
+            for pairs in filter(None, self.records(files, self._moment.revision)):
+                kept = set(newest.values_between(pairs[0][0], pairs[-1][0]))
+                yield [pair for pair in pairs if pair[0] >= end or pair[0] in kept]
 
     def _note_keys(self, pairs: list[Pair]) -> list[Pair]:
         for position, record in pairs:
             kv = kv_pb2.KeyValue.FromString(record)
-            if is_tombstone(position):
-                self.lease_of.pop(kv.key, None)
-            elif kv.key:  # a bumped revision has an empty record
-                self.lease_of[kv.key] = kv.lease
+            if kv.key:  # a bumped revision has an empty record
+                self.lease_of.set(kv.key, None if is_tombstone(position) else kv.lease)
         return pairs
 
     # The other tables
@@ -249,7 +251,7 @@ class State:
         would never expire. A checkpoint of the remaining TTL is dropped, because renewals aren't
         recorded."""
         leases = {one.ID: one.TTL for one in map(lease_pb2.Lease.FromString, stored.values())}
-        used = set(self.lease_of.values()) - {0}
+        used = {lease for _, lease in self.lease_of.items() if lease}
         unused = leases.keys() - used
         sessions = {lease for key, lease in self.lease_of.items() if lock_name(key, lease)}
         unknown, locks, reused = [], [], []

@@ -17,6 +17,7 @@ from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.restore import NewCluster, restore
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.key_table import key_table
 from kvserver.storage.mvcc.revision import is_tombstone
 
 CLUSTER = NewCluster("default", {"default": ("http://localhost:2380",)}, "verify")
@@ -83,11 +84,13 @@ def _problems(period: Period) -> Iterator[str]:
             yield str(error)
 
 
-def _keys(moment: Moment) -> dict[bytes, bytes]:
-    """Return a digest of each key's record at a moment."""
-    found = {}
-    for position, kv in read_records(moment):
-        found[kv.key] = hashlib.sha256(kv.SerializeToString()).digest()
-        if is_tombstone(position) or not kv.key:
-            del found[kv.key]
-    return found
+def _keys(moment: Moment) -> bytes:
+    """Return a digest of the records of all keys at a moment."""
+    found = hashlib.sha256()
+    with key_table() as digests:
+        for position, kv in read_records(moment):
+            exists = kv.key and not is_tombstone(position)
+            digests.set(kv.key, hashlib.sha256(kv.SerializeToString()).digest() if exists else None)
+        for _, digest in digests.items():
+            found.update(digest)
+    return found.digest()

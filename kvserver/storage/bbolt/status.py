@@ -11,6 +11,7 @@ from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import KEY, META, STORAGE_VERSION
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.tables import Contents
+from kvserver.storage.key_table import KeyTable, key_table
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
 
 
@@ -31,8 +32,12 @@ class Status:
 
 def image_status(image: Contents) -> Status:
     """Compute the status of a snapshot's bbolt database, validating every page (S3)."""
+    with key_table() as keys:
+        return _status(image, keys)
+
+
+def _status(image: Contents, keys: KeyTable[int]) -> Status:
     checksum = revision = 0
-    keys: set[bytes] = set()
     version = b""
     for name, slices in image.tables():
         checksum = extend_crc(checksum, name)
@@ -41,12 +46,12 @@ def image_status(image: Contents) -> Status:
             if name == KEY.encode() and pairs:
                 revision = _revision(pairs[-1][0])
                 for revision_key, record in pairs:
-                    (keys.discard if is_tombstone(revision_key) else keys.add)(
-                        _key(revision_key, record)
-                    )
+                    keys.set(_key(revision_key, record), None if is_tombstone(revision_key) else 1)
             if name == META.encode():
                 version = dict(pairs).get(STORAGE_VERSION, version)
-    return Status(checksum, revision, len(keys), image.size_bytes, version.decode(errors="replace"))
+    return Status(
+        checksum, revision, keys.count(), image.size_bytes, version.decode(errors="replace")
+    )
 
 
 def _key(revision_key: bytes, record: bytes) -> bytes:

@@ -5,11 +5,8 @@ It reads them with the server's functions, so that the two reject the same direc
 from __future__ import annotations
 
 import os
-import sqlite3
 import sys
 from collections.abc import Iterator
-from contextlib import closing
-from hashlib import blake2b
 
 import click
 from google.protobuf.message import DecodeError
@@ -34,6 +31,7 @@ from kvserver.storage.backend.tables import (
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.datadir import DataDir, has_format, holds_etcd_database
 from kvserver.storage.filesystem import FileSystem, RealFileSystem
+from kvserver.storage.key_table import KeyTable, key_table
 from kvserver.storage.member_record import MemberRecord, read_record
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, is_tombstone, main_of
 from kvserver.storage.snap.snapshotter import Snapshotter
@@ -163,20 +161,13 @@ def _reason(error: Exception) -> str:
 
 def check_records(database: Database, *, prints_summary: bool = False) -> Iterator[str]:
     """Check the database's `key` bucket, and yield a message for each problem. It finds misordered
-    revisions, unreadable records and gaps in a key's version numbers.
-
-    Many keys need a temporary file of about 40 bytes each, instead of memory. Raises OSError."""
-    try:
-        with closing(sqlite3.connect("")) as seen:
-            seen.execute("PRAGMA cache_size = -32768")  # KiB
-            seen.execute("CREATE TABLE keys (digest PRIMARY KEY, version, created) WITHOUT ROWID")
-            yield from _check_records(database, seen, prints_summary)
-    except sqlite3.Error as error:
-        raise OSError(f"a temporary file in TMPDIR can't be written: {error}") from None
+    revisions, unreadable records and gaps in a key's version numbers."""
+    with key_table() as seen:
+        yield from _check_records(database, seen, prints_summary)
 
 
 def _check_records(
-    database: Database, seen: sqlite3.Connection, prints_summary: bool
+    database: Database, seen: KeyTable[bytes], prints_summary: bool
 ) -> Iterator[str]:
     names = database.buckets()
     compacted = _number(database, META, SCHEDULED_COMPACT_REVISION)
@@ -211,12 +202,12 @@ def _check_records(
         print(f"database ({database.format}): {records} records, up to revision {revision}")
 
 
-def _replace(seen: sqlite3.Connection, kv: kv_pb2.KeyValue) -> kv_pb2.KeyValue | None:
+def _replace(seen: KeyTable[bytes], kv: kv_pb2.KeyValue) -> kv_pb2.KeyValue | None:
     """Store a key's version and create revision, and return the previous ones."""
-    digest = blake2b(kv.key, digest_size=16).digest()
-    row = seen.execute("SELECT version, created FROM keys WHERE digest = ?", (digest,)).fetchone()
-    seen.execute("REPLACE INTO keys VALUES (?, ?, ?)", (digest, kv.version, kv.create_revision))
-    return kv_pb2.KeyValue(version=row[0], create_revision=row[1]) if row else None
+    before = seen.get(kv.key)
+    numbers = kv_pb2.KeyValue(version=kv.version, create_revision=kv.create_revision)
+    seen.set(kv.key, numbers.SerializeToString())
+    return None if before is None else kv_pb2.KeyValue.FromString(before)
 
 
 def _check_version(

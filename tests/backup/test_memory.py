@@ -1,0 +1,34 @@
+"""Restores and checks don't keep all keys in memory."""
+
+import tracemalloc
+from pathlib import Path
+
+from kvserver.backup import open_target, read_catalog, save_snapshot
+from kvserver.backup.restore import snapshot_file
+from kvserver.backup.verification import find_problems
+from kvserver.client import Client
+from kvserver.storage.bbolt.digest import open_snapshot_file
+from kvserver.storage.bbolt.status import image_status
+from kvserver.testing import running_member
+
+KEYS, KEY_BYTES = 400, 60_000
+
+
+def test_restore_and_checks_need_less_memory_than_the_keys(tmp_path: Path) -> None:
+    target = open_target(str(tmp_path))
+    with running_member() as member, Client(member.endpoint) as client:
+        for number in range(KEYS):
+            client.put(str(number).ljust(KEY_BYTES), "")
+        save_snapshot(client, target)
+    catalog = read_catalog(target)
+    tracemalloc.start()
+    try:
+        assert not list(find_problems(catalog))
+        with (
+            snapshot_file(catalog.find(), drops_history=True) as (path, restored),
+            open_snapshot_file(path) as file,
+        ):
+            assert restored.keys == image_status(file.image).total_keys == KEYS
+        assert tracemalloc.get_traced_memory()[1] < KEYS * KEY_BYTES
+    finally:
+        tracemalloc.stop()
