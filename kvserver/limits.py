@@ -131,6 +131,8 @@ PEER_IO_SECONDS_MIN: Final = 5.0
 PEER_HEARTBEAT_SECONDS: Final = PEER_IO_SECONDS_MIN / 3
 PEER_DIAL_SECONDS_BASE: Final = 1.0
 """The timeout for connecting to another member is this value plus the election timeout."""
+PEER_HANDSHAKE_SECONDS: Final = 10.0
+"""The timeout for a TLS handshake with another member, once the connection is open."""
 PEER_DIALS_MAX: Final = 8
 """Maximum number of connections being opened for short requests with the same URL and path."""
 PEER_REDIAL_SECONDS: Final = 0.1

@@ -17,6 +17,7 @@ from kvserver.limits import (
     ELECTION_SECONDS,
     PEER_DIAL_SECONDS_BASE,
     PEER_DIALS_MAX,
+    PEER_HANDSHAKE_SECONDS,
     PEER_IDLE_PER_URL_MAX,
     PEER_IDLE_SECONDS_MAX,
     SNAPSHOT_STALL_SECONDS,
@@ -182,7 +183,7 @@ class HttpClient:
         dial_seconds_max: float = PEER_DIAL_SECONDS_BASE + ELECTION_SECONDS,
     ) -> None:
         """`local_host` is the source address of connections; by default the system chooses it.
-        `dial_seconds_max` limits the time to connect, which takes three round trips with TLS."""
+        `dial_seconds_max` limits the time to connect, without the TLS handshake."""
         self.dial_seconds_max = dial_seconds_max
         self._loop = loop
         self._tls = tls
@@ -199,34 +200,50 @@ class HttpClient:
         def new_connection() -> HttpConnection:
             return HttpConnection(self._loop, on_head)
 
-        is_secure = parts.scheme in ("https", "unixs")
         try:
-            context = self._context() if is_secure else None
-            name = self._server_name(parts.hostname or "localhost") if is_secure else None
             async with asyncio.timeout(self.dial_seconds_max):
                 if parts.scheme.startswith("unix"):
-                    transport, connection = await self._loop.create_unix_connection(
-                        new_connection, parts.netloc + parts.path, ssl=context, server_hostname=name
+                    _, connection = await self._loop.create_unix_connection(
+                        new_connection, parts.netloc + parts.path
                     )
                 else:
-                    transport, connection = await self._loop.create_connection(
+                    _, connection = await self._loop.create_connection(
                         new_connection,
                         parts.hostname or "",
                         parts.port or 0,
-                        ssl=context,
-                        server_hostname=name,
                         local_addr=self._local_address,
                     )
+            if parts.scheme in ("https", "unixs"):
+                await self._start_tls(connection, parts.hostname or "localhost")
         except TimeoutError:
             raise PeerUnreachable(f"dial {url}: timed out") from None
         except (OSError, ValueError) as error:  # ValueError: an invalid port or host name
             raise PeerUnreachable(f"dial {url}: {error}") from None
-        if is_secure and not self._is_allowed(transport):
-            transport.abort()
-            raise PeerUnreachable(
-                f"dial {url}: its certificate is revoked or not one of those allowed"
-            )
         return connection
+
+    async def _start_tls(self, connection: HttpConnection, host: str) -> None:
+        """Secure a new connection, or close it and raise `OSError` or `ValueError`.
+
+        The handshake has a longer timeout than the dial, because it waits in a busy member's accept
+        queue. An abandoned connection stays in that queue and delays the next attempt."""
+        plain = connection.transport
+        assert plain is not None
+        try:
+            if connection.received_bytes or plain.is_closing():
+                raise ConnectionError("closed or answered before the TLS handshake")
+            async with asyncio.timeout(max(PEER_HANDSHAKE_SECONDS, self.dial_seconds_max)):
+                secure = await self._loop.start_tls(
+                    plain, connection, self._context(), server_hostname=self._server_name(host)
+                )
+            if secure is None or secure.is_closing():
+                raise ConnectionError("the connection was closed")
+            connection.transport = secure
+            if not self._is_allowed(secure):
+                raise ConnectionError("its certificate is revoked or not one of those allowed")
+        except BaseException:
+            connection.close()
+            connection.connection_lost(None)  # the loop omits this call during a handshake
+            raise
 
     def _context(self) -> ssl.SSLContext:
         return self._tls.context() if self._tls is not None else client_context()

@@ -62,8 +62,9 @@ def _get(url: str, path: str, timeout_seconds: float, tls: ClientTls | None) -> 
     async def get() -> PeerResponse | None:
         client = HttpClient(asyncio.get_running_loop(), tls, dial_seconds_max=timeout_seconds)
         try:
-            response = await client.request(url, "GET", path, timeout_seconds=timeout_seconds)
-        except PeerUnreachable:
+            async with asyncio.timeout(2 * timeout_seconds):  # also limits a TLS handshake
+                response = await client.request(url, "GET", path, timeout_seconds=timeout_seconds)
+        except (PeerUnreachable, TimeoutError):
             return None
         finally:
             client.stop()

@@ -184,6 +184,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         protocol = protocol_factory()
         return Wire(protocol, self.answer), protocol
 
+    async def start_tls(self, transport: Any, *_: Any, **__: Any) -> Any:
+        return transport
+
     async def create_unix_connection(self, *_: Any, **__: Any) -> Any:
         raise FileNotFoundError
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import socket
 import weakref
 from contextlib import suppress
 
 import pytest
 
+from kvserver.rafthttp import http_client
 from kvserver.rafthttp.http_client import HttpClient, HttpConnection, PeerUnreachable
 from tests.transport.running import running
 
@@ -59,3 +61,15 @@ async def test_closed_connection_is_freed_without_a_garbage_collection() -> None
             await run.until(lambda: reference() is None)
         finally:
             gc.enable()
+
+
+async def test_tls_handshake_in_an_accept_queue_outlasts_the_dial_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(http_client, "PEER_HANDSHAKE_SECONDS", 3.0)
+    loop = asyncio.get_running_loop()
+    client, started_at = HttpClient(loop, dial_seconds_max=2.0), loop.time()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with pytest.raises(PeerUnreachable, match="timed out"):
+            await client.open(f"https://127.0.0.1:{listener.getsockname()[1]}")
+        assert loop.time() - started_at > 2.9
