@@ -135,6 +135,8 @@ PEER_HANDSHAKE_SECONDS: Final = 10.0
 """The timeout for a TLS handshake with another member, once the connection is open."""
 PEER_DIALS_MAX: Final = 8
 """Maximum number of connections being opened for short requests with the same URL and path."""
+PEER_ACCEPTS_PER_ITERATION: Final = 8
+"""Followers need a connection per concurrent renewal, even while the leader's loop is slow."""
 PEER_REDIAL_SECONDS: Final = 0.1
 PEER_STABLE_SECONDS: Final = 5.0
 """How long a member must have been connected to count as up in strict reconfiguration checks."""

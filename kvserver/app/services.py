@@ -33,6 +33,7 @@ from kvserver.limits import (
     HELD_METRICS_BYTES_MAX,
     HELD_REQUESTS_BYTES_MAX,
     HELD_RESPONSES_BYTES_MAX,
+    PEER_ACCEPTS_PER_ITERATION,
     PEER_CONNECTIONS_BYTES_MAX,
 )
 from kvserver.member.password_hasher import PasswordHasher
@@ -196,6 +197,7 @@ class Services:
             replace(
                 limits,
                 connections_max=shares.peers,
+                accepts_per_iteration=PEER_ACCEPTS_PER_ITERATION,
                 all_requests_bytes_max=HELD_REQUESTS_BYTES_MAX,
                 all_responses_bytes_max=HELD_REQUESTS_BYTES_MAX,
                 all_connections_bytes_max=PEER_CONNECTIONS_BYTES_MAX,

@@ -13,6 +13,7 @@ import asyncio
 import ssl
 from typing import Any
 
+from kvserver.platform.scheduler import STEP_SECONDS, WorkQueue
 from kvserver.transport.admission import Evictable
 from kvserver.transport.context import ServerContext
 from kvserver.transport.http1.connection import Http1Connection
@@ -22,7 +23,6 @@ from kvserver.transport.http2.request_head import HeadFactory
 from kvserver.transport.memory_limit import CONNECTION_BYTES, Usage
 from kvserver.transport.remote import Remote, address_of, common_name_of, host_of
 from kvserver.transport.tls import TlsLayer, TlsRefused, TlsSource, server_name_of
-from kvserver.transport.turns import Turns
 
 _TLS_HANDSHAKE = 0x16
 _ENDED = "EOF"
@@ -49,9 +49,10 @@ class Acceptor:
         self.accept_plain = accept_plain or tls is None
         self.handshakes = Evictable()
         """TLS handshakes in progress."""
-        self.starts = Turns(context.turns.scheduler)
+        budget_seconds = context.limits.accepts_per_iteration * STEP_SECONDS
+        self.starts = WorkQueue(context.turns.scheduler, budget_seconds)
         """The queue of connections that wait to begin their TLS handshake."""
-        self.steps = Turns(context.turns.scheduler)
+        self.steps = WorkQueue(context.turns.scheduler, budget_seconds)
         """The queue of received data that TLS handshakes in progress still have to process."""
         self._logged: set[tuple[str, str]] = set()
         self._logged_until = 0.0
@@ -145,7 +146,7 @@ class ProtocolDetector(asyncio.Protocol):
 
     def _begin_handshake(self) -> None:
         acceptor = self._acceptor
-        acceptor.starts.is_over = True  # one per iteration, as connections are accepted
+        acceptor.starts.charge(STEP_SECONDS)  # as many per iteration as are accepted
         if self._transport is None or self._transport.is_closing():
             return
         if len(acceptor.handshakes) >= self._context.limits.handshakes_max:

@@ -54,6 +54,9 @@ class TransportLimits:
     connections_max: int = 2**31 - 1
     """Maximum connections on all listeners of a server. At the limit, a new connection replaces one
     that hasn't sent a request yet, if there is one."""
+    accepts_per_iteration: int = 1
+    """How many connections a TCP listener accepts, and how many TLS handshakes it begins, in one
+    event loop iteration. The listener needs as many file descriptors."""
 
     # Time
     preface_seconds: float = 10.0

@@ -98,9 +98,11 @@ class Server:
         loop = asyncio.get_running_loop()
         accept = Acceptor(self.context, tls, serve_grpc, serve_http, accept_plain)
         bound = await bound_socket(host, port, reuse_port=reuse_port)
-        listener = await loop.create_server(accept, sock=bound, backlog=BACKLOG)
-        self._listeners.append(listener)
-        name = listener.sockets[0].getsockname()
+        name = bound.getsockname()
+        # uvloop accepts one connection per descriptor and iteration.
+        copies = [bound.dup() for _ in range(self.context.limits.accepts_per_iteration - 1)]
+        for sock in (bound, *copies):
+            self._listeners.append(await loop.create_server(accept, sock=sock, backlog=BACKLOG))
         return name[0], name[1]
 
     async def listen_unix(

@@ -654,3 +654,17 @@ def test_listener_with_client_certificates_keeps_its_ciphers_and_versions(
         server.minimum_version = ssl.TLSVersion.TLSv1_3
     with pytest.raises(ssl.SSLError, match=r"NO_SHARED_CIPHER|UNSUPPORTED_PROTOCOL"):
         unconnected_layer(server).shake_hands(client_hello(client))
+
+
+async def test_listener_begins_several_handshakes_per_iteration(certificates: Certificates) -> None:
+    count, hello = 32, client_hello(client_context(certificates, ["h2"]))
+    limits = TransportLimits(accepts_per_iteration=8)
+    turns = Turns(Scheduler(asyncio.get_running_loop(), lambda: 0.0))
+    async with running(limits, server_context(certificates), turns) as run:
+        with ExitStack() as stack:
+            for _ in range(count):
+                client = stack.enter_context(socket.create_connection(("127.0.0.1", run.port)))
+                client.sendall(hello)
+            for _ in range(count // 2):
+                await asyncio.sleep(0)
+            assert sum(c.remote.tls is not None for c in run.server.context.pending) == count
