@@ -14,9 +14,11 @@ from __future__ import annotations
 import hashlib
 import re
 import socket
+import struct
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import BinaryIO, NamedTuple
 
 from kvserver.backup import format, source
@@ -25,12 +27,14 @@ from kvserver.backup.errors import Damaged, ForeignBackup
 from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.recording import CLOCK_STEP_SECONDS_MAX, Sample
 from kvserver.backup.restore import hash_kv, open_state
+from kvserver.backup.target import temporary_space
 from kvserver.client import CallFailed, Client
 from kvserver.errors import BackupError
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import CONSISTENT_INDEX, KEY, LEASE, META
 from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.bbolt.reader import Image
+from kvserver.storage.key_table import key_table
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
 
 HASH_SECONDS = 120.0
@@ -38,6 +42,8 @@ NEW_CLUSTER_SURPLUS_MIN = 3
 """A cluster that has started empty has at least this `Sample.surplus_max`; a restored one lacks the
 entries of its first revisions. The former may repeat the first writes of the original, so it counts
 as restored only if it has had the keys of a stored snapshot."""
+SUMMARY = struct.Struct("qqq")
+"""A record's create revision, mod revision and hash."""
 LOCAL_URL = re.compile(r"unixs?:|\w+://(localhost|127\.[\d.]+|0\.0\.0\.0|\[::1?\]):")
 WAYS_OUT = "If it replaces that cluster, run `kvctl backup adopt` once; otherwise use another URL"
 
@@ -125,14 +131,13 @@ def check_restored(
     file: BinaryIO,
     found: Comparison,
     sample: Sample | None,
-    every: int = 1,
 ) -> None:
     """Raise `ForeignBackup` unless a cluster that differs from the backup's newest state comes from
     an earlier one. `sample` is later than the cluster's `snapshot`."""
 
     def has_had_a_snapshot(period: Period) -> bool:
         firsts = [stored.revision for stored in period.snapshots if stored.revision > 1][:1]
-        compared = (compare(snapshot, file, period, first, every) for first in firsts)
+        compared = (compare(snapshot, file, period, first) for first in firsts)
         return any(one.shares_past and not one.differs for one in compared)
 
     tables = dict(SnapshotFile("", file.fileno()).image.tables())
@@ -177,49 +182,36 @@ class Comparison(NamedTuple):
     was restored. Keys may not show that: after a compaction, lost ones look deleted."""
 
 
-def compare(
-    snapshot: StoredSnapshot, file: BinaryIO, period: Period, last: int, every: int = 1
-) -> Comparison:
+def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period, last: int) -> Comparison:
     """Compare a period's revision `last` with the keys in a cluster's snapshot at that revision,
-    or, if that isn't readable, with those of its current keys that are old enough. One key in
-    `every` is compared, and held in memory."""
+    or, if that isn't readable, with those of its current keys that are old enough."""
     is_readable = snapshot.compact_revision <= last <= snapshot.revision
-    live, stored, shared = {}, {}, set()
     image = SnapshotFile("", file.fileno()).image
-    for pairs in dict(image.tables())[KEY.encode()]:
-        for position, record in pairs:
+    with temporary_space(), key_table() as live, key_table() as stored:
+        for position, record in chain.from_iterable(dict(image.tables())[KEY.encode()]):
             if not is_readable or main_of(position) <= last:
                 kv = kv_pb2.KeyValue.FromString(record)
-                if hash(kv.key) % every:
-                    continue
-                live[kv.key] = _summary(kv)
-                if is_tombstone(position) or not kv.key or kv.create_revision > last:
-                    del live[kv.key]
-    try:
-        with open_state(moment := period.at_revision(last)) as state:
-            entries = _raft_index(image) - _raft_index(state.image)
-            for position, kv in state.history():
-                if hash(kv.key) % every:
-                    continue
-                stored[kv.key] = summary = _summary(kv)
-                if live.get(kv.key) == summary:
-                    shared.add(kv.key)
-                if is_tombstone(position) or not kv.key:
-                    del stored[kv.key]
-    except Damaged:
-        return Comparison(is_damaged=True, differs=snapshot.revision < last)
-
-    def contradicts(key: bytes) -> bool:
-        ours, theirs = stored.get(key), live[key]
-        return not ours or ours[0] != theirs[0] or (theirs[1] <= last and ours != theirs)
-
-    differs = live != stored if is_readable else any(map(contradicts, live))
-    compacted = period.snapshots[-1].compact_revision
-    comparable = (key for key in live if key in shared or live[key][1] > compacted)
-    oldest = min(comparable, key=lambda key: live[key][1], default=None)
+                live.set(kv.key, _summary(position, kv) if kv.create_revision <= last else None)
+        first_shared = 0
+        try:
+            with open_state(moment := period.at_revision(last)) as state:
+                entries = _raft_index(image) - _raft_index(state.image)
+                for position, kv in state.history():
+                    stored.set(kv.key, summary := _summary(position, kv))
+                    if summary and not first_shared and live.get(kv.key) == summary:
+                        first_shared = kv.mod_revision
+        except Damaged:
+            return Comparison(is_damaged=True, differs=snapshot.revision < last)
+        differs = is_readable and live.count() != stored.count()
+        shares_past, compacted = first_shared > 0, period.snapshots[-1].compact_revision
+        for key, theirs in live.items():
+            created, modified, _ = SUMMARY.unpack(theirs)
+            if (ours := stored.get(key)) != theirs:
+                differs |= not ours or modified <= last or SUMMARY.unpack(ours)[0] != created
+            shares_past &= not compacted < modified < first_shared
     revisions = snapshot.revision - moment.snapshot.revision
     return Comparison(
-        shares_past=oldest in shared or last == 1,
+        shares_past=shares_past or last == 1,
         differs=differs or snapshot.revision < last,
         has_new_log=revisions > max(entries, 0),  # with equal revisions, a member may just lag
     )
@@ -230,5 +222,8 @@ def _raft_index(image: Image) -> int:
     return int.from_bytes(buckets[META.encode()].get(CONSISTENT_INDEX) or b"")
 
 
-def _summary(kv: kv_pb2.KeyValue) -> tuple[int, int, int]:
-    return kv.create_revision, kv.mod_revision, hash(kv.SerializeToString())
+def _summary(position: bytes, kv: kv_pb2.KeyValue) -> bytes | None:
+    """Return None for a deletion, and for the empty record of a bumped revision."""
+    if is_tombstone(position) or not kv.key:
+        return None
+    return SUMMARY.pack(kv.create_revision, kv.mod_revision, hash(kv.SerializeToString()))

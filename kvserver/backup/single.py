@@ -17,9 +17,6 @@ from kvserver.client import Client
 from kvserver.client.key_ranges import FROM_NUL
 from kvserver.errors import BackupError
 
-COMPARED_BYTES_MAX = 16 * 1024 * 1024
-"""Of a larger snapshot, only a share of the keys is compared, which limits the memory."""
-
 
 def save_snapshot(client: Client, target: Target) -> StoredSnapshot:
     """Store one snapshot of a cluster. Also raises `CallFailed`."""
@@ -58,11 +55,10 @@ def _store(
     catalog = read_catalog(target)
     check_cluster_id(catalog, cluster_id)
     number = history = catalog.next_number
-    every = snapshot.size_bytes // COMPARED_BYTES_MAX + 1
     for period in catalog.periods[-1:]:
-        found = compare(snapshot, file, period, period.last_revision, every)
+        found = compare(snapshot, file, period, period.last_revision)
         if found.differs:
-            check_restored(catalog, snapshot, file, found, sample, every)
+            check_restored(catalog, snapshot, file, found, sample)
         elif not (found.has_new_log or found.is_damaged):
             history = period.history
     file.seek(0)

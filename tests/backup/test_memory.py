@@ -4,6 +4,7 @@ import tracemalloc
 from pathlib import Path
 
 from kvserver.backup import open_target, read_catalog, save_snapshot
+from kvserver.backup.lineage import Comparison, compare
 from kvserver.backup.restore import snapshot_file
 from kvserver.backup.verification import find_problems
 from kvserver.client import Client
@@ -29,6 +30,10 @@ def test_restore_and_checks_need_less_memory_than_the_keys(tmp_path: Path) -> No
             open_snapshot_file(path) as file,
         ):
             assert restored.keys == image_status(file.image).total_keys == KEYS
+            period = catalog.newest()
+            with Path(path).open("rb") as copy:
+                found = compare(period.snapshots[0], copy, period, period.last_revision)
+            assert found == Comparison(shares_past=True)
         assert tracemalloc.get_traced_memory()[1] < KEYS * KEY_BYTES
     finally:
         tracemalloc.stop()
