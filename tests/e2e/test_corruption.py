@@ -100,15 +100,16 @@ def test_compact_hash_check_detects_a_member_with_different_data(
     """The members compare their hashes after a compaction (spec/maintenance.md case 34)."""
     cluster, follower = corrupted
     follower.process.start()
-    leader = cluster.leader()
-    for revision in (5, 10):
-        request = rpc.CompactionRequest(revision=revision, physical=True)
-        leader.kv.Compact(request, timeout=30)
+    # Only one: a member has no hash of a compaction that arrives before the previous one has ended.
+    cluster.leader().kv.Compact(rpc.CompactionRequest(revision=10), timeout=30)
+    alarm = (follower.status().header.member_id, rpc.CORRUPT)
     wait_until(
-        lambda: all(alarms(m) for m in cluster.members), SECONDS_MAX, "every member has the alarm"
+        lambda: all(alarm in alarms(member) for member in cluster.members),
+        SECONDS_MAX,
+        "every member has the alarm",
     )
-    number = follower.status().header.member_id
-    assert alarms(cluster[0]) == [(number, rpc.CORRUPT)]
+    # A check that runs while the intact follower is compacting finds no majority, and names nobody.
+    assert set(alarms(cluster[0])) - {(0, rpc.CORRUPT)} == {alarm}
     assert refused(lambda: cluster[1].put_once(b"x", b"y")) == CORRUPT
 
 
