@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -63,11 +64,14 @@ FINISH_ANIMATIONS = """document.getAnimations()
 def running_chromium() -> Iterator[Browser]:
     program = system_program("chromium-headless-shell")
     expect.set_options(timeout=WAIT_MS)
-    with (
-        sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=program, args=ARGUMENTS) as browser,
-    ):
-        yield browser
+    with sync_playwright() as playwright:
+        launch = partial(playwright.chromium.launch, executable_path=program, args=ARGUMENTS)
+        try:
+            browser = launch()
+        except Error:  # rarely, Chromium crashes at its start, before it has loaded any page
+            browser = launch()
+        with browser:
+            yield browser
 
 
 @dataclass(slots=True)
