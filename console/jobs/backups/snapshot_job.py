@@ -70,8 +70,10 @@ def source(health: Health, wanted: str = "") -> Member | None:
     rows = [row for row in health.rows if row.member.status and row.member.reached_at]
     if wanted:
         return next((row.member for row in rows if row.member.hex_id == wanted), None)
-    rows.sort(key=lambda row: (row.member.is_learner, int(row.severity), row.is_leader))
-    if not health.has_quorum:
+    rows.sort(key=lambda row: (row.severity, row.is_leader))
+    if health.has_quorum:  # current data matters more than the severity of a full database
+        rows.sort(key=lambda row: (row.member.is_learner, not row.is_dependable))
+    else:
         rows.sort(key=lambda row: (row.member.is_learner, row.raft_lag))
     return rows[0].member if rows else None
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -118,6 +119,15 @@ def test_healthy_follower_is_preferred_for_snapshots() -> None:
     assert snapshot_job.source(health, "2") is None
     assert snapshot_job.source(health_of([member(1), member(3, learner=True)])).id == 1
     assert snapshot_job.source(health_of([member(2, up=False)])) is None
+
+
+@pytest.mark.parametrize("stale", [{"leader_id": 0}, {"raft_index": 50, "applied_index": 50}])
+def test_full_member_is_preferred_to_a_stale_one_for_snapshots(stale: dict) -> None:
+    alarms = ("memberID:1 alarm:NOSPACE", "memberID:3 alarm:NOSPACE")
+    full = replace(member(1).status, raft_index=10**6, applied_index=10**6, errors=alarms)
+    statuses = {1: full, 2: replace(full, **stale), 3: full}
+    health = health_of(replace(member(i), status=status) for i, status in statuses.items())
+    assert snapshot_job.source(health).id == 3
 
 
 class FakeClient:
