@@ -31,7 +31,7 @@ from kvserver.admin.metrics import LATENCIES, QUOTA, Metrics, read_metrics
 from kvserver.admin.observation import Member
 from kvserver.admin.revision_check import check_revisions
 from kvserver.client import Client, ClientConfig, Endpoint
-from kvserver.client.key_ranges import KeyRange
+from kvserver.client.key_ranges import KeyRange, one_key
 from kvserver.proto import rpc_pb2
 
 READ_SECONDS = 6.0
@@ -124,6 +124,18 @@ class Reader:
             read_slot.take()  # decoding and rendering need many times the value's size
         found = conversion.key(answer.kvs[0], has_value=True) if answer.kvs else None
         return found, answer.header.revision
+
+    def version(self, key: bytes, revision: int) -> tuple[Key | None, int]:
+        """Like `key`, but also find a version from before the last compaction. A compaction keeps
+        the current version of each key, which can then be read only at later revisions."""
+        try:
+            return self.key(key, revision)
+        except Compacted:
+            _, compacted = self.retained(one_key(key))
+            kept, newest = self.key(key, compacted)
+            if kept is None or kept.mod_revision > revision:
+                raise
+            return kept, newest
 
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]:
         """Read several keys at one revision in a read-only transaction (spec/kv.md T6). If the

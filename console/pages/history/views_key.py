@@ -18,7 +18,7 @@ from console.monitoring.authors import changes_of
 from console.pages.keys.context import key_tab_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt
-from console.web.key_urls import key_of, key_url, number_of
+from console.web.key_urls import key_of, key_url, number_of, page_url
 from console.web.template_tags import summary_html
 from kvserver.client.key_ranges import one_key
 
@@ -54,6 +54,7 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
         "rows": rows,
         "rows_with_text": zip(rows, map(summary_html, version_summaries(values)), strict=True),
         "changes": changes_of(request.cluster, [*history.events, *filter(None, [baseline])]),
+        "changes_url": page_url(request.cluster, "history", prefix=show(name)),
         "window": window(history.compacted, newest, ()),
         "command": etcdctl_for(request.cluster).watch(one_key(name), history.first),
     }
@@ -82,7 +83,7 @@ def _neighbour_urls(
 def _comparison(request: ConsoleRequest, name: bytes, a: int, b: int) -> dict[str, Any]:
     """Compare the key's values at two revisions, the older one first."""
     old, new = sorted((a, b))
-    sides: list[Key | None] = [request.reader.key(name, revision)[0] for revision in (old, new)]
+    sides: list[Key | None] = [request.reader.version(name, revision)[0] for revision in (old, new)]
     before, after = (side.value if side else None for side in sides)
     return {
         "old": old,

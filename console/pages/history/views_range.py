@@ -128,6 +128,7 @@ def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
         "changes": changes_of(request.cluster, (row.event for row in shown)),
         "dropped": len(gone) - len(shown),
         "window": window(compacted, newest, (row.deleted_at for row in shown)),
+        "changes_url": query_url(request.path, prefix=request.GET.get("prefix", "")),
         "continue_url": _page_url(request, at=covered.read_to + 1) if has_more else None,
         "command": etcdctl_for(request.cluster).watch(keys, covered.first),
     }

@@ -27,7 +27,7 @@ def restore_key(request: WriteRequest) -> HttpResponse:
     operation = f"Restoring the key {show(name)} as of revision {revision}"
     more = {"newest_url": key_url(request.cluster, name)}
     with attempt(operation, **page, **more):
-        old, newest = request.reader.key(name, revision)
+        old, newest = request.reader.version(name, revision)
         if old is None or not revision:
             return render(request, "keys/absent.html", {**page, "newest": newest}, status=404)
         if request.method != "POST":

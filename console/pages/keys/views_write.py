@@ -165,11 +165,11 @@ def _conflict(
 
 
 def _key_at(request: ConsoleRequest, key: bytes, revision: int) -> Key | None:
-    """Return the key at `revision`, or None if it didn't exist or the revision is compacted."""
+    """Return the key at `revision`, or None if it didn't exist or that version is compacted."""
     if not revision:
         return None
     try:
-        return request.reader.key(key, revision)[0]
+        return request.reader.version(key, revision)[0]
     except Compacted:
         return None
 
@@ -256,7 +256,7 @@ def undo_put(request: WriteRequest) -> HttpResponse:
 def _undo(request: WriteRequest, name: bytes, mod: int, to: int) -> Written:
     if not to:
         return remove_key(request, "undo put", name, base=mod)
-    old, _ = request.reader.key(name, to)
+    old, _ = request.reader.version(name, to)
     current, newest = request.reader.key(name)
     if old is None or (current.mod_revision if current else 0) != mod:
         return Written(False, newest, current)

@@ -91,6 +91,19 @@ def test_key_history_starts_with_the_version_kept_by_compaction(
     assert other in numbers(text_of(text, "[data-state=compacted]"))
 
 
+def test_version_kept_by_compaction_can_be_opened_compared_and_restored(
+    as_editor, store: Store, prefix
+) -> None:
+    store.put(prefix, b"intact")
+    store.compact(store.put(prefix + b"x", b"v"))
+    base = store.put(prefix, b"wrong")
+    diff, version, restore = select(get(as_editor, prefix), ".row-acts a, [data-kind=kept] th a")
+    for link in (diff, version, restore):
+        assert "intact" in words(as_editor.get(link["href"]).text), link
+    as_editor.post(restore["href"], {"base": base})
+    assert store.get(prefix).value == b"intact"
+
+
 def test_key_deleted_before_the_compaction_has_no_history(as_viewer, store, prefix) -> None:
     store.put(prefix, b"one")
     store.delete(prefix)
@@ -152,8 +165,10 @@ def test_key_history_that_times_out_is_marked_as_incomplete(
     monkeypatch.setattr(events, "HISTORY_SECONDS", 0.0)
     store.put(prefix, b"one")
     store.delete(prefix)
-    shown = states(get(as_viewer, prefix))
-    assert "timed-out" in shown and "current" not in shown
+    page = get(as_viewer, prefix)
+    assert "current" not in states(page)
+    [link] = select(page, "[data-state=timed-out] a")
+    assert link["href"].startswith(reverse("history", args=["one"]) + "?prefix=")
 
 
 # --- restoring a version --------------------------------------------------------------------------

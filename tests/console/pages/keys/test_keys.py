@@ -538,6 +538,17 @@ def test_undo_reverts_the_creation_and_the_deletion_of_a_key(as_editor, store, p
     assert store.get(prefix).value == b"\xff binary"
 
 
+@pytest.mark.also_on_etcd
+def test_version_kept_by_compaction_is_used_by_conflicts_and_undo(as_editor, store, prefix) -> None:
+    base = store.put(prefix, b"one")
+    store.compact(store.put(prefix + b"x", b"v"))
+    edit(as_editor, prefix, "two", base)
+    page = page_of(as_editor, prefix).text
+    assert "base-compacted" not in states(edit(as_editor, prefix, "three", base))
+    undo(as_editor, page)
+    assert store.get(prefix).value == b"one"
+
+
 def test_undo_writes_nothing_if_the_key_was_changed_again(as_editor, store, prefix) -> None:
     base = store.put(prefix, b"one")
     edit(as_editor, prefix, "two", base)
