@@ -62,14 +62,7 @@ class Environment:
         """Whether this file was replaced. A replaced file is closed when no snapshot reads it."""
         is_new = not os.path.exists(path)
         with lmdb_errors(f"cannot open the backend {path}", path):
-            self.lmdb = lmdb.open(
-                path,
-                subdir=False,
-                map_size=map_size_bytes,
-                max_dbs=len(TABLES),
-                mode=FILE_MODE,
-                lib_version=LMDB_VERSION,
-            )
+            self.lmdb = _open_for_writing(path, map_size_bytes)
         try:
             self.lmdb.reader_check()  # frees the pages that a killed process was reading
             self._open_tables()
@@ -140,6 +133,27 @@ class Environment:
 
     def close(self) -> None:
         self.lmdb.close()
+
+
+def _open_for_writing(path: str, map_size_bytes: int) -> lmdb.Environment:
+    """Open a file that no other process writes, with a lock file that belongs to it.
+
+    LMDB takes the last transaction's number from the lock file, and doesn't reset it while a reader
+    has that open. With the number of a replaced file, the next commit would destroy this one."""
+    environment = lmdb.open(
+        path,
+        subdir=False,
+        map_size=map_size_bytes,
+        max_dbs=len(TABLES),
+        mode=FILE_MODE,
+        lib_version=LMDB_VERSION,
+    )
+    with environment.begin(write=True) as txn:
+        if txn.id() == environment.info()["last_txnid"] + 1:
+            return environment
+    environment.close()
+    os.unlink(path + LOCK)
+    return _open_for_writing(path, map_size_bytes)
 
 
 @contextmanager

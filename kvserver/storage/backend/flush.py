@@ -96,6 +96,8 @@ class FlushJob:
                     for key, value in changes:
                         self._write_row(txn, table, key, value)
         with pause:
+            # A killed reader, such as `kvutl keys | head`, would keep all pages from being reused.
+            self.environment.lmdb.reader_check()
             txn.put(TOTALS, self.totals.encode())
             self.size_in_use_bytes = self.environment.in_use_bytes(txn)
 
