@@ -102,7 +102,7 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
             with open_database(path) as database:
                 if isinstance(database, BboltDatabase):
                     database.image.check()
-                yield from check_records(database, prints_summary=True)
+                yield from check_records(database)
                 applied = _number(database, META, CONSISTENT_INDEX)
                 if log is not None:
                     members = [key for pairs in database.items(MEMBERS) for key, _ in pairs]
@@ -159,16 +159,16 @@ def _reason(error: Exception) -> str:
     return str(error).split(". ")[0]  # without the advice
 
 
-def check_records(database: Database, *, prints_summary: bool = False) -> Iterator[str]:
+def check_records(database: Database, *, is_backup: bool = False) -> Iterator[str]:
     """Check the database's `key` bucket, and yield a message for each problem. It finds misordered
-    revisions, unreadable records and gaps in a key's version numbers."""
+    revisions, unreadable records and gaps in a key's version numbers.
+
+    A key without its lease is only a warning in a backup, which can still be restored."""
     with key_table() as seen:
-        yield from _check_records(database, seen, prints_summary)
+        yield from _check_records(database, seen, is_backup)
 
 
-def _check_records(
-    database: Database, seen: KeyTable[bytes], prints_summary: bool
-) -> Iterator[str]:
+def _check_records(database: Database, seen: KeyTable[bytes], is_backup: bool) -> Iterator[str]:
     names = database.buckets()
     compacted = _number(database, META, SCHEDULED_COMPACT_REVISION)
     leases = _leases(database)
@@ -197,8 +197,12 @@ def _check_records(
             if kv.lease and kv.lease not in leases:
                 missing_leases[kv.key] = kv.lease
     for key, lease in missing_leases.items():
-        yield f"The key {quoted(key)} has the lease {lease:x}, which doesn't exist"
-    if prints_summary:
+        problem = f"The key {quoted(key)} has the lease {lease:x}, which doesn't exist"
+        if is_backup:
+            print(f"Warning: {problem}, so it never expires", file=sys.stderr)
+        else:
+            yield problem
+    if not is_backup:
         print(f"database ({database.format}): {records} records, up to revision {revision}")
 
 

@@ -90,7 +90,7 @@ def verify(arguments: tuple[str, ...]) -> None:
         file.image.check()
         revision = image_status(file.image).revision
     with open_database(path) as database:
-        for problem in check_records(database):
+        for problem in check_records(database, is_backup=True):
             raise CommandFailed(f"{path}: {problem}")
     print(f"{path} is complete and can be restored, up to revision {revision}")
 

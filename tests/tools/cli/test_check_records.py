@@ -15,11 +15,12 @@ def put(key: bytes, revision: int, created: int, version: int, lease: int = 0) -
     )
 
 
-def problems(puts: Iterable[KeyValue]) -> list[str]:
+def problems(puts: Iterable[KeyValue], *, is_backup: bool = False) -> list[str]:
     rows = (
         [(kv.mod_revision.to_bytes(8) + b"_" + bytes(8), kv.SerializeToString())] for kv in puts
     )
-    return list(check_records(SimpleNamespace(buckets=lambda: [KEY], items=lambda _: rows)))
+    database = SimpleNamespace(format="", buckets=lambda: [KEY], items=lambda _: rows)
+    return list(check_records(database, is_backup=is_backup))
 
 
 def test_record_is_compared_with_the_previous_one_of_its_key() -> None:
@@ -33,6 +34,11 @@ def test_record_is_compared_with_the_previous_one_of_its_key() -> None:
 def test_missing_lease_matters_only_in_the_newest_record() -> None:
     puts = [put(b"a", 2, 2, 1, lease=7), put(b"b", 3, 3, 1, lease=7), put(b"a", 4, 2, 2)]
     assert problems(puts) == ['The key "b" has the lease 7, which doesn\'t exist']
+
+
+def test_missing_lease_in_a_backup_is_a_warning(capsys) -> None:
+    assert not problems([put(b"a", 2, 2, 1, lease=7)], is_backup=True)
+    assert 'Warning: The key "a" has the lease 7' in capsys.readouterr().err
 
 
 def test_keys_are_not_kept_in_memory() -> None:
