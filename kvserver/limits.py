@@ -133,6 +133,8 @@ PEER_DIAL_SECONDS_BASE: Final = 1.0
 """The timeout for connecting to another member is this value plus the election timeout."""
 PEER_HANDSHAKE_SECONDS: Final = 10.0
 """The timeout for a TLS handshake with another member, once the connection is open."""
+PEER_FALLBACK_SECONDS: Final = 0.3
+"""How long the lookup of one name in a member's certificate delays that of the next."""
 PEER_DIALS_MAX: Final = 8
 """Maximum number of connections being opened for short requests with the same URL and path."""
 PEER_ACCEPTS_PER_ITERATION: Final = 8

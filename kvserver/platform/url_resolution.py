@@ -26,7 +26,7 @@ def resolved_url(url: str, resolve: Resolve) -> str:
     because other members can't reach it."""
     parts = urlsplit(url)
     host = parts.hostname or ""
-    if parts.scheme.startswith("unix") or host in ("", "localhost") or _is_address(host):
+    if parts.scheme.startswith("unix") or host in ("", "localhost") or is_address(host):
         return url
     address = resolve(host)
     if not address:
@@ -35,7 +35,7 @@ def resolved_url(url: str, resolve: Resolve) -> str:
     return f"{parts.scheme}://{shown}:{parts.port}"
 
 
-def _is_address(host: str) -> bool:
+def is_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -48,7 +48,7 @@ def local_host(urls: Iterable[str]) -> str:
     or "". As in etcd, names are not resolved."""
     for url in urls:
         host = urlsplit(url).hostname or ""
-        if _is_address(host):
+        if is_address(host):
             address = ipaddress.ip_address(host)
             if not (address.is_loopback or address.is_unspecified):
                 return host

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import suppress
 from typing import NamedTuple, cast
 from urllib.parse import SplitResult, urlsplit
 from weakref import WeakValueDictionary
@@ -22,6 +23,7 @@ from kvserver.limits import (
     PEER_IDLE_SECONDS_MAX,
     SNAPSHOT_STALL_SECONDS,
 )
+from kvserver.platform.resolver import SystemResolver
 from kvserver.platform.scheduler import cancelled_future
 from kvserver.tls import ClientTls, client_context
 
@@ -183,10 +185,12 @@ class HttpClient:
         dial_seconds_max: float = PEER_DIAL_SECONDS_BASE + ELECTION_SECONDS,
     ) -> None:
         """`local_host` is the source address of connections; by default the system chooses it.
-        `dial_seconds_max` limits the time to connect, without the TLS handshake."""
+        `dial_seconds_max` limits a DNS lookup, and the time to connect to one address."""
         self.dial_seconds_max = dial_seconds_max
         self._loop = loop
         self._tls = tls
+        self._resolver = SystemResolver()
+        self._last_addresses: dict[str, str] = {}
         self._local_address = (local_host, 0) if local_host else None
         self._idle: dict[HttpConnection, tuple[str, asyncio.TimerHandle]] = {}
         """Idle connections, oldest first, with their URLs and the timers that close them."""
@@ -201,18 +205,13 @@ class HttpClient:
             return HttpConnection(self._loop, on_head)
 
         try:
-            async with asyncio.timeout(self.dial_seconds_max):
-                if parts.scheme.startswith("unix"):
+            if parts.scheme.startswith("unix"):
+                async with asyncio.timeout(self.dial_seconds_max):
                     _, connection = await self._loop.create_unix_connection(
                         new_connection, parts.netloc + parts.path
                     )
-                else:
-                    _, connection = await self._loop.create_connection(
-                        new_connection,
-                        parts.hostname or "",
-                        parts.port or 0,
-                        local_addr=self._local_address,
-                    )
+            else:
+                connection = await self._dial(new_connection, parts.hostname or "", parts.port or 0)
             if parts.scheme in ("https", "unixs"):
                 await self._start_tls(connection, parts.hostname or "localhost")
         except TimeoutError:
@@ -220,6 +219,31 @@ class HttpClient:
         except (OSError, ValueError) as error:  # ValueError: an invalid port or host name
             raise PeerUnreachable(f"dial {url}: {error}") from None
         return connection
+
+    async def _dial(
+        self, new_connection: Callable[[], HttpConnection], host: str, port: int
+    ) -> HttpConnection:
+        """Connect to one of a host's addresses, beginning with the one that worked last. Each has a
+        separate timeout, because one may drop packets. Raises `OSError` or `ValueError`."""
+
+        async def connect(address: str) -> HttpConnection:
+            async with asyncio.timeout(self.dial_seconds_max):
+                _, connection = await self._loop.create_connection(
+                    new_connection, address, port, local_addr=self._local_address
+                )
+            self._last_addresses[host] = address
+            return connection
+
+        async with asyncio.timeout(self.dial_seconds_max):
+            addresses = await self._resolve(host)
+        *others, last = sorted(addresses, key=lambda found: found != self._last_addresses.get(host))
+        for address in others:
+            with suppress(OSError):
+                return await connect(address)
+        return await connect(last)
+
+    async def _resolve(self, host: str) -> list[str]:
+        return await self._resolver.addresses_of(host)
 
     async def _start_tls(self, connection: HttpConnection, host: str) -> None:
         """Secure a new connection, or close it and raise `OSError` or `ValueError`.

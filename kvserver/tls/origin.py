@@ -7,37 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-import socket
-from typing import Protocol
+from contextlib import suppress
 
+from kvserver.limits import PEER_FALLBACK_SECONDS
+from kvserver.platform.resolver import Resolver
 from kvserver.tls.certificates import Leaf, addresses, dns_names, is_for, parse_address
 from kvserver.transport.tls import TlsRefused
-
-
-class Resolver(Protocol):
-    async def addresses_of(self, name: str) -> list[str]: ...
-
-    async def names_of(self, address: str) -> list[str]: ...
-
-
-class SystemResolver:
-    """The system's DNS resolver, run in a thread. A failed lookup returns an empty list."""
-
-    async def addresses_of(self, name: str) -> list[str]:
-        loop = asyncio.get_running_loop()
-        try:
-            found = await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-        except OSError:
-            return []
-        return [str(row[4][0]) for row in found]
-
-    async def names_of(self, address: str) -> list[str]:
-        loop = asyncio.get_running_loop()
-        try:
-            name, more, _ = await loop.run_in_executor(None, socket.gethostbyaddr, address)
-        except OSError:
-            return []
-        return [name, *more]
 
 
 async def check_origin(leaf: Leaf, remote: str, resolver: Resolver) -> None:
@@ -58,14 +33,29 @@ async def check_origin(leaf: Leaf, remote: str, resolver: Resolver) -> None:
 
 
 async def _resolves_to(remote: str, names: list[str], resolver: Resolver) -> bool:
-    remote_address = parse_address(remote)
-    for name in names:
-        if not name.startswith("*."):
-            found = await resolver.addresses_of(name)
-            if remote_address in map(parse_address, found):
+    """Try the names in order, wildcards last. A slow lookup continues next to the following ones,
+    because a certificate that all members share also has the names of those that are down."""
+    waiting = sorted(names, key=lambda name: name.startswith("*."))
+    running: set[asyncio.Task[bool]] = set()
+    try:
+        while waiting or running:
+            if waiting:
+                running.add(asyncio.create_task(_matches(remote, waiting.pop(0), resolver)))
+            done, running = await asyncio.wait(
+                running, timeout=PEER_FALLBACK_SECONDS, return_when=asyncio.FIRST_COMPLETED
+            )
+            if any(task.result() for task in done):
                 return True
-    wildcards = [name for name in names if name.startswith("*.")]
-    if not wildcards:
         return False
-    leaf = {"subjectAltName": [("DNS", name) for name in wildcards]}
-    return any(is_for(leaf, name) for name in await resolver.names_of(remote))
+    finally:
+        for task in running:
+            task.cancel()
+
+
+async def _matches(remote: str, name: str, resolver: Resolver) -> bool:
+    with suppress(OSError):
+        if name.startswith("*."):
+            leaf = {"subjectAltName": [("DNS", name)]}
+            return any(is_for(leaf, found) for found in await resolver.names_of(remote))
+        return parse_address(remote) in map(parse_address, await resolver.addresses_of(name))
+    return False

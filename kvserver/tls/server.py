@@ -5,12 +5,13 @@ from __future__ import annotations
 import ssl
 from collections.abc import Sequence
 
+from kvserver.platform.resolver import Resolver, SystemResolver
 from kvserver.tls.certificates import (
     name_is_allowed,
     refuse_revoked,
     revoked_serials,
 )
-from kvserver.tls.origin import Resolver, SystemResolver, check_origin
+from kvserver.tls.origin import check_origin
 from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsSettings, Warn
 from kvserver.transport.server import ALPN_PROTOCOLS

@@ -226,6 +226,7 @@ async def running(directory: Path, **flags: Any) -> AsyncIterator[Member]:
         ),
         patch("kvserver.rafthttp.snapshot_receiver.ThreadPoolExecutor", InlineExecutor),
         patch("kvserver.rafthttp.snapshot_sender.ThreadPoolExecutor", InlineExecutor),
+        patch("kvserver.rafthttp.http_client.HttpClient._resolve", side_effect=lambda host: [host]),
         patch("kvserver.app.new_cluster.refuse_if_bootstrapped"),
         patch("kvserver.app.services.SENDING_THREADS_MAX", 0),  # there are no sockets
     ):

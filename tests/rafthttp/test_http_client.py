@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
+import threading
 import weakref
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
@@ -73,3 +75,51 @@ async def test_tls_handshake_in_an_accept_queue_outlasts_the_dial_timeout(
         with pytest.raises(PeerUnreachable, match="timed out"):
             await client.open(f"https://127.0.0.1:{listener.getsockname()[1]}")
         assert loop.time() - started_at > 2.9
+
+
+def address_rows(*addresses: str, port: int) -> list[Any]:
+    return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (address, port)) for address in addresses]
+
+
+async def test_dials_of_a_name_without_a_dns_response_do_not_delay_other_names(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lookups, ended = [], threading.Event()
+
+    def getaddrinfo(name: str, port: int | None, *_: Any, **__: Any) -> list[Any]:
+        lookups.append(name)
+        if name == "dead":
+            ended.wait()
+        return address_rows("127.0.0.1", port=port or 0)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    client = HttpClient(asyncio.get_running_loop(), dial_seconds_max=0.001)
+    try:
+        for _ in range(40):
+            with pytest.raises(PeerUnreachable):
+                await client.open("http://dead:1")
+        client.dial_seconds_max = 10.0
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            for _ in range(2):
+                (await client.open(f"http://alive:{listener.getsockname()[1]}")).close()
+    finally:
+        ended.set()
+    assert sorted(lookups) == ["alive", "alive", "dead"]
+
+
+async def test_address_that_drops_packets_delays_only_the_first_dial(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    client = HttpClient(asyncio.get_running_loop(), dial_seconds_max=2.0)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        with (
+            socket.create_server(("127.0.0.2", port), backlog=0),
+            socket.create_connection(("127.0.0.2", port)),  # a full accept queue drops packets
+        ):
+            rows = address_rows("127.0.0.2", "127.0.0.1", port=port)
+            monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: rows)
+            for _ in range(2):
+                async with asyncio.timeout(30):
+                    (await client.open(f"http://both:{port}")).close()
+                client.dial_seconds_max = 60.0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,8 @@ class FakeResolver:
 
     async def addresses_of(self, name: str) -> list[str]:
         self.lookups.append(name)
+        if name == "silent":
+            await asyncio.Event().wait()
         return self._forward.get(name, [])
 
     async def names_of(self, address: str) -> list[str]:
@@ -262,6 +265,13 @@ async def test_peer_certificate_must_list_the_peers_ip_or_a_name_that_resolves_t
     await check_origin(leaf(("DNS", "six")), "fe80::1%eth0", mapped)
     await check_origin(leaf(("DNS", "elsewhere")), "", dns)  # a Unix socket has no address
     assert dns.lookups == ["nowhere", "m.example.com", "m.example.com", "10.0.0.2"]
+
+
+@pytest.mark.parametrize("name", ["m", "*.a.org"])
+async def test_peer_certificate_is_accepted_while_another_of_its_names_hangs(name: str) -> None:
+    dns = FakeResolver({"m": ["10.0.0.1"]}, {"10.0.0.1": ["w.a.org"]})
+    async with asyncio.timeout(10):
+        await check_origin(leaf(("DNS", "silent"), ("DNS", name)), "10.0.0.1", dns)
 
 
 async def test_peer_certificate_is_rejected_if_it_does_not_list_the_source_address() -> None:

@@ -343,6 +343,9 @@ class SimHttpClient(HttpClient):
         super().__init__(process.loop)
         self._process = process
 
+    async def _resolve(self, host: str) -> list[str]:
+        return [host]
+
     async def request(
         self,
         url: str,
