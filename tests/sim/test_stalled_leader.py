@@ -147,3 +147,13 @@ def test_read_times_out_while_the_raft_loop_is_blocked(start: Callable[..., Scri
     scripted.client.timeout_seconds = 20
     answer = scripted.ask(leader.name, rpc.RangeRequest(key=b"k"))
     assert isinstance(answer, errors.RequestError) and answer.message == errors.Timeout.message
+
+
+def test_leader_whose_ticks_are_always_late_renews_leases(
+    start: Callable[..., Scripted], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def delay_ticks(scripted: Scripted, leader: Process) -> None:
+        monkeypatch.setattr(leader.core.member, "is_active_leader", lambda now: False)
+
+    scripted = start()
+    assert_lease_outlasts(scripted, delay_ticks, scripted.followers[:1])

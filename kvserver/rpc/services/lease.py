@@ -259,11 +259,15 @@ class LeaseService:
                 await self._wait_until_applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
         known_index = member.node.observable_commit_index
+        # One confirmation is enough: any later leader starts its countdown after this request. In a
+        # slow event loop, the last tick is too old again after each confirmation.
+        is_confirmed = False
         while lessor.is_primary and not member.is_blocked(member.clock.monotonic()):
             now = member.clock.monotonic()
-            if not member.is_active_leader(now):
+            if not (is_confirmed or member.is_active_leader(now)):
                 with suppress(errors.LeaderChanged):
                     await member.confirm_leadership()
+                    is_confirmed = True
                 continue
             ttl = lessor.renew(lease_id, now)
             if ttl:
