@@ -25,11 +25,12 @@ from kvserver.storage.backend.environment import LOCK, lmdb_errors
 from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
 from kvserver.storage.backend.pages import MAGIC
 from kvserver.storage.backend.tables import TABLES
-from kvserver.storage.backend.write_buffer import slices
+from kvserver.storage.backend.write_buffer import bounded_slices
 from kvserver.storage.datadir import reject_old_database
 from kvserver.storage.filesystem import RealFileSystem
 
 PIECE_PAIRS = 1000
+PIECE_BYTES = 1 << 20
 MAGIC_OFFSET = 16
 
 
@@ -59,7 +60,7 @@ class FileReader:
 
     def items(self, table: str) -> Iterator[list[Pair]]:
         """Yield the rows of a table in ascending order, a list of rows at a time."""
-        stored = slices(self._cursor(table).iternext(), PIECE_PAIRS)
+        stored = bounded_slices(self._cursor(table).iternext(), PIECE_PAIRS, PIECE_BYTES)
         pieces = checked_table(stored, table, self._totals)
         return full_names(pieces) if table in NAMED_TABLES else pieces
 

@@ -95,3 +95,9 @@ def test_offline_defrag_repeated_under_a_reader_keeps_the_data(tmp_path: Path) -
         for _ in range(2):
             assert run(["defrag", "--data-dir", layout.root]) == 0
     assert check_file(layout.database).totals.appended == 3
+
+
+def test_large_values_are_read_in_small_batches(tmp_path: Path) -> None:
+    append(tmp_path / "db", 1)
+    with open_file(str(tmp_path / "db")) as reader:
+        assert max(map(len, reader.items("key"))) <= 2
