@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -13,6 +14,10 @@ from kvserver.platform.yaml_values import YamlLoader
 
 VALUES_MAX: Final = 2_000_000
 """The maximum number of values in a YAML document, because aliases can expand to billions."""
+GO_BOOLEAN_OR_NUMBER: Final = re.compile(
+    r"[yn]|[-+]?(0x[\da-f]+|0o[0-7]+|0b[-+]?[01]+|(\.\d+|\d+(\.\d*)?)(e[-+]?\d+)?)", re.IGNORECASE
+)
+"""Plain scalars, less their underscores, that aren't strings for kubectl. PyYAML knows fewer."""
 
 
 class _Dumper(yaml.SafeDumper):
@@ -23,6 +28,9 @@ def _text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
     text = valid_text(text)
     is_plain = dumper.resolve(yaml.ScalarNode, text, (True, False)) == TEXT  # type: ignore[no-untyped-call]
     style = "|" if "\n" in text else None if is_plain else '"'
+    # Readers take an unescaped U+0085 for a line break.
+    if "\x85" in text or GO_BOOLEAN_OR_NUMBER.fullmatch(text.replace("_", "")):
+        style = '"'
     return dumper.represent_scalar(TEXT, text, style)
 
 

@@ -37,6 +37,12 @@ def test_non_string_yaml_keys_are_converted_to_strings() -> None:
     assert from_yaml("9000: a\ntrue: b") == {"9000": "a", "true": "b"}
 
 
+@pytest.mark.parametrize("text", ["y", "N", "08", "1234e56", "0o17", "0X_f", "-.5", "a\x85\nb"])
+def test_string_that_kubectl_would_misread_is_quoted(text: str) -> None:
+    assert to_yaml([text]).startswith('- "')
+    assert from_yaml(to_yaml({text: text})) == {text: text}
+
+
 def test_deeply_nested_unknown_field_is_kept() -> None:
     body = b""
     for _ in range(2000):
