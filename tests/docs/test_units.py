@@ -70,3 +70,9 @@ def test_units_run_as_permanent_users() -> None:
     assert "DynamicUser" not in units
     created = re.findall(r"(?m)^u (\S+)", (UNITS / "sysusers.conf").read_text())
     assert sorted(re.findall("(?m)^User=(.*)", units)) == sorted(created)
+
+
+def test_units_restart_after_sighup() -> None:
+    """It ends the programs, and systemd doesn't count that as a failure."""
+    for unit in UNITS.glob("*.service"):
+        assert re.search("(?m)^Restart(=always|ForceExitStatus=SIGHUP)$", unit.read_text()), unit
