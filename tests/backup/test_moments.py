@@ -29,6 +29,11 @@ def url(tmp_path: Path) -> str:
     return url
 
 
+def test_restored_time_is_also_printed_in_the_local_zone(url: str) -> None:
+    command = [sys.executable, "-m", "kvserver.tools.kvctl", "backup", "verify", url]
+    assert b" +0900 (" in subprocess.check_output(command, env=os.environ | {"TZ": "JST-9"})
+
+
 def test_ambiguous_time_is_refused(url: str) -> None:
     result = call("get", "k", f"--backup={url}", "--at=yesterday")
     assert result.code != 0 and "needs a time of day" in result.err
@@ -106,6 +111,9 @@ def test_every_listed_revision_of_an_ended_history_can_be_chosen(url: str, tmp_p
         assert "--backup" in call(*command.split(), "--history=1").err
     assert call("get", "k", f"--backup={url}", "--history=1").out == "k\nv4\n"
     assert call("get", "k", f"--backup={url}", "--history=1", "--rev=3").out == "k\nv3\n"
+    assert "-v4" in call("diff", "k", f"--backup={url}", "--history=1", "--to-rev=3").out
+    for command in "get", "export":
+        assert call(command, "k", f"--backup={url}", "--rev=-1").code
     for words in ["verify", url], ["download", url, str(tmp_path / "file")]:
         assert "evision 4" in call("backup", *words, "--history=1").out
     assert "there is no history 7" in call("backup", "verify", url, "--history=7").err

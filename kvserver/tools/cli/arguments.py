@@ -114,6 +114,13 @@ def _parse_integer(text: str) -> int:
     return number
 
 
+def _parse_unsigned(text: str) -> int:
+    number = _parse_integer(text)
+    if number < 0:
+        raise ValueError("it can't be negative")
+    return number
+
+
 def _parse_switch(text: str) -> bool:
     if text not in TRUE + FALSE:
         raise ValueError(f'strconv.ParseBool: parsing "{text}": invalid syntax')
@@ -122,6 +129,7 @@ def _parse_switch(text: str) -> bool:
 
 TEXT = Text()
 INTEGER = ParsedType("int", _parse_integer)
+UNSIGNED = ParsedType("int", _parse_unsigned)
 DURATION = ParsedType("duration", parse_duration)
 
 

@@ -21,7 +21,7 @@ from kvserver.platform.times import EXAMPLES, BadTime, parse_time
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
     DURATION,
-    INTEGER,
+    UNSIGNED,
     CommandFailed,
     Switch,
     bad_arguments,
@@ -54,7 +54,7 @@ AT = click.option(
     help=f"the backup's state at this time, such as {EXAMPLES}",
 )
 HISTORY = click.option(
-    "--history", type=INTEGER, default=0, help="in this history of the backup; see `backup list`"
+    "--history", type=UNSIGNED, default=0, help="in this history of the backup; see `backup list`"
 )
 
 backup = CtlGroup(
@@ -84,7 +84,7 @@ def check_backup_options(url: str, at: str, history: int) -> None:
 
 def moment_options(command: F) -> F:
     """Add the options that choose a moment of a backup."""
-    rev = click.option("--rev", type=INTEGER, default=0, help="the state at this revision")
+    rev = click.option("--rev", type=UNSIGNED, default=0, help="the state at this revision")
     return AT(rev(HISTORY(command)))
 
 
@@ -109,7 +109,7 @@ def report(moment: Moment, restored: Restored) -> list[str]:
     """Return the lines that say what a restore has produced."""
     from kvserver.backup import time_text
 
-    here, age = local(moment.time), SystemClock().wall() - moment.time
+    here, age = local(moment.time).astimezone(), SystemClock().wall() - moment.time
     when = time_text(moment.time)
     if here.utcoffset():
         when = f"{here:%Y-%m-%d %H:%M:%S %z} ({when})"

@@ -16,7 +16,7 @@ from kvserver.errors import Code
 from kvserver.platform.clock import utc
 from kvserver.platform.times import format_time
 from kvserver.proto import changes_pb2, kv_pb2
-from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.arguments import UNSIGNED, CommandFailed, Switch, bad_arguments
 from kvserver.tools.cli.printing import aligned
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.connection import (
@@ -59,7 +59,7 @@ def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, 
     help="Print who changed a key, newest first: time, user, address of the client, request.",
 )
 @Switch.option("--prefix", help="of all keys with this prefix")
-@click.option("--limit", type=INTEGER, default=0, help="the maximum number of changes")
+@click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
 def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("blame needs one key, and maybe the end of a range")
@@ -68,7 +68,7 @@ def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit
 
 @ctl_command("log", help="Print the newest changes: time, user, address, request and key.")
 @click.option("--prefix", default="", help="only keys with this prefix")
-@click.option("--limit", type=INTEGER, default=50, help="the maximum number of changes")
+@click.option("--limit", type=UNSIGNED, default=50, help="the maximum number of changes")
 def log(settings: CtlSettings, prefix: str, limit: int) -> None:
     _show(settings, (prefix,), is_prefix=True, limit=limit)
 

@@ -25,7 +25,7 @@ from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_INPUT,
-    INTEGER,
+    UNSIGNED,
     CommandFailed,
     Switch,
     bad_arguments,
@@ -51,7 +51,7 @@ KEYS_PER_READ = 100
     arguments="[<prefix>]",
     help="Print the keys as folders, with the number of keys in each.",
 )
-@click.option("--depth", type=INTEGER, default=2, help="levels to print; 0 for all (default 2)")
+@click.option("--depth", type=UNSIGNED, default=2, help="levels to print; 0 for all (default 2)")
 @click.option("--separator", default="/", help="what separates the levels of a key (default /)")
 def tree(settings: CtlSettings, arguments: tuple[str, ...], depth: int, separator: str) -> None:
     if len(arguments) > 1:
@@ -109,7 +109,7 @@ class Folder:
     help="Write the keys with a prefix as text, which `kvctl import` and the console read.",
 )
 @click.option("--format", "kind", type=click.Choice(FORMATS), help="default: by the file's name")
-@click.option("--rev", type=INTEGER, default=0, help="as they were at this revision")
+@click.option("--rev", type=UNSIGNED, default=0, help="as they were at this revision")
 @backup_options
 @click.option("--output", "-o", default="-", help="a file instead of standard output")
 def export(

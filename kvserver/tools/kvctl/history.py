@@ -15,7 +15,13 @@ from kvserver.admin.line_diff import hunks
 from kvserver.admin.replay import Replay
 from kvserver.client.key_ranges import FROM_NUL, prefix_range
 from kvserver.proto import kv_pb2
-from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Switch, bad_arguments, expect_count
+from kvserver.tools.cli.arguments import (
+    UNSIGNED,
+    CommandFailed,
+    Switch,
+    bad_arguments,
+    expect_count,
+)
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
@@ -67,7 +73,7 @@ def read_changes(
     help="Print the changes of a key, newest first, back to the last compaction.",
 )
 @Switch.option("--prefix", help="of all keys with this prefix")
-@click.option("--limit", type=INTEGER, default=0, help="the maximum number of changes")
+@click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
 def history(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("history needs one key, and maybe the end of a range")
@@ -114,8 +120,8 @@ def _summary(value: bytes) -> str:
     arguments="<prefix>",
     help="Print what has changed under a prefix between two revisions.",
 )
-@click.option("--from-rev", type=INTEGER, default=0, help="the earlier revision")
-@click.option("--to-rev", type=INTEGER, default=0, help="the later revision (default: now)")
+@click.option("--from-rev", type=UNSIGNED, default=0, help="the earlier revision")
+@click.option("--to-rev", type=UNSIGNED, default=0, help="the later revision (default: now)")
 @backup_options
 def diff(
     settings: CtlSettings,
@@ -129,10 +135,8 @@ def diff(
     expect_count(arguments, 1, "diff needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
     check_backup_options(backup_url, at, history)
-    if not at and from_rev <= 0:
-        bad_arguments("diff needs --from-rev, or --backup and --at")
-    if to_rev < 0:
-        bad_arguments("--to-rev is negative")
+    if not (from_rev or at or history):
+        bad_arguments("diff needs --from-rev, or --backup with --at or --history")
     keys, connect = prefix_range(prefix), cache(partial(Connection, settings))
 
     def read(at: str, revision: int, url: str) -> tuple[Iterator[kv_pb2.KeyValue], int]:
@@ -200,7 +204,7 @@ def difference(
 )
 @Switch.option("--prefix", help="all deleted keys with this prefix")
 @click.option(
-    "--since-rev", type=INTEGER, default=0, help="only keys deleted at this revision or later"
+    "--since-rev", type=UNSIGNED, default=0, help="only keys deleted at this revision or later"
 )
 @LEASED
 @Switch.option("--yes", "-y", help="don't ask")

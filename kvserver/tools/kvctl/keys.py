@@ -169,6 +169,8 @@ def get(
         bad_arguments("print-value-only is only for `--write-out=simple`")
     check_backup_options(backup_url, at, history)
     if backup_url:
+        if options["rev"] < 0:
+            bad_arguments("--rev can't be negative")
         response = range_in_backup(backup_url, request, at, history)
     elif stream:
         response = streamed_range(Connection(settings), request)

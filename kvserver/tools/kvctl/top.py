@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kvserver.tools.cli.arguments import INTEGER
+from kvserver.tools.cli.arguments import UNSIGNED
 from kvserver.tools.kvctl.connection import CtlSettings, ctl_command
 
 
@@ -14,8 +14,8 @@ from kvserver.tools.kvctl.connection import CtlSettings, ctl_command
     help="Show the members, requests per second and the most written prefixes until a signal. "
     "Without a terminal it prints them once.",
 )
-@click.option("--interval", type=INTEGER, default=2, help="seconds between updates (default 2)")
-@click.option("--depth", type=INTEGER, default=2, help="levels of a prefix (default 2)")
+@click.option("--interval", type=UNSIGNED, default=2, help="seconds between updates (default 2)")
+@click.option("--depth", type=UNSIGNED, default=2, help="levels of a prefix (default 2)")
 def top(settings: CtlSettings, arguments: tuple[str, ...], interval: int, depth: int) -> None:
     from kvserver.tools.kvctl.dashboard import show_dashboard  # a slow import
 

@@ -43,7 +43,7 @@ from kvserver.storage.wal.payload import (
 from kvserver.storage.wal.reader import SegmentReader, WalContents
 from kvserver.storage.wal.segment import list_segments, select_from
 from kvserver.tools.cli.arguments import (
-    INTEGER,
+    UNSIGNED,
     CommandFailed,
     Group,
     Switch,
@@ -82,7 +82,7 @@ def list_bucket(arguments: tuple[str, ...]) -> None:
     arguments="<data-dir|file> <bucket>",
     help="Print the records of a bucket, last ones first.",
 )
-@click.option("--limit", type=INTEGER, default=0, help="the maximum number of records")
+@click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of records")
 @Switch.option("--decode", help="print what records mean, not their bytes")
 def iterate_bucket(arguments: tuple[str, ...], limit: int, decode: bool) -> None:
     path, bucket = _arguments(arguments, 2, "<data-dir|file> <bucket>")
@@ -212,8 +212,8 @@ ENTRY_TYPES = ("ConfigChange", "Normal", "Request", "InternalRaftRequest", *REQU
     help="Print the entries of a write-ahead log, Keydeck's or etcd's, without passwords.",
 )
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
-@click.option("--start-index", type=INTEGER, default=0, help="default: after the newest snapshot")
-@click.option("--end-index", type=INTEGER, default=0, help="the index after the last one")
+@click.option("--start-index", type=UNSIGNED, default=0, help="default: after the newest snapshot")
+@click.option("--end-index", type=UNSIGNED, default=0, help="the index after the last one")
 @click.option(
     "--entry-type",
     default="Normal,ConfigChange",
