@@ -24,11 +24,11 @@ ENCRYPTED: Final = b"k8s:enc:"
 
 
 def embedded(data: bytes) -> bytes:
-    """Extract a protobuf Kubernetes object from surrounding bytes, such as `etcdctl get` output.
-    Returns `data` if it contains none. Raises ObjectError if the object is truncated."""
+    """Extract a stored Kubernetes object from surrounding bytes, such as `etcdctl get` output,
+    whose first line is the key. Raises ObjectError if a protobuf object is truncated."""
     start = end = data.find(MAGIC)
     if start < 0:
-        return data
+        return data.partition(b"\n")[2] if data.startswith(b"/") else data
     end += len(MAGIC)
     for _ in range(ENVELOPE_FIELDS):
         _, end = read_extent(data, end)

@@ -210,6 +210,8 @@ def print_sizes(
 )
 def decode_command(path: str | None, form: str, meta_only: bool, batch_process: bool) -> None:
     if batch_process:
+        if path:
+            bad_arguments("--batch-process reads standard input, not --file")
         for line in sys.stdin:
             print(_batch_response(line, meta_only), flush=True)
         return

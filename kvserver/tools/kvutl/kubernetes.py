@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -13,7 +14,7 @@ from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
 from kvserver.tools.cli.arguments import (
-    INTEGER,
+    UNSIGNED,
     CommandFailed,
     Group,
     Switch,
@@ -37,7 +38,7 @@ from kvserver.tools.kvutl.options import one_file
 
 FILE = "<data-dir|file>"
 REVISION = click.option(
-    "--revision", "-r", type=INTEGER, default=0, help="as it was at this revision"
+    "--revision", "-r", type=UNSIGNED, default=0, help="as it was at this revision"
 )
 
 
@@ -101,7 +102,7 @@ def get(arguments: tuple[str, ...], revision: int, **options: Any) -> None:
 @click.option("--key", "-k", default="", help="the object of this key")
 @click.option("--keys-by-prefix", default="", help="list the keys with this prefix")
 @REVISION
-@click.option("--version", "-v", type=INTEGER, default=0, help="this version of the key")
+@click.option("--version", "-v", type=UNSIGNED, default=0, help="this version of the key")
 @Switch.option("--list-versions", help="list the versions of the key")
 @Switch.option("--print-key", help="print the key before the object")
 @Switch.option("--raw", help="print the value as it is stored")
@@ -141,7 +142,10 @@ def extract(
     if print_key:
         write_lines([name])
     value = kept[0].value
-    write_lines([value if raw else text_of(decoded(value, key), form).removesuffix("\n")])
+    if raw:
+        sys.stdout.buffer.write(value)
+    else:
+        write_lines([text_of(decoded(value, key), form).removesuffix("\n")])
 
 
 @kubernetes.command(

@@ -158,12 +158,23 @@ def test_kubernetes_decode_then_encode_returns_the_stored_bytes(tmp_path: Path) 
     assert call("kubernetes", "encode", "--file", str(path)).out.encode() == stored
 
 
+def test_kubernetes_extract_raw_prints_only_the_stored_bytes(sources: dict[str, Get]) -> None:
+    printed = sources["snapshot"]("extract", "--key=/registry/minions/worker", "--raw").out
+    assert printed.encode() == encode(NODE)
+
+
+def test_kubernetes_decode_skips_the_key_before_json_or_an_encrypted_value() -> None:
+    assert "kind: CronTab" in call("kubernetes", "decode", stdin=b"/k\n" + encode(CRON_TAB)).out
+    assert "encrypted" in call("kubernetes", "decode", stdin=b"/k\nk8s:enc:aescbc:v1:\n").err
+
+
 def test_kubernetes_decode_in_batch_mode_processes_each_line() -> None:
     lines = f"{encode(NODE).hex()}\nzz\n"
     printed = call("kubernetes", "decode", "--batch-process", stdin=lines.encode()).out
     first, second = printed.splitlines()
     assert json.loads(first.removeprefix("OK|"))["metadata"]["name"] == "worker"
     assert second.startswith("ERROR:")
+    assert "--file" in call("kubernetes", "decode", "--batch-process", "--file=f", stdin=b"").err
 
 
 def test_kubernetes_checksum_of_a_snapshot_equals_that_of_its_data_directory(
@@ -176,3 +187,4 @@ def test_kubernetes_checksum_of_a_snapshot_equals_that_of_its_data_directory(
 def test_revision_that_a_file_lacks_is_refused(sources: dict[str, Get], command: str) -> None:
     assert "compacted" in sources["snapshot"](*command.split(), "--revision=1").err
     assert "future" in sources["snapshot"](*command.split(), "--revision=100").err
+    assert "negative" in sources["snapshot"](*command.split(), "--revision=-1").err
