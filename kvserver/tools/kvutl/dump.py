@@ -204,6 +204,7 @@ REQUEST_TYPES = {
     "IRRLeaseCheckpoint": "lease_checkpoint",
 }
 ENTRY_TYPES = ("ConfigChange", "Normal", "Request", "InternalRaftRequest", *REQUEST_TYPES)
+ALL_ENTRY_TYPES = "Normal,ConfigChange"
 
 
 @utl_command(
@@ -216,7 +217,7 @@ ENTRY_TYPES = ("ConfigChange", "Normal", "Request", "InternalRaftRequest", *REQU
 @click.option("--end-index", type=UNSIGNED, default=0, help="the index after the last one")
 @click.option(
     "--entry-type",
-    default="Normal,ConfigChange",
+    default=ALL_ENTRY_TYPES,
     help=f"only these: {', '.join(ENTRY_TYPES)}",
 )
 @click.option(
@@ -244,7 +245,9 @@ def dump_logs(
     if not os.path.isdir(layout.wal):
         raise CommandFailed(f"open {layout.wal}: no such file or directory. Is --wal-dir right?")
     if raw:
-        write_lines(_raw_line(kind, data) for kind, data in _wal_records(layout.wal, start_index))
+        if start_index or end_index or stream_decoder or entry_type != ALL_ENTRY_TYPES:
+            bad_arguments("--raw prints every record, and can only be combined with --wal-dir")
+        write_lines(_raw_line(kind, data) for kind, data in _wal_records(layout.wal, 0))
         write_lines(["EOF: All entries were processed."])
         return
     log = _read_log(layout, start_index)

@@ -51,6 +51,7 @@ def test_dump_of_a_purged_log_begins_with_its_oldest_entry(tmp_path: Path) -> No
     min(directory.glob("*.wal")).unlink()
     dump = partial(kvutl, "dump-logs", str(tmp_path), f"--wal-dir={directory}")
     assert dump("--raw").out.count("Entry: ") == 2
+    assert "every record" in dump("--raw", "--end-index=3").err
     assert "WAL entries: 2" in dump("--start-index=1").out
 
 
