@@ -148,7 +148,10 @@ def _reason(error: Exception) -> str:
     if "CaUsedAsEndEntity" in text:
         return "its certificate is marked as a CA: give the server one with CA:FALSE"
     if "UnknownIssuer" in text:
-        return "its certificate has an unknown issuer: name the CA's file in AWS_CA_BUNDLE"
+        return (
+            "its certificate has an unknown issuer: name the CA's file in AWS_CA_BUNDLE, or, with "
+            "the operator, add it to the Secret as ca.crt"
+        )
     if certificate := re.search(r"InvalidCertificate\(\s*(\w+)", text):
         return f"its certificate is invalid ({certificate[1].removesuffix('Context')})"
     if "InvalidMessage" in text:
