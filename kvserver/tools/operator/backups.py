@@ -30,11 +30,21 @@ from kvserver.tools.operator.objects import (
 )
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.status import condition_message
-from kvserver.tools.operator.tasks import COMPLETED, FAILED, PENDING, Task, Unfinished, phase_of
+from kvserver.tools.operator.tasks import (
+    COMPLETED,
+    FAILED,
+    PENDING,
+    RUNNING,
+    Task,
+    Unfinished,
+    phase_of,
+)
 
 SCHEDULED = "keydeck.dev/scheduled"
 """The label of backups created by a schedule. Only these are deleted automatically. Its value is
 the cluster's ID, so that a restored cluster doesn't count the backups of its predecessor."""
+RUNNING_MAX = 2
+"""Backups of one schedule that run at once. With 1, a pod on a dead node would block the rest."""
 SCRIPT = """
 python -P -m kvserver.tools.operator.transfer save --keep="$KEEP" -- "$URL" "$DIRECTORY" > "$RESULT"
 """
@@ -62,6 +72,10 @@ def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -
             raise Unfinished(FAILED, "Its time has passed; the files of earlier runs are unchanged")
         if condition_message(status, "Split"):
             raise Unfinished(PENDING, f"Waiting until the members of {name} agree")
+        others = (one for one in scheduled_backups(objects, cluster) if phase_of(one) == RUNNING)
+        running = {one.metadata.name for one in others} - {metadata["name"]}
+        if len(running) >= RUNNING_MAX:
+            raise Unfinished(PENDING, f"Waiting until {' or '.join(sorted(running))} has ended")
     tasks.start(objects, backup, spec, backup_task(objects, backup, spec, status))
 
 

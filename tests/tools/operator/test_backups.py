@@ -401,3 +401,23 @@ def test_schedule_does_not_displace_backups_while_the_members_disagree() -> None
     api.stored["EtcdCluster", "c"]["status"] = HEALTHY
     api.reconcile_requests()
     assert api.names("Pod")
+
+
+def test_slow_scheduled_backups_do_not_pile_up() -> None:
+    api = with_target()
+    api.add_cluster("c", HEALTHY, backup={"schedule": "0 0 29 2 *", "target": TARGET})
+    api.reconcile_requests()
+    (due,) = api.names("EtcdBackup")
+    first = api.stored["EtcdBackup", due]
+    for later in "12":
+        for name in api.names("Pod"):
+            api.stored["Pod", name]["status"] = {"phase": "Running"}
+        api.reconcile_requests()
+        api.add("EtcdBackup", due + later, first["metadata"]["labels"], spec=first["spec"])
+        api.reconcile_requests()
+    assert len(api.names("Pod")) == 2
+    assert due + "1" in api.status("EtcdBackup", due + "2")["message"]
+    for _ in range(3):
+        api.finish_pods()
+        api.reconcile_requests()
+    assert api.status("EtcdBackup", due + "2")["phase"] == "Completed"
