@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import sqlite3
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -102,6 +103,11 @@ def _find_place_for_temporary_files(otherwise: Path) -> None:
     except FileNotFoundError:
         otherwise.mkdir(mode=0o700, exist_ok=True)
         os.environ["TMPDIR"] = str(otherwise)
+        # SQLite has read TMPDIR when it was imported. The pragma applies to the whole process.
+        with contextlib.closing(sqlite3.connect(":memory:")) as database:
+            quoted = str(otherwise).replace("'", "''")
+            with contextlib.suppress(sqlite3.OperationalError):  # the console starts without it
+                database.execute(f"PRAGMA temp_store_directory = '{quoted}'")
 
 
 def migrate() -> None:

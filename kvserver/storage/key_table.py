@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import sqlite3
+import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any, Generic, TypeVar
@@ -47,9 +48,16 @@ class KeyTable(Generic[Value]):
 
 @contextmanager
 def key_table() -> Iterator[KeyTable[Any]]:
-    """Yield an empty table. Beyond `CACHE_KIB`, it uses an unnamed file. Raises OSError."""
+    """Yield an empty table. Beyond `CACHE_KIB`, it uses an unnamed file, or more memory if no
+    temporary directory is writable. Raises OSError."""
     try:
-        with closing(sqlite3.connect("", check_same_thread=False)) as connection:
+        tempfile.gettempdir()
+        name, store = "", "DEFAULT"
+    except FileNotFoundError:
+        name, store = ":memory:", "MEMORY"
+    try:
+        with closing(sqlite3.connect(name, check_same_thread=False)) as connection:
+            connection.execute(f"PRAGMA temp_store = {store}")
             yield KeyTable(connection)
     except sqlite3.OperationalError as error:
         code = errno.ENOSPC if error.sqlite_errorcode == sqlite3.SQLITE_FULL else errno.EIO
