@@ -123,14 +123,18 @@ def _read(
 
 
 def _find_record(fs: FileSystem, directory: str) -> SnapshotRecord | None:
-    """Return the newest committed snapshot record. Reads the segments from the last to its own."""
-    commit, names = 0, list_segments(fs, directory)[0]
+    """Return the newest committed snapshot record. Reads the segments from the last to its own.
+
+    A record is skipped if a later segment begins at or below its index: a crash has interrupted
+    the installation of that snapshot, and the member has received the entries instead."""
+    commit, later_index, names = 0, 2**64, list_segments(fs, directory)[0]
     for name in reversed(names):
         reader = LogReader((2**64, None))  # collects no entries
         reader.read_file(fs, os.path.join(directory, str(name)), is_last=name is names[-1])
         commit = max(commit, reader.contents.hard_state.commit)
-        if record := _newest(reader.contents.snapshots, commit):
+        if record := _newest(reader.contents.snapshots, min(commit, later_index - 1)):
             return record
+        later_index = min(later_index, name.first_index)
     return None
 
 

@@ -193,3 +193,16 @@ def test_corrupt_wal_fails_the_restart() -> None:
     fs.close(handle)
     with pytest.raises(WalCorrupt):
         start(fs, files)
+
+
+def test_interrupted_snapshot_whose_entries_came_by_log_is_ignored() -> None:
+    fs, files = log_with_snapshots(10, last=25)
+    wal = open_starting_point(fs, DIRECTORY, files, segment_bytes=SEGMENT_BYTES).wal
+    files.save(snapshot(390))
+    wal.save_snapshot(390, 1, CONF)
+    wal.close()
+    wal = open_starting_point(fs, DIRECTORY, files, segment_bytes=SEGMENT_BYTES).wal
+    for index in range(26, 401):  # several segments
+        wal.save(HardState(1, 11, index), [entry(index)])
+    wal.close()
+    assert start(fs, files) == (10, 390)
