@@ -57,11 +57,16 @@ def read_catalog(pages: Pages) -> Catalog:
 def check_file(path: str) -> Catalog:
     """Read every page and row of a file. Raises `DamagedDatabase` or `OSError`."""
     with open_pages(path) as pages:
-        catalog = read_catalog(pages)
-        for table, tree in catalog.trees.items():
-            for _ in checked_table(pages.leaves(tree), table, catalog.totals):
-                pass
-        pages.check_free_list()
+        return check_pages(pages)
+
+
+def check_pages(pages: Pages) -> Catalog:
+    """Do what `check_file` does, with an open file."""
+    catalog = read_catalog(pages)
+    for table, tree in catalog.trees.items():
+        for _ in checked_table(pages.leaves(tree), table, catalog.totals):
+            pass
+    pages.check_free_list()
     return catalog
 
 

@@ -24,6 +24,7 @@ import lmdb
 from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.storage.backend.checksums import TOTALS, damaged, decode_totals, empty_totals
 from kvserver.storage.backend.pages import META_PAGES
+from kvserver.storage.backend.read_lock import has_readers
 from kvserver.storage.backend.tables import KEY, TABLES
 from kvserver.storage.filesystem import RealFileSystem
 
@@ -60,6 +61,7 @@ class Environment:
         """Number of open snapshots, counted on the event loop."""
         self.is_retired = False
         """Whether this file was replaced. A replaced file is closed when no snapshot reads it."""
+        self._for_readers: lmdb.Transaction[bytes] | None = None
         is_new = not os.path.exists(path)
         with lmdb_errors(f"cannot open the backend {path}", path):
             self.lmdb = _open_for_writing(path, map_size_bytes)
@@ -110,6 +112,18 @@ class Environment:
         reused, because creating one costs about 10 us."""
         return self.lmdb.begin(db=self.tables[KEY])
 
+    def protect_readers(self) -> None:
+        """Hold a read transaction while other processes read the file. Call this before each write
+        transaction allocates pages.
+
+        A reader may have begun one commit earlier. LMDB keeps the pages of that commit too."""
+        if has_readers(self.path):
+            if self._for_readers is None:
+                self._for_readers = self.begin_read()
+        elif self._for_readers is not None:
+            self._for_readers.abort()
+            self._for_readers = None
+
     def in_use_bytes(self, txn: lmdb.Transaction[bytes]) -> int:
         """Return the size of the database without its free pages, as `txn` sees it."""
         pages = META_PAGES
@@ -138,8 +152,8 @@ class Environment:
 def _open_for_writing(path: str, map_size_bytes: int) -> lmdb.Environment:
     """Open a file that no other process writes, with a lock file that belongs to it.
 
-    LMDB takes the last transaction's number from the lock file, and doesn't reset it while a reader
-    has that open. With the number of a replaced file, the next commit would destroy this one."""
+    LMDB takes the last transaction's number from the lock file, and doesn't reset it while a tool
+    like `mdb_dump` has that open. With a replaced file's number, a commit destroys this one."""
     environment = lmdb.open(
         path,
         subdir=False,

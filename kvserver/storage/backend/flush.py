@@ -45,6 +45,8 @@ class FlushJob:
 
     def run(self, pause: Pause) -> None:
         with lmdb_errors("the flush of the backend failed", self.environment.path):
+            with pause:
+                self.environment.protect_readers()
             with self.environment.lmdb.begin(write=True) as txn:
                 self._write_records(txn, pause)
                 self._write_changes(txn, pause)
@@ -96,8 +98,6 @@ class FlushJob:
                     for key, value in changes:
                         self._write_row(txn, table, key, value)
         with pause:
-            # A killed reader, such as `kvutl keys | head`, would keep all pages from being reused.
-            self.environment.lmdb.reader_check()
             txn.put(TOTALS, self.totals.encode())
             self.size_in_use_bytes = self.environment.in_use_bytes(txn)
 

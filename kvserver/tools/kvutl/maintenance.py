@@ -13,7 +13,6 @@ from kvserver.app.convert import Limits, from_etcd, to_etcd
 from kvserver.limits import QUOTA_BYTES_DEFAULT
 from kvserver.platform.clock import SystemClock
 from kvserver.storage.backend.api import Pair
-from kvserver.storage.backend.environment import LOCK
 from kvserver.storage.backend.tables import KEY, META, SCHEDULED_COMPACT_REVISION
 from kvserver.storage.datadir import (
     DataDir,
@@ -76,8 +75,6 @@ def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> 
         replacing_database(fs, layout) as copy,
     ):
         write_compact_copy(layout.database, copy, is_synced=True)
-        if fs.exists(layout.database + LOCK):  # it names a transaction of the old file
-            fs.unlink(layout.database + LOCK)
 
 
 # -- hashkv
