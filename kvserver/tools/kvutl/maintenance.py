@@ -116,8 +116,10 @@ class KeyTableScanner:
         self._waiting: list[Pair] = []
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
-        """Return the next batch of key-value records. `bytes_max` is ignored."""
+        """Return the next batch of key-value records. It may exceed `bytes_max`."""
         while len(self._waiting) < limit:
+            if 0 < bytes_max <= sum(len(record) for _, record in self._waiting):
+                break
             piece = next(self._pieces, None)
             if piece is None:
                 break

@@ -17,7 +17,9 @@ from kvserver.storage.backend.check import check_file
 from kvserver.storage.backend.file_reader import open_file
 from kvserver.storage.datadir import LOCK_NAME, DataDir, prepare
 from kvserver.storage.filesystem import RealFileSystem
+from kvserver.tools.kvutl.database import LmdbDatabase
 from kvserver.tools.kvutl.main import run
+from kvserver.tools.kvutl.maintenance import KeyTableScanner
 from tests.storage.backend.backends import LmdbSubject, fill, flush
 
 READ = """
@@ -137,3 +139,5 @@ def test_large_values_are_read_in_small_batches(tmp_path: Path) -> None:
     append(tmp_path / "db", 1)
     with open_file(str(tmp_path / "db")) as reader:
         assert max(map(len, reader.items("key"))) <= 2
+        scanner = KeyTableScanner(LmdbDatabase("db", reader))
+        assert 3 <= len(scanner.scan(b"", b"\xff", 500, bytes_max=3_000_000)) <= 4
