@@ -38,6 +38,8 @@ BAD_SECTOR = (errno.EIO, errno.EBADMSG, errno.EUCLEAN, errno.ENODATA)
 """The error numbers with which disks and file systems report that stored data is lost."""
 PUNCH_HOLE = 0x03
 """FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE."""
+F_OFD_GETLK, F_OFD_SETLK = 36, 37
+"""The same on all of Linux's architectures. `fcntl` lacks them if it was built for an old glibc."""
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 LOST_AND_FOUND = "lost+found"
@@ -200,7 +202,7 @@ class RealFileSystem:
         # in this process.
         request = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
         try:
-            fcntl.fcntl(handle, fcntl.F_OFD_SETLK, request)
+            fcntl.fcntl(handle, F_OFD_SETLK, request)
         except (BlockingIOError, PermissionError):
             return False
         except OSError as error:

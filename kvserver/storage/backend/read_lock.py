@@ -13,6 +13,8 @@ from contextlib import contextmanager, suppress
 from struct import Struct
 from typing import Final
 
+from kvserver.storage.filesystem import F_OFD_GETLK, F_OFD_SETLK
+
 _FLOCK: Final = Struct("hhqqi4x")
 OFFSET: Final = 1 << 62
 """Beyond all data, because some network file systems reject writes to a locked range."""
@@ -23,7 +25,7 @@ def read_lock(path: str) -> Iterator[os.stat_result]:
     """Hold the lock, and yield the status of the locked file. Needs only read access."""
     with open(path, "rb", buffering=0) as file:
         with suppress(OSError):  # a copy may be on a file system without locks
-            fcntl.fcntl(file, fcntl.F_OFD_SETLK, _request(fcntl.F_RDLCK))
+            fcntl.fcntl(file, F_OFD_SETLK, _request(fcntl.F_RDLCK))
         yield os.fstat(file.fileno())
 
 
@@ -31,7 +33,7 @@ def has_readers(path: str) -> bool:
     """Whether a process is known to hold the lock."""
     try:
         with open(path, "rb", buffering=0) as file:
-            found = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _request(fcntl.F_WRLCK))
+            found = fcntl.fcntl(file, F_OFD_GETLK, _request(fcntl.F_WRLCK))
     except OSError:
         return False
     return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
