@@ -7,6 +7,7 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, cast
 from urllib.parse import SplitResult, urlsplit
 from weakref import WeakValueDictionary
@@ -74,6 +75,14 @@ class HttpConnection(asyncio.Protocol):
     def is_reusable(self) -> bool:
         """Whether this connection can be used for another request."""
         return self._is_complete and self._is_keep_alive and not self._is_lost
+
+    @property
+    def awaits_response(self) -> bool:
+        return not (self._is_complete or self._is_lost)
+
+    def skip_request(self) -> None:
+        """Make a new connection reusable without a first request."""
+        self._is_complete, self._is_keep_alive = True, not self.received_bytes
 
     def reset(self) -> None:
         """Reset the connection's response state, so that it can be used for another request."""
@@ -195,6 +204,7 @@ class HttpClient:
         self._idle: dict[HttpConnection, tuple[str, asyncio.TimerHandle]] = {}
         """Idle connections, oldest first, with their URLs and the timers that close them."""
         self._dial_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._dials: set[asyncio.Task[HttpConnection]] = set()
         self._is_stopped = False
 
     async def open(self, url: str, on_head: HeadHandler | None = None) -> HttpConnection:
@@ -316,16 +326,34 @@ class HttpClient:
         a slot in `queue`. Raises `PeerUnreachable` or `TimeoutError`.
 
         Without the limit, a burst of TLS handshakes times out in a busy member's accept queue, and
-        the retries keep that queue full, also for raft's streams."""
+        the retries keep that queue full, also for raft's streams. A dial continues if its request
+        is cancelled. Otherwise a handshake that takes longer than requests wait never completes."""
         slots = self._dial_slots.setdefault(queue, asyncio.Semaphore(PEER_DIALS_MAX))
         must_wait = slots.locked()
         async with asyncio.timeout(self.dial_seconds_max):
             await slots.acquire()
-        try:
-            idle = self._take_idle(url) if must_wait else None
-            return idle or await self.open(url)
-        finally:
+        if must_wait and (idle := self._take_idle(url)):
             slots.release()
+            return idle
+        dial = self._loop.create_task(self.open(url))
+        self._dials.add(dial)
+        dial.add_done_callback(self._dials.discard)
+        dial.add_done_callback(lambda _: slots.release())
+        try:
+            await asyncio.wait([dial])
+            if dial.cancelled():
+                raise PeerUnreachable(f"dial {url}: this member is stopping")
+            return dial.result()
+        except asyncio.CancelledError:
+            dial.add_done_callback(partial(self._keep_unused, url))
+            raise
+        finally:
+            del dial  # it would form a reference cycle with the traceback of its error
+
+    def _keep_unused(self, url: str, dial: asyncio.Task[HttpConnection]) -> None:
+        if not dial.cancelled() and dial.exception() is None:
+            dial.result().skip_request()
+            self._keep_idle(url, dial.result())
 
     async def _round_trip(
         self, connection: HttpConnection, url: str, data: bytes, seconds_max: float
@@ -335,6 +363,9 @@ class HttpClient:
             connection.transport.write(data)
             async with asyncio.timeout(seconds_max):
                 response = await connection.response
+        except asyncio.CancelledError:
+            self._keep_idle(url, connection)  # a new one would cost a busy member a handshake
+            raise
         except BaseException:
             connection.close()
             raise
@@ -344,6 +375,8 @@ class HttpClient:
     def _take_idle(self, url: str) -> HttpConnection | None:
         """Return the idle connection to `url` that was used last and is still open."""
         for connection in reversed(self._idle_to(url)):
+            if connection.awaits_response:  # to a cancelled request
+                continue
             self._idle.pop(connection)[1].cancel()
             if connection.is_reusable:
                 connection.reset()
@@ -354,7 +387,11 @@ class HttpClient:
         """Keep an idle connection for reuse. It is closed before etcd's idle timeout would close it
         (spec/peer.md §3.4)."""
         is_full = len(self._idle_to(url)) >= PEER_IDLE_PER_URL_MAX
-        if self._is_stopped or is_full or not connection.is_reusable:
+        if (
+            self._is_stopped
+            or is_full
+            or not (connection.is_reusable or connection.awaits_response)
+        ):
             connection.close()
         else:
             timer = self._loop.call_later(PEER_IDLE_SECONDS_MAX, self._close_idle, connection)
@@ -368,8 +405,10 @@ class HttpClient:
         connection.close()
 
     def stop(self) -> None:
-        """Close the idle connections."""
+        """Close the idle connections, and cancel the dials for short requests."""
         self._is_stopped = True
+        for dial in self._dials:
+            dial.cancel()
         for connection in list(self._idle):
             self._close_idle(connection)
 

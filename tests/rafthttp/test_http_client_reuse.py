@@ -137,3 +137,31 @@ async def test_unexpected_bytes_close_the_connection() -> None:
     async with member_and_client(RESPONSE + b"HTTP/1.1 200 OK\r\n", RESPONSE) as (member, client):
         await post(client, member.url)
         assert await post(client, member.url) == "ok"
+
+
+async def cancel_request(member: FakeMember, client: HttpClient) -> None:
+    request = asyncio.create_task(post(client, member.url))
+    await member.request_received.wait()
+    request.cancel()
+    await asyncio.wait([request])
+
+
+async def test_connection_of_a_cancelled_request_is_reused_only_after_its_response() -> None:
+    async with member_and_client(b"", CLOSING) as (member, client), asyncio.timeout(WAIT_SECONDS):
+        await cancel_request(member, client)
+        assert await post(client, member.url) == "ok"
+        assert len(member.connections) == 2
+        member.connections[0].write(RESPONSE.replace(b"ok", b"no"))
+        for _ in range(10):
+            assert await post(client, member.url) == "ok"
+        assert len(member.connections) == member.requests - 1
+
+
+async def test_dial_of_a_cancelled_request_serves_a_later_request() -> None:
+    async with member_and_client(CLOSING) as (member, client):
+        request = asyncio.create_task(post(client, member.url))
+        await asyncio.sleep(0)  # the dial begins
+        request.cancel()
+        for _ in range(10):
+            assert await post(client, member.url) == "ok"
+        assert len(member.connections) == member.requests
