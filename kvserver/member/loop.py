@@ -128,6 +128,8 @@ class MemberLoop:
         self._leadership_changed = asyncio.Event()
         self._has_stalled = False
         """Whether this leader was paused for so long that another may have been elected."""
+        self._long_pauses = 0
+        """How often the ticks have stopped for more than an election timeout."""
 
     def _init_reading(
         self, runtime: Runtime, node: RawNode, state: StateMachines, storage: MemberStorage
@@ -485,12 +487,18 @@ class MemberLoop:
         Raises `RequestError`."""
         now = self.clock.monotonic()
         self._has_stalled = not self.is_active_leader(now)
-        self.proposals.now = now
-        term = self.node.term
+        self._note_running(now)
+        term, long_pauses = self.node.term, self._long_pauses
         if not self.node.is_alone:
             await self.reads.readable()
-        if self.node.is_leader and self.node.term == term:
+        # Responses that waited in a socket during a pause prove nothing about later requests.
+        if self.node.is_leader and (self.node.term, self._long_pauses) == (term, long_pauses):
             self._has_stalled = False
+
+    def _note_running(self, now: float) -> None:
+        if now - self.proposals.now > self._election_seconds:
+            self._long_pauses += 1
+        self.proposals.now = now
 
     # -- expired leases
 
@@ -553,7 +561,7 @@ class MemberLoop:
             return
         if now - self.proposals.now > self._stall_seconds and self.node.leader == self.member_id:
             self._has_stalled = True
-        self.proposals.now = now
+        self._note_running(now)
         self._heartbeats.tick(now)
         self._tick_raft()
         self._campaign_alone()

@@ -157,3 +157,29 @@ def test_leader_whose_ticks_are_always_late_renews_leases(
 
     scripted = start()
     assert_lease_outlasts(scripted, delay_ticks, scripted.followers[:1])
+
+
+def test_leader_paused_during_a_confirmation_does_not_renew_a_revoked_lease(
+    start: Callable[..., Scripted],
+) -> None:
+    scripted = start()
+    old = scripted.leader
+    lease_id = scripted.ask(old.name, rpc.LeaseGrantRequest(TTL=600)).ID
+    for follower in scripted.followers:
+        scripted.fabric.slow[follower.name, old.name] = 0.1
+    old.loop.pause()
+    scripted.run(0.4)
+    old.loop.resume()
+    scripted.renew(old.name, lease_id)
+    scripted.run(0.05)
+    old.loop.pause()
+    scripted.run(0.2)  # the confirmation arrives
+    scripted.isolate(old.name)
+    scripted.until(lambda: scripted.cluster.leader() not in (None, old))
+    scripted.ask(scripted.leader.name, rpc.LeaseRevokeRequest(ID=lease_id))
+    scripted.run(1)
+    old.loop.resume()
+    scripted.run(0.2)
+    ttls = scripted.renew(old.name, lease_id)
+    scripted.run(1)
+    assert not ttls
