@@ -38,8 +38,8 @@ BAD_SECTOR = (errno.EIO, errno.EBADMSG, errno.EUCLEAN, errno.ENODATA)
 """The error numbers with which disks and file systems report that stored data is lost."""
 PUNCH_HOLE = 0x03
 """FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE."""
-F_OFD_GETLK, F_OFD_SETLK = 36, 37
-"""The same on all of Linux's architectures. `fcntl` lacks them if it was built for an old glibc."""
+F_OFD_SETLK = 37
+"""The same on all of Linux's architectures. `fcntl` lacks it if it was built for an old glibc."""
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 LOST_AND_FOUND = "lost+found"

@@ -138,19 +138,18 @@ def hash_kv(member: ServerProcess) -> int:
     return int(rpc.HashKVResponse.FromString(response).hash)
 
 
-def test_kvutl_can_read_the_files_of_a_running_member(start_subject: StartMember) -> None:
-    """The database of a running member may be a few seconds old; that of a stopped one is
-    complete."""
+def test_kvutl_reads_the_database_only_of_a_stopped_member(start_subject: StartMember) -> None:
     member = start_subject()
     fill(member)
     directory = member.data_dir
-    assert printed("check", directory).endswith("OK\n")
-    assert printed("buckets", directory).split() == list(BUCKETS)
+    code, out, error = kvutl("check", directory)
+    assert code == 1 and "✗" not in out and "in use by a running member" in error
     assert "norm" in printed("dump-logs", directory)
     code, _, error = kvutl("defrag", f"--data-dir={directory}", "--timeout=100ms")
     assert (code, "is in use by another server" in error) == (1, True)
     expected = hash_kv(member)
     member.terminate()
+    assert printed("buckets", directory).split() == list(BUCKETS)
     assert printed("hashkv", directory).startswith(f"{expected}, ")
     before = (directory / "member" / "snap" / "db").stat().st_size
     printed("defrag", f"--data-dir={directory}")

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import os
 import threading
+import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from glob import escape, glob
 from typing import Final
 
@@ -23,8 +24,8 @@ import lmdb
 
 from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.storage.backend.checksums import TOTALS, damaged, decode_totals, empty_totals
+from kvserver.storage.backend.file_lock import write_lock
 from kvserver.storage.backend.pages import META_PAGES
-from kvserver.storage.backend.read_lock import has_readers
 from kvserver.storage.backend.tables import KEY, TABLES
 from kvserver.storage.filesystem import RealFileSystem
 
@@ -61,16 +62,15 @@ class Environment:
         """Number of open snapshots, counted on the event loop."""
         self.is_retired = False
         """Whether this file was replaced. A replaced file is closed when no snapshot reads it."""
-        self._for_readers: lmdb.Transaction[bytes] | None = None
         is_new = not os.path.exists(path)
-        with lmdb_errors(f"cannot open the backend {path}", path):
+        with lmdb_errors(f"cannot open the backend {path}", path), ExitStack() as stack:
             self.lmdb = _open_for_writing(path, map_size_bytes)
-        try:
+            stack.callback(self.lmdb.close)
+            self._lock = stack.enter_context(write_lock(path))
+            weakref.finalize(self.lmdb, self._lock.close)  # a failed start doesn't call `close`
             self.lmdb.reader_check()  # frees the pages that a killed process was reading
             self._open_tables()
-        except BaseException:
-            self.lmdb.close()
-            raise
+            stack.pop_all()
         if is_new:
             sync_directory(os.path.dirname(path))
 
@@ -112,18 +112,6 @@ class Environment:
         reused, because creating one costs about 10 us."""
         return self.lmdb.begin(db=self.tables[KEY])
 
-    def protect_readers(self) -> None:
-        """Hold a read transaction while other processes read the file. Call this before each write
-        transaction allocates pages.
-
-        A reader may have begun one commit earlier. LMDB keeps the pages of that commit too."""
-        if has_readers(self.path):
-            if self._for_readers is None:
-                self._for_readers = self.begin_read()
-        elif self._for_readers is not None:
-            self._for_readers.abort()
-            self._for_readers = None
-
     def in_use_bytes(self, txn: lmdb.Transaction[bytes]) -> int:
         """Return the size of the database without its free pages, as `txn` sees it."""
         pages = META_PAGES
@@ -147,6 +135,7 @@ class Environment:
 
     def close(self) -> None:
         self.lmdb.close()
+        self._lock.close()
 
 
 def _open_for_writing(path: str, map_size_bytes: int) -> lmdb.Environment:

@@ -1,5 +1,4 @@
-"""Reads a backend file without modifying it, even while its member runs. The reader sees the last
-flush, which may be a few seconds old."""
+"""Reads a backend file without modifying it. Its member must not be running."""
 
 from __future__ import annotations
 
@@ -12,7 +11,6 @@ from typing import Any
 import lmdb
 
 from kvserver.errors import FatalError
-from kvserver.limits import BACKEND_HEADROOM_BYTES
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.check import check_pages, open_pages
 from kvserver.storage.backend.checksums import (
@@ -23,12 +21,12 @@ from kvserver.storage.backend.checksums import (
     empty_totals,
 )
 from kvserver.storage.backend.environment import lmdb_errors
+from kvserver.storage.backend.file_lock import read_lock
 from kvserver.storage.backend.long_names import NAMED_TABLES, full_names
 from kvserver.storage.backend.pages import MAGIC
-from kvserver.storage.backend.read_lock import read_lock
 from kvserver.storage.backend.tables import TABLES
 from kvserver.storage.backend.write_buffer import bounded_slices
-from kvserver.storage.datadir import LOCK_NAME, reject_old_database
+from kvserver.storage.datadir import reject_old_database
 from kvserver.storage.filesystem import RealFileSystem
 
 PIECE_PAIRS = 1000
@@ -89,37 +87,23 @@ def open_file(path: str) -> Iterator[FileReader]:
     """Check all of a backend file, and open it for reading. Raises `DamagedDatabase` or another
     `FatalError`."""
     reject_old_database(RealFileSystem(), path)
-    started = _member_start(path)
     with lmdb_errors(f"cannot read {path}"), read_lock(path) as locked, open_pages(path) as pages:
         environment = lmdb.open(
             path,
             subdir=False,
             readonly=True,
-            map_size=os.path.getsize(path) + BACKEND_HEADROOM_BYTES,  # its member may extend it
+            map_size=os.path.getsize(path),
             lock=False,
             max_dbs=len(TABLES),
         )
         try:
-            if not os.path.samestat(locked, os.stat(path)):
+            if not os.path.samestat(os.fstat(locked.fileno()), os.stat(path)):
                 raise FatalError(f"{path} was replaced while it was read: try again")
             with environment.begin() as txn:
                 check_pages(pages)
                 yield FileReader(environment, txn)
         finally:
-            has_changed = environment.info()["last_txnid"] != pages.meta.transaction
             environment.close()
-            # A new process can't keep the pages that were freed before it started.
-            if has_changed and _member_start(path) != started:
-                raise FatalError(f"the member was started while {path} was read: try again")
-
-
-def _member_start(path: str) -> int:
-    """Return the time at which the database's data directory was last locked, or 0."""
-    try:
-        snap = os.path.dirname(os.path.abspath(path))
-        return os.stat(os.path.join(os.path.dirname(snap), LOCK_NAME)).st_mtime_ns
-    except OSError:
-        return 0
 
 
 def is_lmdb_file(path: str) -> bool:

@@ -45,8 +45,6 @@ class FlushJob:
 
     def run(self, pause: Pause) -> None:
         with lmdb_errors("the flush of the backend failed", self.environment.path):
-            with pause:
-                self.environment.protect_readers()
             with self.environment.lmdb.begin(write=True) as txn:
                 self._write_records(txn, pause)
                 self._write_changes(txn, pause)

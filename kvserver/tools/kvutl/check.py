@@ -63,8 +63,7 @@ ADVICE = (
 @utl_command(
     "check",
     arguments="<data-dir|file>",
-    help="Check a data directory, or a database file alone, without changing it. Works next to a "
-    "running member of Keydeck.",
+    help="Check a stopped member's data directory, or a database file alone, without changing it.",
 )
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
 def check(arguments: tuple[str, ...], wal_dir: str) -> None:
@@ -145,7 +144,7 @@ def _compare(
                 [],
             )
     try:
-        # A running member may have appended to the log since it was read.
+        # A member that was still stopping may have appended to the log since it was read.
         if not log.last_index < applied <= _read_log(fs, layout).last_index:
             check_indexes(log, applied)
     except (DamagedDatabase, DamagedLog) as error:

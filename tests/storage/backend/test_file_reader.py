@@ -1,8 +1,7 @@
-"""A database is read while another process writes it."""
+"""A database is read by a tool, which excludes its member."""
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,7 +14,7 @@ from kvserver.errors import FatalError
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.backend.check import check_file
 from kvserver.storage.backend.file_reader import open_file
-from kvserver.storage.datadir import LOCK_NAME, DataDir, prepare
+from kvserver.storage.datadir import DataDir, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.kvutl.database import LmdbDatabase
 from kvserver.tools.kvutl.main import run
@@ -28,7 +27,6 @@ from kvserver.storage.backend.file_reader import open_file
 with open_file(sys.argv[1]) as reader:
     print(flush=True)
     sys.stdin.read()
-    print(sum(map(len, reader.items("key"))))
 """
 READ_WITH_LMDB = """
 import sys, lmdb
@@ -36,27 +34,6 @@ with lmdb.open(sys.argv[1], subdir=False, readonly=True):
     print(flush=True)
     sys.stdin.read()
 """
-APPEND = """
-import sys
-from pathlib import Path
-from tests.storage.backend.backends import LmdbSubject, fill, flush
-backend, first = LmdbSubject(Path(sys.argv[1])).backend, int(sys.argv[2])
-fill(backend, first, first + 10, size_bytes=1 << 20)
-flush(backend)
-"""
-
-
-def append(path: Path, first: int) -> None:
-    command = [sys.executable, "-c", APPEND, str(path), str(first)]
-    subprocess.run(command, check=True, cwd=Path(__file__).parents[3])
-
-
-def test_file_that_grows_after_it_was_opened_is_not_damaged(tmp_path: Path) -> None:
-    append(tmp_path / "db", 1)
-    with open_file(str(tmp_path / "db")) as reader, (tmp_path / "copy").open("wb") as copy:
-        append(tmp_path / "db", 100)
-        reader.copy(copy.fileno())
-    assert check_file(str(tmp_path / "copy")).trees["key"].rows == 22
 
 
 @contextmanager
@@ -69,18 +46,27 @@ def other_reader(path: Path, program: str = READ) -> Iterator[None]:
         child.kill()
 
 
-def write(backend: Backend, flushes: int, first: int = 1) -> None:
-    for main in range(first, first + flushes):
+def write(backend: Backend, flushes: int) -> None:
+    for main in range(1, flushes + 1):
         fill(backend, main, main)
         flush(backend)
 
 
-def test_killed_reader_does_not_make_the_file_grow(tmp_path: Path) -> None:
-    with closing(LmdbSubject(tmp_path / "db").backend) as backend:
-        with other_reader(tmp_path / "db"):
-            write(backend, 1)
-        write(backend, 50, first=2)
-        assert backend.size_bytes < 5 * backend.size_in_use_bytes
+def test_database_of_a_running_member_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("db")
+    with (
+        closing(LmdbSubject(tmp_path / "db").backend),
+        pytest.raises(FatalError, match="in use by a running member"),
+        open_file(str(tmp_path / "link")),
+    ):
+        pass
+
+
+def test_member_does_not_open_a_database_until_its_reader_ends(tmp_path: Path) -> None:
+    LmdbSubject(tmp_path / "db").backend.close()
+    with other_reader(tmp_path / "db"), pytest.raises(FatalError, match="such as kvutl"):
+        LmdbSubject(tmp_path / "db")
+    LmdbSubject(tmp_path / "db").backend.close()
 
 
 @pytest.mark.parametrize("flushes", [3, 4])
@@ -110,33 +96,10 @@ def test_offline_defrag_repeated_under_a_reader_keeps_the_data(tmp_path: Path) -
     assert check_file(layout.database).totals.appended == 3
 
 
-def test_reader_without_lmdbs_lock_file_keeps_its_view(tmp_path: Path) -> None:
-    """The link hides the lock file, like a read-only mount. The reader begins during a flush."""
-    (tmp_path / "link").symlink_to("db")
-    command = [sys.executable, "-c", READ, str(tmp_path / "link")]
-    with closing(LmdbSubject(tmp_path / "db").backend) as backend:
-        write(backend, 10)
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
-            assert child.stdout and child.stdout.readline()
-            (tmp_path / "db").rename(tmp_path / "hidden")  # this flush misses the reader
-            write(backend, 1, first=11)
-            (tmp_path / "hidden").rename(tmp_path / "db")
-            write(backend, 20, first=12)
-            assert child.communicate()[0] == b"10\n"
-
-
-def test_read_during_which_the_member_starts_fails(tmp_path: Path) -> None:
-    layout = DataDir.at(str(tmp_path))
-    prepare(RealFileSystem(), layout).release()
-    os.utime(Path(layout.member, LOCK_NAME), (1, 1))
-    LmdbSubject(Path(layout.database)).backend.close()
-    with pytest.raises(FatalError, match="try again"), open_file(layout.database):
-        prepare(RealFileSystem(), layout).release()
-        append(Path(layout.database), 1)
-
-
 def test_large_values_are_read_in_small_batches(tmp_path: Path) -> None:
-    append(tmp_path / "db", 1)
+    with closing(LmdbSubject(tmp_path / "db").backend) as backend:
+        fill(backend, 1, 11, size_bytes=1 << 20)
+        flush(backend)
     with open_file(str(tmp_path / "db")) as reader:
         assert max(map(len, reader.items("key"))) <= 2
         scanner = KeyTableScanner(LmdbDatabase("db", reader))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.storage.backend.read_lock import has_readers, read_lock
+from kvserver.storage.backend.file_lock import read_lock
 from kvserver.storage.filesystem import RealFileSystem
 
 FS = RealFileSystem()
@@ -140,11 +140,10 @@ def test_file_system_with_syncs_disabled_never_syncs(
 def test_locks_work_in_a_python_that_was_built_for_an_old_glibc(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("F_OFD_GETLK", "F_OFD_SETLK"):
-        monkeypatch.delattr(fcntl, name, raising=False)
+    monkeypatch.delattr(fcntl, "F_OFD_SETLK", raising=False)
     fs = RealFileSystem()
     handle = fs.create(path)
     with read_lock(path):
-        assert has_readers(path) and not fs.lock(handle)
-    assert not has_readers(path) and fs.lock(handle)
+        assert not fs.lock(handle)
+    assert fs.lock(handle)
     fs.close(handle)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from kvserver.kubernetes.json_text import Json
 from kvserver.kubernetes.objects import encode
 from kvserver.tools.kvutl.main import run as run_kvutl
 from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, wait_until
+from tests.support.servers import KEYDECK
 from tests.tools.cli.calling import Result, call
 
 
@@ -58,8 +59,7 @@ Get = Callable[..., Result]
 
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Get]]:
-    """Functions that run `kubernetes` commands on a cluster, a snapshot and a live data
-    directory."""
+    """Functions that run `kubernetes` commands on a cluster, a snapshot and a data directory."""
     directory = tmp_path_factory.mktemp("kubernetes")
     with running_cluster(KEYDECK, directory) as [server]:
         endpoints = f"--endpoints={server.client_url}"
@@ -77,8 +77,9 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Get]
                 "kubernetes", command, path, *arguments, program=run_kvutl
             )
 
-        stored = kvutl(str(server.data_dir))
-        wait_until(lambda: stored("get", "ct", "nightly").code == 0, 30, "the last write on disk")
+        server.terminate()
+        stored = kvutl(str(shutil.copytree(server.data_dir, directory / "copy")))
+        server.start()
         yield {"cluster": kvctl, "snapshot": kvutl(snapshot), "directory": stored}
 
 
