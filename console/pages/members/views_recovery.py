@@ -54,6 +54,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "lowest_revision": lowest,
         "higher_backups": _backups_above(lowest, snapshots, spans),
         "survivors": [row.member.label for row in survivors],
+        "is_silent": health.has_finding("no-response") and not health.has_finding("other-cluster"),
         "survivor": survivor,
         "survivor_commands": _continue_from(survivor),
         "backup": backup,

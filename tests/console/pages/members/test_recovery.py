@@ -91,3 +91,11 @@ def test_steps_cover_a_separate_wal_directory(page_for, section) -> None:
 
 def test_restore_is_linked_if_no_member_responds(page_for) -> None:
     assert select(page_for(health_of(LOST)), "main a[href^='?restore']")
+
+
+def test_continuing_from_a_member_is_shown_on_request_if_none_responds(page_for) -> None:
+    health = health_of([silent(1), *LOST])
+    assert not select(page_for(health), "#survivor")
+    page = page_for(health, "?restore=all")
+    assert "--force-new-cluster" in text_of(page, "[aria-labelledby=survivor]")
+    assert not select(page, "#read")
