@@ -170,13 +170,17 @@ class HttpConnection(asyncio.Protocol):
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
 
-    async def write(self, data: bytes, stall_seconds: float) -> None:
-        """Write data, and wait while the write buffer is full. Raises `TimeoutError` after
-        `stall_seconds`."""
+    def send(self, data: bytes) -> None:
+        """Write data without waiting. Raises `PeerUnreachable` if the connection has ended."""
         assert self.transport is not None
         if self.response.done():
             raise PeerUnreachable("the connection was closed")
         self.transport.write(data)
+
+    async def write(self, data: bytes, stall_seconds: float) -> None:
+        """Write data, and wait while the write buffer is full. Raises `TimeoutError` after
+        `stall_seconds`."""
+        self.send(data)
         if self._is_paused:
             self._drained = self._loop.create_future()
             async with asyncio.timeout(stall_seconds):
@@ -359,8 +363,7 @@ class HttpClient:
         self, connection: HttpConnection, url: str, data: bytes, seconds_max: float
     ) -> PeerResponse:
         try:
-            assert connection.transport is not None
-            connection.transport.write(data)
+            connection.send(data)
             async with asyncio.timeout(seconds_max):
                 response = await connection.response
         except asyncio.CancelledError:

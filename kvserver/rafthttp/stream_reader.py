@@ -89,8 +89,7 @@ class PeerStreamReader:
         with closing(await self._client.open(url, self._on_headers)) as connection:
             path = f"/raft/stream/{self._kind}/{format_id(self._identity.member_id)}"
             headers = self._identity.request_headers(to=self._peer_id)
-            assert connection.transport is not None
-            connection.transport.write(request_head(url, "GET", path, headers))
+            connection.send(request_head(url, "GET", path, headers))
             await self._wait_for_end(connection)
             response = await connection.response
             if response.status == 410:

@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 import pytest
+import uvloop
 
 from kvserver.limits import PEER_DIALS_MAX
 from kvserver.rafthttp import http_client
-from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
+from kvserver.rafthttp.http_client import HttpClient, HttpConnection, PeerUnreachable
 
 WAIT_SECONDS = 60.0
 """A timeout that only ends a hanging test."""
@@ -165,3 +166,26 @@ async def test_dial_of_a_cancelled_request_serves_a_later_request() -> None:
         for _ in range(10):
             assert await post(client, member.url) == "ok"
         assert len(member.connections) == member.requests
+
+
+def test_connection_that_is_closed_before_its_first_request_means_unreachable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Unlike asyncio's own loop, uvloop raises RuntimeError for a write to a closed transport."""
+    real_open = HttpClient.open
+
+    async def open_and_lose(client: HttpClient, url: str) -> HttpConnection:
+        connection = await real_open(client, url)
+        assert connection.transport is not None
+        connection.transport.abort()
+        await asyncio.wait([connection.response])
+        return connection
+
+    async def request() -> None:
+        async with member_and_client(RESPONSE) as (member, client):
+            with pytest.raises(PeerUnreachable, match="closed"):
+                await post(client, member.url)
+
+    monkeypatch.setattr(HttpClient, "open", open_and_lose)
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(request())
