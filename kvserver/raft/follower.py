@@ -48,8 +48,7 @@ def handle_append(raft: Raft, message: Message) -> None:
             return  # Malformed. The WAL would refuse such entries at the next start.
         term = entry.term
     if message.index < log.committed:
-        if index <= log.committed and term > (log.term(log.committed) or term):
-            raise _diverged(index)
+        _check_committed(raft, index, term)
         _acknowledge(raft, message.from_, log.committed)
     elif log.storage.term(message.index) == message.log_term:
         last_new = log.merge(message.index, entries)
@@ -68,6 +67,13 @@ def handle_append(raft: Raft, message: Message) -> None:
         raise _diverged(message.index)
     else:
         _reject(raft, message)
+
+
+def _check_committed(raft: Raft, index: int, term: int) -> None:
+    """Stop if the leader's entry at `index` is of a later term than this member's committed one."""
+    log = raft.log
+    if index <= log.committed and term > (log.term(index) or log.term(log.committed) or term):
+        raise _diverged(index)
 
 
 def _diverged(index: int) -> Exception:
@@ -121,6 +127,8 @@ def handle_heartbeat(raft: Raft, message: Message) -> None:
 
 def handle_snapshot(raft: Raft, message: Message) -> None:
     _record_leader_contact(raft, message)
+    for start in message.entries:
+        _check_committed(raft, start.index, start.term)
     snapshot = message.snapshot
     if snapshot is not None and _restore(raft, snapshot):
         _acknowledge(raft, message.from_, raft.log.last_index)

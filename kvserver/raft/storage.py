@@ -12,13 +12,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from kvserver.raft.errors import check, violation
-from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
+from kvserver.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
+
+TERM_STARTS_MAX = 1000
 
 
 class MemoryStorage:
     """The state a RawNode starts from, and the entries it reads while it runs."""
 
-    __slots__ = ("conf_state", "entries", "hard_state", "offset", "offset_term", "snapshot")
+    __slots__ = (
+        "conf_state", "entries", "hard_state", "offset", "offset_term", "snapshot", "term_starts",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -36,6 +40,8 @@ class MemoryStorage:
         self.conf_state = self.snapshot.conf_state if conf_state is None else conf_state
         self.offset = self.snapshot.index
         self.offset_term = self.snapshot.term
+        self.term_starts: tuple[Entry, ...] = ()
+        """The first entry of each term that this object has compacted, without data."""
         self.entries: list[Entry] = list(entries)
         for position, entry in enumerate(self.entries, self.offset + 1):
             check(entry.index == position, "entry %d found where %d belongs", entry.index, position)
@@ -98,8 +104,15 @@ class MemoryStorage:
         check(index <= self.snapshot.index, "compact %d, snapshot %d", index, self.snapshot.index)
         term = self.term(index)
         check(term is not None, "compact %d, last entry %d", index, self.last_index)
+        for entry in self.entries:
+            if self.offset_term == term:
+                break
+            if entry.term != self.offset_term:
+                start = Entry(entry.index, entry.term, EntryType.NORMAL, b"")
+                self.term_starts = (*self.term_starts, start)[-TERM_STARTS_MAX:]
+                self.offset_term = entry.term
         del self.entries[: index - self.offset]
-        self.offset, self.offset_term = index, term or 0
+        self.offset = index
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace all entries with a snapshot."""

@@ -449,6 +449,20 @@ class TestNetwork:
         with pytest.raises(InvariantViolation, match="diverged"):
             member.step(Message(sent.type, 1, 2, sent.term, sent.log_term, sent.index))
 
+    def test_snapshot_replaces_only_uncommitted_entries_that_the_leader_lacks(self) -> None:
+        leader, behind, intact = leader_of_three(), _following(), _following()
+        leader.storage.create_snapshot(2, ConfState((1, 2, 3)))
+        leader.storage.compact(2)
+        leader.step(Message(MessageType.HEARTBEAT_RESPONSE, 1, 3, 2))
+        (sent,) = leader.ready().messages_now
+        sent = sent._replace(to=1, from_=2, snapshot=Snapshot(9, 2, ConfState((1, 2, 3))))
+        behind.step(append(normal(2, 1), commit=1))
+        behind.step(sent)
+        assert behind.ready().snapshot == sent.snapshot
+        intact.step(append(normal(2, 1), commit=2))
+        with pytest.raises(InvariantViolation, match="diverged"):
+            intact.step(sent)
+
     def test_heartbeat_with_a_commit_index_beyond_the_log_is_fatal(self) -> None:
         """Such a commit index means that this member has lost acknowledged entries
         (spec/raft.md §4)."""
