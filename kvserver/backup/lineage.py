@@ -110,7 +110,7 @@ def find_place(client: Client, catalog: Catalog, sample: Sample) -> Place:
             return new_history("an object that its last changes need is missing")
         return Place(period.history, last if last.origin else None)
 
-    if is_readable and _has_equal_hash(client, period):
+    if is_readable and has_equal_hash(client, period):
         return continued()
     with source.download(client, "", 0, sample.revision, threading.Event()) as (snapshot, file):
         if is_readable and snapshot.compact_revision > revision:
@@ -153,7 +153,8 @@ def check_restored(
         )
 
 
-def _has_equal_hash(client: Client, period: Period) -> bool:
+def has_equal_hash(client: Client, period: Period) -> bool:
+    """Whether HashKV proves that the cluster has had the period's newest state."""
     with suppress(Damaged, CallFailed):
         moment = period.at_revision(period.last_revision)
         found = client.with_options(timeout_seconds=HASH_SECONDS).hash_kv(moment.revision)

@@ -331,12 +331,13 @@ class SeriesWriter:
             self._progress.sampled = clock.monotonic()
         return sample.revision
 
-    def _follow_members(self) -> None:
+    def _follow_members(self, period: Period | None = None) -> None:
         """A member may be removed because its data is wrong, and may have sent the snapshot. The
-        series then ends, so that the backup is compared with the cluster."""
+        series then ends, unless the hash of its `period` is the cluster's."""
         self._addresses = lineage.addresses_of(self._client)
         member_ids = {member.ID for member in self._client.list_members().members}
-        if self._member_ids - member_ids:
+        removed = self._member_ids - member_ids
+        if removed and not (period and lineage.has_equal_hash(self._client, period)):
             self._recording.end("a member was removed")
         self._member_ids = member_ids
 
@@ -423,10 +424,10 @@ class SeriesWriter:
 
     def _snapshot_if_due(self) -> float:
         """Store a snapshot unless a recent one leads to the present. Return the seconds to wait."""
-        with suppress(CallFailed):
-            self._follow_members()
         series = read_catalog(self._target).series
         period = period_up_to(self._target, series, self._origin.series)
+        with suppress(CallFailed):
+            self._follow_members(period)
         if self._has_snapshot and period is None:
             self._interruptions += 1  # the target was emptied, so the users are recorded again
         self._has_snapshot = period is not None and self._is_restorable(period)

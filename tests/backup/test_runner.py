@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+import threading
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -24,6 +25,7 @@ from kvserver.backup import (
     apply_retention,
     find_problems,
     format,
+    lineage,
     open_target,
     read_catalog,
     read_keys,
@@ -951,13 +953,28 @@ def test_corrupt_alarm_pauses_backups_until_it_is_disarmed(client: Client, targe
     assert_equal(client, read_catalog(target).find())
 
 
-def test_removal_of_a_member_compares_the_backup_again(client: Client, target, monkeypatch) -> None:
+@pytest.mark.parametrize("differs", [False, True])
+def test_backup_is_compared_after_the_removal_of_a_member_while_it_records(
+    client: Client, target, monkeypatch, differs: bool
+) -> None:
+    def slow_hash(*arguments) -> int:
+        if not compared.is_set():
+            revision = client.put("during", "1").header.revision
+            first._recording.wait_for(revision, SECONDS_MAX)
+            recorded.append(first._recording.received == revision)
+            compared.set()
+        return hash_kv(*arguments) + differs
+
+    hash_kv, compared, recorded = lineage.hash_kv, threading.Event(), []
     monkeypatch.setattr(series_writer, "CHECK_SECONDS", 0.1)
+    monkeypatch.setattr(lineage, "hash_kv", slow_hash)
     learner = client.add_member(["http://127.0.0.1:1"], is_learner=True).member
+    client.put("before", "1")
     with backing_up(client, target) as runner:
         first = runner._writer
         client.remove_member(learner.ID)
-        wait_until(lambda: runner._writer is not first, SECONDS_MAX, "another series begins")
+        wait_until(lambda: compared.is_set() and len(first._member_ids) == 1, SECONDS_MAX, "a hash")
+        assert (recorded, first._recording.ended.is_set()) == ([True], differs)
         wait_restorable(runner)
     assert runner.progress.gaps == 0
 
