@@ -319,11 +319,10 @@ def test_watch_resumes_within_the_second_of_two_fragmented_revisions(monkeypatch
     monkeypatch.setattr("kvserver.client.resumable_watch.WatchStream", opened)
     monkeypatch.setattr(Transport, "reachable", AsyncMock())
     received = b""
-    for update in ResumableWatch(Client().transport, rpc_pb2.WatchCreateRequest(), start=2):
-        if isinstance(update, Events):
-            received += b"".join(event.kv.key for event in update.events)
-        if received.endswith(b"g"):
-            break
+    with pytest.raises(ValueError, match="no more"):  # so the thread doesn't outlive the patches
+        for update in ResumableWatch(Client().transport, rpc_pb2.WatchCreateRequest(), start=2):
+            if isinstance(update, Events):
+                received += b"".join(event.kv.key for event in update.events)
     assert received == b"abcdefg"
 
 

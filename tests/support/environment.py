@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 import pytest
 
 KEPT = re.compile(
-    "PATH|HOME|USER|LOGNAME|TMPDIR|XDG_CACHE_HOME|LD_LIBRARY_PATH|TERM|PYTEST_.*"
+    "PATH|HOME|USER|LOGNAME|TMPDIR|XDG_CACHE_HOME|LD_LIBRARY_PATH|TERM|BUILD_NUMBER|PYTEST_.*"
     # for the tests that compile or install something
     "|CC|PIP_.*|UV_.*|GO(PROXY|SUMDB|PATH|CACHE|MODCACHE)|SSL_CERT_(FILE|DIR)"
     # options of the tests: docs/explanations/testing.md
