@@ -5,7 +5,7 @@ applied), the buffer *being flushed* (frozen, written by the flush thread) and L
 that order, so the event loop never waits for a disk.
 
     api.py           the interface: `Backend`, its jobs and values
-    lmdb.py          `LmdbBackend`; environment.py opens its file
+    lmdb.py          `LmdbBackend`; environment.py opens its file, and file_lock.py locks it
     tables.py        the tables of the file
     write_buffer.py  changes since the last flush
     flush.py         writes one buffer in one transaction

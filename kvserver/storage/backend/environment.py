@@ -68,7 +68,6 @@ class Environment:
             stack.callback(self.lmdb.close)
             self._lock = stack.enter_context(write_lock(path))
             weakref.finalize(self.lmdb, self._lock.close)  # a failed start doesn't call `close`
-            self.lmdb.reader_check()  # frees the pages that a killed process was reading
             self._open_tables()
             stack.pop_all()
         if is_new:
