@@ -78,16 +78,16 @@ def _make_room(target: Target, keep: int) -> None:
 
 
 def verified_status(target: Target, name: str) -> Any:
-    """Return the status of a new snapshot. A damaged one is deleted, so that it doesn't displace a
-    good one."""
+    """Return the status of a new snapshot. One that fails its check is deleted, so that it doesn't
+    displace a good one."""
     if (status := _status(target, name)) is None:
         target.delete(name)
-        raise BackupError(f"the stored {name} is damaged")
+        raise BackupError(f"the stored {name} failed its check, and was deleted")
     return status
 
 
 def _status(target: Target, name: str) -> Any:
-    """Read a stored snapshot back and return its status; None if it is damaged."""
+    """Read a stored snapshot back and return its status; None if its check fails."""
     kvutl = [sys.executable, "-P", "-m", "kvserver.tools.kvutl", "snapshot"]
     with tempfile.NamedTemporaryFile() as file:
         target.read(name, file.file)  # type: ignore[arg-type]

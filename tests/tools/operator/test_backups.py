@@ -338,7 +338,7 @@ def test_backup_keeps_earlier_files_unless_a_verified_one_replaces_them(tmp_path
 
         damaged = tmp_path / "d" / (name := save_snapshot(client, target).name)
         damaged.write_bytes(damaged.read_bytes()[:-1])
-        with pytest.raises(BackupError, match="is damaged"):
+        with pytest.raises(BackupError, match="failed its check"):
             transfer.verified_status(target, name)
         assert run(keep=2) == (0, [1, 2])
         client.put("k", "")
