@@ -248,6 +248,8 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         from grpc.experimental.gevent import init_gevent
 
         init_gevent()  # without it, a call stops all greenlets
+    # TLS has no absolute names (RFC 6066 §3), and etcd rejects them.
+    name = (config.tls_server_name or endpoint.host).removesuffix(".")
     options = (
         *OPTIONS,
         # Despite its name, this is the time for connecting, including the TLS handshake.
@@ -257,7 +259,7 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         ("grpc.keepalive_time_ms", round(config.keepalive_seconds * 1000)),
         ("grpc.keepalive_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
         ("grpc.http2.ping_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
-        *([("grpc.ssl_target_name_override", name)] if (name := config.tls_server_name) else []),
+        *([("grpc.ssl_target_name_override", name)] if name != endpoint.host else []),
     )
     # Tracing libraries replace these functions. Their interceptors make `future` block, and return
     # streams that can't be cancelled.

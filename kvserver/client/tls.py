@@ -49,6 +49,7 @@ def connect_tls(
 ) -> ssl.SSLSocket:
     """Connect and complete the handshake. Raises `OSError`. The socket is wrapped before it
     connects, because `wrap_socket` doesn't close one that the server has already reset."""
+    server_name = server_name and server_name.removesuffix(".")
     addresses = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
     while True:
         family, _, _, _, address = addresses.pop(0)

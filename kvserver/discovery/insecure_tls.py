@@ -11,6 +11,7 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from kvserver.client import Endpoint
+from kvserver.client.tls import connect_tls
 from kvserver.errors import FatalError
 
 
@@ -20,15 +21,18 @@ def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple
     certificates = ""
     fitting: Counter[str | None] = Counter({None: 0})
     failure: Exception | None = None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     for endpoint in endpoints:
         try:
-            pem = ssl.get_server_certificate((endpoint.host, endpoint.port), timeout=seconds)
+            with connect_tls(context, endpoint, endpoint.host, seconds) as tls:
+                pem = ssl.DER_cert_to_PEM_cert(tls.getpeercert(binary_form=True) or b"")
         except OSError as error:
             failure = error
             continue
         certificates += pem
         fitting.update(names := _names(pem))
-        fitting[None] += endpoint.host in names
+        fitting[None] += endpoint.host.removesuffix(".") in names
     if not certificates:
         raise FatalError(f"discovery failed: no endpoint shows a certificate: {failure}")
     return certificates.encode(), fitting.most_common(1)[0][0]

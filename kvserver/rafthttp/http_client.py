@@ -287,7 +287,8 @@ class HttpClient:
         return self._tls.context() if self._tls is not None else client_context()
 
     def _server_name(self, host: str) -> str:
-        return (self._tls.server_name if self._tls is not None else "") or host
+        name = (self._tls.server_name if self._tls is not None else "") or host
+        return name.removesuffix(".")  # TLS has no absolute names (RFC 6066 §3)
 
     def _is_allowed(self, transport: asyncio.Transport) -> bool:
         return self._tls is None or self._tls.is_allowed(transport.get_extra_info("ssl_object"))

@@ -216,3 +216,10 @@ def test_connection_that_is_reset_before_the_handshake_is_closed(monkeypatch, sc
         Client(f"{scheme}://127.0.0.1:{listener.getsockname()[1]}") as client,
     ):
         assert tls_problem(client.config, client.config.endpoints[0]) is None
+
+
+def test_absolute_server_name_matches_the_certificate(tls_server: TlsServer) -> None:
+    options = tls_server.options | {"server_name": "db.internal."}
+    with Client(tls_server.address, **options) as etcd:
+        assert etcd.get("k") is None
+        assert tls_problem(etcd.config, etcd.config.endpoints[0]) is None

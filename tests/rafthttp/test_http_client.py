@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
+import ssl
 import threading
 import weakref
 from contextlib import suppress
@@ -123,3 +124,15 @@ async def test_address_that_drops_packets_delays_only_the_first_dial(
                 async with asyncio.timeout(30):
                     (await client.open(f"http://both:{port}")).close()
                 client.dial_seconds_max = 60.0
+
+
+async def test_absolute_host_name_is_sent_without_its_dot(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, context, names = asyncio.get_running_loop(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), []
+    context.sni_callback = lambda _, name, __: names.append(name)
+    async with await loop.create_server(asyncio.Protocol, "127.0.0.1", 0, ssl=context) as server:
+        port = server.sockets[0].getsockname()[1]
+        rows = {"db.internal.": address_rows("127.0.0.1", port=port)}
+        monkeypatch.setattr(socket, "getaddrinfo", lambda name, *_, **__: rows[name])
+        with pytest.raises(PeerUnreachable):  # the server has no certificate
+            await HttpClient(loop, dial_seconds_max=10.0).open(f"https://db.internal.:{port}")
+    assert names == ["db.internal"]
