@@ -47,6 +47,8 @@ class Bucket:
         self.url = url
         config: Any = dict(options)
         client: Any = dict(TIMEOUTS)
+        if url.startswith("s3:"):
+            config["disable_bulk_delete"] = True  # some servers, such as Google's, lack it
         endpoint = config.get("endpoint")
         if endpoint is None and url.startswith("s3:"):
             endpoint = next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), None)
@@ -145,6 +147,8 @@ def _reason(error: Exception) -> str:
         return f"the server answers {status[1]}"
     if re.search(r"169\.254\.169\.254|metadata\.google\.internal", text):
         return "no credentials were found"
+    if "Unable to open service account file" in text:  # the "path" may be the key itself
+        return "the service account must be the path of a readable key file"
     if "CaUsedAsEndEntity" in text:
         return "its certificate is marked as a CA: give the server one with CA:FALSE"
     if "UnknownIssuer" in text:

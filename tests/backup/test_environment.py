@@ -60,6 +60,10 @@ class SlowStore(BaseHTTPRequestHandler):
         self.send_header("ETag", "x")
         self.end_headers()
 
+    def do_DELETE(self) -> None:
+        self.send_response(204)
+        self.end_headers()
+
     def log_message(self, *_: object) -> None:
         pass
 
@@ -219,3 +223,14 @@ def test_endpoint_that_a_variable_would_override_is_refused(monkeypatch) -> None
     monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:1")
     with pytest.raises(TargetError, match="AWS_ENDPOINT_URL_S3 names another server"):
         open_target("s3://bucket?endpoint=http://127.0.0.1:2")
+
+
+def test_delete_works_in_a_store_without_bulk_deletion(store: Target) -> None:
+    store.delete("name")
+
+
+def test_google_key_in_place_of_its_path_is_not_printed(monkeypatch) -> None:
+    monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT", '{"private_key": "secret"}')
+    with pytest.raises(TargetError, match="key file") as refusal:
+        open_target("gs://bucket")
+    assert "secret" not in str(refusal.value)
