@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 import yaml
 
 from kvserver.kubernetes.errors import ObjectError, limited_nesting
-from kvserver.kubernetes.json_text import Json, compact, valid_text
+from kvserver.kubernetes.json_text import Json, compact, parse, valid_text
 from kvserver.platform.yaml_values import YamlLoader
 
 VALUES_MAX: Final = 2_000_000
@@ -39,6 +41,24 @@ _Dumper.add_representer(str, _text)
 _Dumper.add_multi_representer(dict, yaml.SafeDumper.represent_dict)
 
 
+class _Loader(YamlLoader):
+    """A YAML reader for which `=`, `<<`, `22:22` and `1e999` are strings, as for kubectl."""
+
+
+def _number(loader: _Loader, node: yaml.ScalarNode) -> object:
+    text = str(loader.construct_scalar(node))
+    if ":" in text or re.fullmatch(r"[-+]?0[bx]_+", text):
+        return text
+    number = YamlLoader.yaml_constructors[node.tag](loader, node)
+    return text if abs(number) == math.inf and text[-1].isdigit() else number
+
+
+_Loader.add_constructor("tag:yaml.org,2002:int", _number)
+_Loader.add_constructor("tag:yaml.org,2002:float", _number)
+_Loader.add_constructor("tag:yaml.org,2002:value", _Loader.construct_yaml_str)
+_Loader.add_constructor("tag:yaml.org,2002:merge", _Loader.construct_yaml_str)
+
+
 @limited_nesting()
 def to_yaml(value: Json) -> str:
     text: str = yaml.dump(value, Dumper=_Dumper, allow_unicode=True, width=2**31)
@@ -47,9 +67,11 @@ def to_yaml(value: Json) -> str:
 
 @limited_nesting()
 def from_yaml(text: str) -> Json:
-    """Parse YAML into a JSON value. Raises ObjectError."""
+    """Parse YAML or JSON into a JSON value. Raises ObjectError."""
+    with suppress(ObjectError):  # PyYAML misreads JSON's tabs, surrogate pairs and U+0085
+        return _as_json(parse(text), iter(range(VALUES_MAX)))
     try:
-        value = yaml.load(text, YamlLoader)
+        value = yaml.load(text, _Loader)
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         where = f", line {mark.line + 1}" if mark is not None else ""

@@ -66,3 +66,12 @@ def test_protobuf_map_value_with_the_wrong_wire_type_is_rejected() -> None:
     value = write_field(1, BYTES, b"\n\2v1\x12\tConfigMap") + write_field(2, BYTES, config_map)
     with pytest.raises(ObjectError, match="data: field 2 has the wire type 0"):
         decode(MAGIC + value)
+
+
+@pytest.mark.parametrize("text", ["=", "<<", "22:22", "1:20.5", "1234e567", "0x_"])
+def test_plain_scalar_that_is_a_string_for_kubectl_stays_one(text: str) -> None:
+    assert from_yaml(f"a: {text}\n<<: {{b: 0644, c: 1e3}}") == {"a": text, "b": 420, "c": 1000}
+
+
+def test_json_is_not_read_by_the_rules_of_yaml() -> None:
+    assert from_yaml('{\n\t"a": "\\ud83d\\ude00\x85\x7f"}') == {"a": "\U0001f600\x85\x7f"}
