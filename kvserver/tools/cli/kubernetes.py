@@ -15,7 +15,7 @@ import click
 
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.json_text import Json, compact, pretty
-from kvserver.kubernetes.objects import decode, embedded, encode, type_of
+from kvserver.kubernetes.objects import MAGIC, decode, embedded, encode, type_of
 from kvserver.kubernetes.resources import DEFINITIONS, ETCD_PREFIX, find_resource, object_key
 from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
 from kvserver.proto import kv_pb2
@@ -92,7 +92,9 @@ def get_objects(
     if "/" in word:
         word, _, name = word.partition("/")
         names.insert(0, name)
-    prefix = "/" + etcd_prefix.strip("/")
+    if "" in names:
+        bad_arguments("a name can't be empty")
+    prefix = ("/" + etcd_prefix.lstrip("/")).rstrip("/")
 
     def definitions() -> Iterator[Json]:
         for kv in read(f"{prefix}/{DEFINITIONS}/".encode(), is_prefix=True):
@@ -247,9 +249,13 @@ def _input(path: str | None) -> bytes:
 
 def _embedded(data: bytes) -> bytes:
     try:
-        return embedded(data)
+        value = embedded(data)
     except ObjectError as error:
         raise CommandFailed(f"the object is cut off: {error}", EXIT_BAD_INPUT) from None
+    rest = b"\n" + data.replace(value, b"", 1)
+    if MAGIC in rest or b'\n{"' in rest:
+        raise CommandFailed("the input has several objects; use `kubernetes get`", EXIT_BAD_INPUT)
+    return value
 
 
 def _shortened(content: dict[str, Json], is_meta_only: bool) -> dict[str, Json]:

@@ -52,6 +52,7 @@ OBJECTS = [
     ("/registry/minions/worker", NODE),
     ("/registry/apiextensions.k8s.io/customresourcedefinitions/crontabs.example.com", CRON_TABS),
     ("/registry/example.com/crontabs/default/nightly", CRON_TAB),
+    ("/minions/worker", NODE),
 ]
 
 Get = Callable[..., Result]
@@ -189,3 +190,17 @@ def test_revision_that_a_file_lacks_is_refused(sources: dict[str, Get], command:
     assert "compacted" in sources["snapshot"](*command.split(), "--revision=1").err
     assert "future" in sources["snapshot"](*command.split(), "--revision=100").err
     assert "negative" in sources["snapshot"](*command.split(), "--revision=-1").err
+
+
+def test_kubernetes_get_accepts_the_root_as_the_prefix(get: Callable[..., str]) -> None:
+    assert get("no", "-o", "name", "--etcd-prefix=/") == "nodes/worker\n"
+
+
+def test_kubernetes_get_refuses_an_empty_name(sources: dict[str, Get]) -> None:
+    assert "empty" in sources["cluster"]("get", "pods", "", "-o", "json").err
+
+
+@pytest.mark.parametrize("objects", [(NODE, NODE), (NODE, CRON_TAB), (CRON_TAB, NODE)])
+def test_kubernetes_decode_refuses_several_objects(objects: tuple[Json, Json]) -> None:
+    printed = b"".join(b"/k\n" + encode(content) + b"\n" for content in objects)
+    assert "several objects" in call("kubernetes", "decode", stdin=printed).err
