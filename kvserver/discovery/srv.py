@@ -37,12 +37,27 @@ class SystemDns:
 
     def __call__(self, name: str) -> list[SrvRecord]:
         try:
-            resolver = self._resolver or dns.resolver.Resolver()
-            answer = resolver.resolve(name, "SRV", lifetime=LOOKUP_SECONDS_MAX)
+            answer = _search(self._resolver or dns.resolver.Resolver(), name)
         except dns.exception.DNSException as error:
             raise LookupError(f"lookup {name}: {error}") from None
         rows: list[Any] = sorted(answer, key=lambda row: (row.priority, -row.weight))
         return [SrvRecord(row.target.to_text(omit_final_dot=True), row.port) for row in rows]
+
+
+def _search(resolver: dns.resolver.Resolver, name: str) -> dns.resolver.Answer:
+    """Look up a name with the search domains, in Go's order. dnspython's search would end at a
+    domain that has a wildcard record or a failing server."""
+    names = [] if name.endswith(".") else [f"{name}.{domain}" for domain in resolver.search]
+    names.insert(0 if name.count(".") >= (resolver.ndots or 1) else len(names), name)
+    failures: dict[str, Exception] = {}
+    for candidate in names:
+        try:
+            return resolver.resolve(candidate, "SRV", lifetime=LOOKUP_SECONDS_MAX)
+        except dns.exception.Timeout:
+            raise
+        except dns.exception.DNSException as error:
+            failures[candidate] = error
+    raise failures[name]
 
 
 def client_endpoints(
@@ -59,7 +74,9 @@ def client_endpoints(
             reason = str(failure.args[0])
             continue
         for record in records:
-            url = f"{scheme}://{record.target}:{record.port}"
+            # Without the dot, a search domain could lead to another host. An IP address has none.
+            dot = "" if record.target.replace(".", "").isdecimal() else "."
+            url = f"{scheme}://{record.target.rstrip('.')}{dot}:{record.port}"
             if scheme == "http" and not accepts_http:
                 warn(f'ignoring discovered insecure endpoint "{url}"')
             else:

@@ -6,12 +6,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import dns.name
 import pytest
 
 from kvserver.app.listeners import Listeners
 from kvserver.config import Config
 from kvserver.discovery import discover
-from kvserver.discovery.srv import SystemDns
+from kvserver.discovery.srv import SystemDns, client_endpoints
 from kvserver.errors import FatalError
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
@@ -128,3 +129,14 @@ def test_peer_certificates_must_match_the_srv_domain_unless_a_trusted_ca_is_conf
     for more, name in (({}, "example.com"), ({"peer_trusted_ca_file": str(ca)}, "")):
         flags = config(tmp_path, discovery_srv="example.com", **pair, **more)
         assert Listeners(flags, SystemClock(), Logger((Lines(),))).peer_client.server_name == name
+
+
+@pytest.mark.parametrize("ndots", [1, 5])
+@pytest.mark.parametrize("domain", ["db", "db.example.com", "db.example.com."])
+def test_search_domains_apply_to_the_domain_but_not_to_targets(domain: str, ndots: int) -> None:
+    with DnsServer({"_etcd-client._tcp.db.example.com": ["1 0 1 a.example.com."]}) as server:
+        resolver = server.resolver
+        resolver.ndots = ndots
+        resolver.search = [dns.name.from_text(name) for name in ("example.org", "example.com")]
+        found = client_endpoints(domain, "", SystemDns(resolver), accepts_http=True, warn=print)
+    assert found == ["http://a.example.com.:1"]
