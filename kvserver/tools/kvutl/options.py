@@ -20,7 +20,7 @@ OPTIONS = (
         ["--timeout"],
         type=DURATION,
         default=10.0,
-        help="how long to wait for a running member to stop (default 10s; 0: no limit)",
+        help="how long defrag and migrate wait for a member to stop (default 10s; 0: no limit)",
     ),
 )
 
