@@ -46,7 +46,7 @@ class Identity(NamedTuple):
         return headers
 
     def response_headers(self) -> dict[str, str]:
-        """Return the headers of a stream response. etcd rejects a stream without the version."""
+        """Return the headers of a stream or a rejection. etcd ignores both without the version."""
         return {
             "X-Etcd-Cluster-ID": format_id(self.cluster_id),
             "X-Server-Version": SERVER_VERSION,

@@ -45,10 +45,7 @@ class RaftHttp:
             if path.startswith(STREAM_ROOT):
                 return self._stream(request)
         except PeerRequestRejected as refusal:
-            headers = {
-                **TEXT_HEADERS,
-                "X-Etcd-Cluster-ID": format_id(self._network.identity.cluster_id),
-            }
+            headers = {**TEXT_HEADERS, **self._network.identity.response_headers()}
             if refusal.status == 405:
                 headers["Allow"] = "GET" if path.startswith(STREAM_ROOT) else "POST"
             return HttpResponse(refusal.status, headers, f"{refusal.text}\n".encode())

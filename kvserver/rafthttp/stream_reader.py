@@ -92,7 +92,9 @@ class PeerStreamReader:
             connection.send(request_head(url, "GET", path, headers))
             await self._wait_for_end(connection)
             response = await connection.response
-            if response.status == 410:
+            # A proxy or an unrelated server may respond at the address of a dead peer.
+            cluster_id = response.headers.get("x-etcd-cluster-id")
+            if response.status == 410 and cluster_id == format_id(self._identity.cluster_id):
                 raise MemberRemoved("the member has been permanently removed from the cluster")
             if response.status != 200:
                 raise StreamRejected(f"{response.status} {response.text}")

@@ -199,6 +199,7 @@ async def test_newly_added_member_can_open_raft_streams(port: Port) -> None:
             second_headers(identity, port),
         )
         assert (gone.status, gone.body) == (410, b"removed member\n"), "case 14"
+        assert "x-server-version" in gone.headers, "without it, etcd ignores the status"
         message = Message(MessageType.HEARTBEAT, to=port.member_id, from_=number, term=9)
         response = await port.client.request(
             port.url, "POST", "/raft", identity.request_headers(), encode_message(message)
