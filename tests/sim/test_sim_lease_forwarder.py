@@ -10,6 +10,7 @@ import pytest
 
 from kvserver import errors
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.rafthttp.http_client import PeerResponse
 from kvserver.rpc.peers.lease_forwarder import LeaseForwarder
 from tests.support.sim.machine import Process
 from tests.support.sim.scripted import Scripted
@@ -114,3 +115,18 @@ def test_clients_that_give_up_do_not_abort_requests_to_the_leader(
         task.cancel()
     scripted.until(last.done)
     assert statuses == [200, 200], "only the request with the slot and the last one are sent"
+
+
+def test_status_404_from_a_proxy_does_not_end_a_lease(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def no_route(*arguments, **options):
+        return PeerResponse(404, {}, b"404 page not found\n")
+
+    follower = scripted.followers[0]
+    with monkeypatch.context() as patch:
+        patch.setattr(follower.network.client, "request", no_route)
+        renewals = renew_many(follower)
+        scripted.run(0.5)
+    scripted.until(lambda: all(task.done() for task in renewals))
+    assert {task.result() for task in renewals} == {60}

@@ -138,7 +138,7 @@ class LeaseForwarder:
     async def _request_from(
         self, member_id: int, path: str, body: bytes, may_be_slow: bool
     ) -> PeerResponse:
-        """POST a lease request to a member, and retry until the HTTP status is 200 or 404."""
+        """POST a lease request to a member, and retry until it responds as the leader."""
         client = self._network.client
         while True:
             known = self._member.membership.get(member_id)
@@ -149,7 +149,8 @@ class LeaseForwarder:
                     )
                 except KeydeckError:
                     continue
-                if answer.status in (200, 404):
+                # A proxy in front of a dead leader may respond with 404 too.
+                if answer.status == 200 or (answer.status, answer.text) == (404, "lease not found"):
                     self._answered_at = self._member.loop.time()
                     return answer
             await asyncio.sleep(LEADER_ASK_SECONDS)
