@@ -124,7 +124,8 @@ def test_simulated_power_loss_exposes_acknowledged_writes_that_were_not_synced(
         result = Rounds(cluster, seed=1).run([at(0.2, PowerLoss("all"), 0.3)], 0)
     found = "\n".join(result.violations)
     # Whether the members start depends on how far the database was ahead of the log.
-    assert "acknowledged puts were lost" in found or "but the log ends at" in found, found
+    losses = "acknowledged puts were lost", "write is not in the log", "but the log ends at"
+    assert any(loss in found for loss in losses), found
 
 
 def recorded_call(
