@@ -17,6 +17,7 @@ from kvserver.storage.backend.checksums import (
     Totals,
     number_of,
 )
+from kvserver.storage.backend.file_lock import read_lock
 from kvserver.storage.backend.pages import Pages, Tree, read_meta
 from kvserver.storage.backend.tables import KEY, TABLES
 
@@ -109,8 +110,8 @@ def scan_table(path: str, table: str) -> Iterator[Pair | None]:
 
 def read_intact_rows(path: str) -> IntactRows | None:
     """Read the newer of the file's two transactions whose totals are intact. Return None if there
-    is none. Raises `OSError` if the file can't be opened."""
-    with open(path, "rb", buffering=0) as file:
+    is none. Raises `OSError` if the file can't be opened, and `FatalError` if it is in use."""
+    with read_lock(path) as file:
         metas = [meta for number in (0, 1) if (meta := read_meta(file.fileno(), number))]
         for meta in sorted(metas, reverse=True):
             pages = Pages(file.fileno(), meta, skips_damage=True)

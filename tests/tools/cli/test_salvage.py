@@ -20,6 +20,7 @@ from kvserver.errors import FatalError
 from kvserver.observability.logs import NULL_LOGGER
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.backend.check import check_file
+from kvserver.storage.backend.file_lock import write_lock
 from kvserver.storage.datadir import DataDir, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import MemberRecord, write_record
@@ -251,6 +252,18 @@ def test_check_of_a_running_etcd_reports_no_damage(
         assert kvutl(["check", str(data)]) == 1
     printed = capsys.readouterr()
     assert "✗" not in printed.out and "in use by a running member" in printed.err
+
+
+def test_salvage_of_a_locked_database_is_refused(
+    originals: Path, tmp_path: Path, capsys: Capture
+) -> None:
+    """On a read-only mount, only this lock shows that the member is running."""
+    data, output = tmp_path / "data", tmp_path / "new"
+    copy_directory(originals / "whole", data)
+    with write_lock(str(data / DATABASE)):
+        assert kvutl(["salvage", str(data), f"--output={output}"]) == 1
+    assert "in use by a running member" in capsys.readouterr().err
+    assert not output.exists()
 
 
 async def test_salvage_needs_the_wal_directory_of_the_last_run(
