@@ -49,9 +49,10 @@ FLUSH_INTERVAL_SECONDS: Final = 0.1
 FLUSH_RECORDS_MAX: Final = 10_000
 FLUSH_BYTES_MAX: Final = 16 * 1024 * 1024
 """Size of buffered changes at which a flush to LMDB starts without waiting for its interval."""
-UNFLUSHED_BYTES_MAX: Final = 256 * 1024 * 1024
+UNFLUSHED_BYTES_MAX: Final = 64 * 1024 * 1024
 """New proposals wait while this many bytes of applied changes aren't flushed to LMDB. This bounds
-memory use when the disk is slow."""
+memory use when the disk is slow. It also bounds the wait, which lasts a whole flush: LMDB searches
+its list of free pages for each large value, which is slow in a fragmented file."""
 UNWRITTEN_BYTES_MAX: Final = 64 * 1024 * 1024
 """A follower takes no entries while this many bytes wait for the WAL, or `UNFLUSHED_BYTES_MAX` for
 LMDB."""
