@@ -14,6 +14,7 @@ from kvserver.client import Client
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import FAILOVER_CODES, CallFailed, is_token_expired
 from kvserver.client.stubs import MethodSelector
+from kvserver.client.transport import Metadata
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code
 
@@ -53,7 +54,8 @@ def fan_out(
     others_seconds: float | None = None,
 ) -> list[EndpointResult]:
     """Send a request to several members at once, and return their results in order. With
-    `others_seconds`, calls that still run that long after the first result are cancelled."""
+    `others_seconds`, calls that still run that long after the first result are cancelled. A member
+    that rejects the auth token hasn't executed the request, and gets it again with a new token."""
     transport = client.transport
     try:
         metadata = transport.metadata()
@@ -61,17 +63,26 @@ def fan_out(
         if error.code not in FAILOVER_CODES:
             return [EndpointResult(endpoint, None, error, 0.0) for endpoint in endpoints]
         metadata = ()  # no token: each member returns its own error
-    pending = []
-    for endpoint in endpoints:
-        timer = Timer()
-        call = transport.start_call(endpoint, select_method, request, seconds, metadata)
-        call.add_done_callback(timer.stop)
-        pending.append((endpoint, call, timer))
-    if others_seconds is not None:
-        _cancel_slow([call for _, call, _ in pending], seconds, others_seconds)
-    results = [_collect(endpoint, call, timer) for endpoint, call, timer in pending]
-    if any(result.failure and is_token_expired(result.failure) for result in results):
+
+    def send(targets: Iterable[Endpoint], metadata: Metadata) -> list[EndpointResult]:
+        pending = []
+        for endpoint in targets:
+            timer = Timer()
+            call = transport.start_call(endpoint, select_method, request, seconds, metadata)
+            call.add_done_callback(timer.stop)
+            pending.append((endpoint, call, timer))
+        if others_seconds is not None:
+            _cancel_slow([call for _, call, _ in pending], seconds, others_seconds)
+        return [_collect(endpoint, call, timer) for endpoint, call, timer in pending]
+
+    results = send(endpoints, metadata)
+    rejected = [one.endpoint for one in results if one.failure and is_token_expired(one.failure)]
+    if rejected:
         transport.forget_token()
+    if rejected and metadata:
+        with suppress(CallFailed):  # if signing in fails, the rejections are reported
+            again = {one.endpoint: one for one in send(rejected, transport.metadata())}
+            results = [again.get(one.endpoint, one) for one in results]
     return results
 
 

@@ -252,6 +252,9 @@ def test_client_gets_a_new_auth_token_after_a_role_change(jwt_server: ServerProc
     assert client.read(lambda s: s.kv.Range, read, SECONDS_MAX).count == 0
     change("two")
     client.write(lambda s: s.kv.Put, put(b"/other"), SECONDS_MAX)
+    change("three")
+    [result] = fan_out(client, client.config.endpoints, lambda s: s.kv.Range, read, SECONDS_MAX)
+    assert result.failure is None
     client.close()
     other.close()
 
