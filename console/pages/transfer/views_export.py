@@ -69,7 +69,7 @@ def export_selected(request: ConsoleRequest) -> StreamingHttpResponse:
 
 def _pages(reader: Reader, ranges: list[KeyRange], revision: int, kind: str) -> Iterator[bytes]:
     """Yield the export file, one page of keys at a time. After a failure, the last line is the
-    error."""
+    error. It is also raised, which aborts the connection, so that the download fails."""
     rest: KeyRange | None
     limit = PAGE_KEYS
     try:
@@ -81,6 +81,7 @@ def _pages(reader: Reader, ranges: list[KeyRange], revision: int, kind: str) -> 
                 yield page
     except ClusterError as error:
         yield encode_error(f"{error.code}: {error.message}", kind)
+        raise
 
 
 def _first_page(part: Part, keys: KeyRange, kind: str) -> tuple[bytes, KeyRange | None, int]:

@@ -10,6 +10,7 @@ from django.urls import reverse
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from console.cluster_api import Compacted
 from console.domain.byte_text import show
 from console.domain.records import Key
 from console.jobs.transfer.plan import directory
@@ -153,7 +154,7 @@ def test_export_reads_keys_at_one_revision(as_viewer, store: Store, prefix, monk
     assert b"new" not in data
 
 
-def test_failed_export_is_marked_as_incomplete(
+def test_failed_export_is_marked_as_incomplete_and_aborted(
     as_viewer, store: Store, prefix, monkeypatch
 ) -> None:
     monkeypatch.setattr("console.pages.transfer.views_export.PAGE_KEYS", 2)
@@ -164,7 +165,9 @@ def test_failed_export_is_marked_as_incomplete(
     data = next(pages)
     store.put(prefix + b"x", b"v")
     store.compact(store.revision())
-    data += b"".join(pages)
+    data += next(pages)
+    with pytest.raises(Compacted):
+        next(pages)
     with pytest.raises(KeyFileError, match="not complete: OUT_OF_RANGE"):
         list(read_entries(io.BytesIO(data), "ndjson"))
 
