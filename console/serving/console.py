@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -29,6 +31,8 @@ from console.serving.first_start import (
 )
 from kvserver.platform.memory import return_freed_memory
 
+EXIT_SECONDS_MAX = 10.0
+"""Enough for a write in progress to end and be recorded in the audit log."""
 CERTIFICATES_RELOAD_SECONDS = 60.0
 CA, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
 
@@ -60,6 +64,11 @@ def serve(
         _run_server(host, port, ready)
     finally:
         clients.close()
+    # Python joins the threads of requests at exit, but one that needs the stopped event loop waits
+    # forever.
+    forced_exit = threading.Timer(EXIT_SECONDS_MAX, os._exit, [0])
+    forced_exit.daemon = True
+    forced_exit.start()
 
 
 def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:

@@ -76,6 +76,21 @@ def test_serve_creates_its_files_at_the_first_start_and_reuses_them(served: Serv
     assert served.stop(signal.SIGINT) == 0
 
 
+def test_console_exits_although_a_thread_is_blocked(tmp_path: Path) -> None:
+    script = (
+        "from threading import Event, Thread; Thread(target=Event().wait).start();"
+        "from console.main import main; main()"
+    )
+    flags = ["--no-member", "--endpoints=http://127.0.0.1:1"]
+    command = [sys.executable, "-c", script]
+    process = ServeProcess(tmp_path / "data", flags=flags, command=command, directory=REPOSITORY)
+    process.start()
+    try:
+        assert process.stop() == 0
+    finally:
+        process.kill()
+
+
 def ports_ten_apart(count: int) -> tuple[int, int]:
     """Find a free client and peer port such that the ports 10 and 20 higher are free too."""
     span = 10 * (count - 1) + 2
