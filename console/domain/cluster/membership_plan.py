@@ -302,8 +302,8 @@ def plan_move(health: Health, row: MemberHealth) -> Plan:
         Check("caught-up", row.state is not State.BEHIND, f"{member.label} has caught up"),
     )
     points = (
-        f"{leader.label if leader else 'The leader'} transfers the leadership. Writes wait for "
-        "less than a second, and none is lost.",
+        f"{leader.label if leader else 'The leader'} transfers the leadership. That usually "
+        "takes less than a second. Meanwhile, writes wait on Keydeck, and may fail on etcd.",
         "The TTLs of all leases are reset.",
     )
     return Plan(before, before, checks, points)
