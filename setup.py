@@ -30,6 +30,11 @@ class BuildPackages(build_py):
     """These folders are next to the packages in a checkout, and inside them when installed."""
 
     def run(self) -> None:
+        # All files of an earlier build, which may be of another release, would enter the wheel.
+        for package in ("console", "kvserver"):
+            for file in Path(self.build_lib, package).rglob("*"):
+                if file.is_file() and file.suffix != ".so":
+                    file.unlink()
         super().run()
         if not self.editable_mode:
             for folder in ("templates", "static"):
@@ -43,6 +48,8 @@ class BuildCompiledModules(build_ext):
     """All or nothing, because each module needs the library that they share."""
 
     def run(self) -> None:
+        for outdated in {*Path(self.build_lib).rglob("*.so")} - {*map(Path, self.get_outputs())}:
+            outdated.unlink()
         try:
             with ParallelCompile():
                 super().run()

@@ -62,6 +62,19 @@ def test_pip_installs_only_the_sources_if_compiling_is_disabled(
     assert "Keydeck Version" in run(target / "bin/kvserver", "--version", PYTHONPATH=str(target))
 
 
+def test_second_build_omits_the_files_of_the_first(checkout: Path) -> None:
+    system_program("gcc")
+    build = (sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", ".")
+    run(*build, directory=checkout, KEYDECK_COMPILED="quick")
+    [built] = checkout.glob("build/lib.*")
+    for name in ("console/migrations/outdated.py", "kvserver/outdated.so"):
+        (built / name).touch()
+    run(*build, directory=checkout, KEYDECK_COMPILED="quick")
+    with zipfile.ZipFile(next(checkout.glob("*.whl"))) as wheel:
+        assert not [name for name in wheel.namelist() if "/outdated." in name]
+        assert sum(name.endswith(".so") for name in wheel.namelist()) == 2
+
+
 def build_wheel_despite(fault: str, checkout: Path, mode: str) -> Path:
     variables = {"KEYDECK_COMPILED": mode}
     if fault == "no C compiler":

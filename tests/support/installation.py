@@ -88,7 +88,7 @@ def _build_wheel(files: list[Path], work: Path) -> Path:
     """Build a wheel of `files` in the directory `work`.
 
     Compiling takes minutes, so the modules come from the cache of `kvserver.tools.compile`, which
-    builds them as setup.py does. setuptools puts all that it finds in build/lib into the wheel.
+    builds them as setup.py does. setuptools puts those that it finds in build/lib into the wheel.
     """
     from kvserver.tools.compile import can_compile  # imports setuptools
 
