@@ -35,6 +35,10 @@ class ChildFailed(Exception):
     """A child process failed to start, or the last member has exited."""
 
 
+class ChildEnded(ChildFailed):
+    """A child process exited before it was ready."""
+
+
 @dataclass(frozen=True, slots=True)
 class LocalMember:
     """Directory, ports and log file of one member."""
@@ -148,7 +152,7 @@ class Child:
         while not accepts(*self._address):
             code = self.status()
             if code is not None:
-                raise ChildFailed(
+                raise ChildEnded(
                     f"{self.name} ended with status {code} before it was ready{self.log_tail()}"
                 )
             if time.monotonic() > deadline:
@@ -226,8 +230,14 @@ class Supervisor:
         ChildFailed."""
         for member in self._members:
             member.spawn()
-        for member in self._members:
-            member.wait_ready(START_SECONDS_MAX)
+        for member in list(self._members):
+            try:
+                member.wait_ready(START_SECONDS_MAX)
+            except ChildEnded as error:  # it may have been removed from the cluster
+                self._members.remove(member)
+                if not self._members:
+                    raise
+                self._report(str(error))
         self._console.spawn()
         try:
             # Its first start may have a large database to migrate.

@@ -27,7 +27,7 @@ from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.testing.ports import free_ports
 from tests.console.support.serving import ServeProcess
 from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import ETCD, KEYDECK, kinds, program
+from tests.support.servers import ETCD, KEYDECK, PROGRAMS, kinds, program
 
 pytestmark = pytest.mark.integration
 
@@ -250,6 +250,19 @@ def test_member_that_fails_to_start_is_reported(tmp_path: Path) -> None:
     assert process.wait() == 1
     assert "the member ended with status" in process.output()
     assert "the disk is missing" in process.output()
+
+
+def test_cluster_starts_although_one_member_ends_at_its_start(tmp_path: Path) -> None:
+    """A member that was removed does so."""
+    member = tmp_path / "member.sh"
+    member.write_text(f'[ $1 = --name=keydeck-1 ] || exec "{PROGRAMS}/kvserver" "$@"')
+    process = ServeProcess(tmp_path / "data", member=["sh", str(member)], flags=["--members=3"])
+    process.client_port, process.peer_port = ports_ten_apart(3)
+    try:
+        process.start()
+        assert process.output().count("keydeck-1 ended") == 1
+    finally:
+        assert process.stop() == 0
 
 
 def test_production_settings_pass_the_deployment_check(tmp_path: Path) -> None:
