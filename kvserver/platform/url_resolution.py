@@ -1,6 +1,7 @@
 """Resolves the host names in URLs, to find out whether two URLs refer to the same address.
 
-The lookups block, so they are only done when a member starts for the first time."""
+The lookups block, so they are only done when a member starts for the first time or is restored.
+"""
 
 from __future__ import annotations
 

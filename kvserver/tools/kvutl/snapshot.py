@@ -11,6 +11,7 @@ import click
 from kvserver.backup import snapshot_file
 from kvserver.config.complete import parse_initial_cluster
 from kvserver.config.values import parse_urls
+from kvserver.platform.url_resolution import resolve_host, resolved_url
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.importer import Bump
@@ -178,7 +179,9 @@ def new_cluster(name: str, initial_cluster: str, token: str, advertised_urls: st
             f'couldn\'t find local name "{name}" in the initial cluster configuration'
         )
     member_urls = peers[name]
-    if sorted(member_urls) != sorted(advertised):
+    resolved = partial(resolved_url, resolve=resolve_host)
+    is_same_text = sorted(member_urls) == sorted(advertised)
+    if not is_same_text and sorted(map(resolved, member_urls)) != sorted(map(resolved, advertised)):
         raise RestoreRefused(
             f"--initial-cluster has {name}={','.join(member_urls)} but missing from "
             f"--initial-advertise-peer-urls={','.join(advertised)}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -406,6 +407,16 @@ def test_restore_with_invalid_cluster_flags_is_rejected(
 ) -> None:
     assert output in refused(capsys, "snapshot", "restore", saved(workdir), *words)
     assert os.listdir(workdir) == ["s.db"]
+
+
+def test_restore_accepts_a_host_name_for_the_advertised_address(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found = socket.getaddrinfo("10.0.0.1", None)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    listed = "--initial-cluster=default=http://m1:2380"
+    advertised = "--initial-advertise-peer-urls=http://10.0.0.1:2380"
+    assert run(["snapshot", "restore", saved(workdir), listed, advertised]) == 0
 
 
 def test_interrupted_restore_leaves_no_usable_directory(workdir: Path) -> None:
