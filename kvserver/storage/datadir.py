@@ -142,6 +142,7 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
     with ExitStack() as stack:
         try:
             reject_old_format(fs, layout)
+            reject_wrong_level(fs, layout)
             if fs.exists(os.path.join(layout.root, STAGING_NAME)) and not fs.exists(layout.member):
                 raise DataDirError(
                     f"a restore into {layout.root!r} is running or was interrupted: let it finish, "
@@ -160,6 +161,20 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
             ) from error
         _check(fs, layout, lock, log)
     return lock
+
+
+def reject_wrong_level(fs: FileSystem, layout: DataDir) -> None:
+    """Raise `DataDirError` if a member's data is one directory level above or below its expected
+    place. Otherwise a server would start empty, and a check would report damage."""
+    if fs.exists(layout.snap):
+        return
+    parent, name = os.path.split(os.path.normpath(layout.root))
+    for other in [layout.member, parent or "."] if name == "member" else [layout.member]:
+        if fs.exists(DataDir.at(other).database):
+            raise DataDirError(
+                f"{layout.root!r} isn't a member's data directory, but {other!r} is one. "
+                "`keydeck serve --data-dir DIR` uses DIR/member as its member's data directory"
+            )
 
 
 def reject_old_format(fs: FileSystem, layout: DataDir) -> None:

@@ -22,6 +22,7 @@ from kvserver.storage.datadir import (
     DataDir,
     reject_old_database,
     reject_old_format,
+    reject_wrong_level,
 )
 from kvserver.storage.filesystem import FileSystem, RealFileSystem, read_or_empty
 from kvserver.storage.member_record import MemberRecord
@@ -61,9 +62,10 @@ class Database(Protocol):
 
 def data_directory(path: str, wal_dir: str = "") -> DataDir:
     """Return the paths of a data directory that is to be read. Raises `DataDirError` if `path` is
-    a directory of an old format, or its database."""
+    a directory of an old format, its database, or one level off."""
     layout = DataDir.at(path, wal_dir)
     reject_old_format(RealFileSystem(), layout)
+    reject_wrong_level(RealFileSystem(), layout)
     reject_old_database(RealFileSystem(), path)
     return layout
 

@@ -432,6 +432,16 @@ def test_interrupted_restore_leaves_no_usable_directory(workdir: Path) -> None:
     assert run(["snapshot", "restore", file, "--data-dir", "killed"]) == 0
 
 
+@pytest.mark.parametrize("path", ["data", "data/member/member"])
+def test_directory_one_level_off_is_neither_new_nor_damaged(
+    workdir: Path, capsys: pytest.CaptureFixture[str], path: str
+) -> None:
+    assert run(["snapshot", "restore", saved(workdir), "--data-dir", "data/member"]) == 0
+    with pytest.raises(DataDirError, match="'data/member' is one"):
+        prepare(RealFileSystem(), DataDir.at(path))
+    assert "'data/member' is one" in refused(capsys, "check", path)
+
+
 def test_kvutl_prefers_compiled_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.delenv(compiled.SWITCH)
