@@ -334,11 +334,17 @@ class SeriesWriter:
     def _follow_members(self, period: Period | None = None) -> None:
         """A member may be removed because its data is wrong, and may have sent the snapshot. The
         series then ends, unless the hash of its `period` is the cluster's."""
+
+        def compare() -> None:
+            with suppress(*FAILURES):
+                if period and lineage.has_equal_hash(self._client, period):
+                    return log.info("a member was removed, and the backup equals the cluster")
+            self._recording.end("a member was removed")
+
         self._addresses = lineage.addresses_of(self._client)
         member_ids = {member.ID for member in self._client.list_members().members}
-        removed = self._member_ids - member_ids
-        if removed and not (period and lineage.has_equal_hash(self._client, period)):
-            self._recording.end("a member was removed")
+        if self._member_ids - member_ids:
+            self._spawn(compare)  # it can take minutes, which must not delay copying the users
         self._member_ids = member_ids
 
     def _follow_compaction(self, sample: Sample, before: int, since: Point) -> None:

@@ -955,27 +955,32 @@ def test_corrupt_alarm_pauses_backups_until_it_is_disarmed(client: Client, targe
 
 @pytest.mark.parametrize("differs", [False, True])
 def test_backup_is_compared_after_the_removal_of_a_member_while_it_records(
-    client: Client, target, monkeypatch, differs: bool
+    target, tmp_path: Path, monkeypatch, caplog, differs: bool
 ) -> None:
     def slow_hash(*arguments) -> int:
-        if not compared.is_set():
-            revision = client.put("during", "1").header.revision
-            first._recording.wait_for(revision, SECONDS_MAX)
-            recorded.append(first._recording.received == revision)
-            compared.set()
+        began.set()
+        may_end.wait(2 * SECONDS_MAX)
         return hash_kv(*arguments) + differs
 
-    hash_kv, compared, recorded = lineage.hash_kv, threading.Event(), []
+    hash_kv, began, may_end = lineage.hash_kv, threading.Event(), threading.Event()
     monkeypatch.setattr(series_writer, "CHECK_SECONDS", 0.1)
     monkeypatch.setattr(lineage, "hash_kv", slow_hash)
-    learner = client.add_member(["http://127.0.0.1:1"], is_learner=True).member
-    client.put("before", "1")
-    with backing_up(client, target) as runner:
-        first = runner._writer
-        client.remove_member(learner.ID)
-        wait_until(lambda: compared.is_set() and len(first._member_ids) == 1, SECONDS_MAX, "a hash")
-        assert (recorded, first._recording.ended.is_set()) == ([True], differs)
-        wait_restorable(runner)
+    caplog.set_level("INFO", series_writer.log.name)
+    with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
+        learner = client.add_member(["http://127.0.0.1:1"], is_learner=True).member
+        client.put("before", "1")
+        with backing_up(client, target) as runner:
+            first = runner._writer
+            client.remove_member(learner.ID)
+            assert began.wait(SECONDS_MAX)
+            client.put("during", "1")
+            client.add_role("during")
+            wait_restorable(runner)
+            wait_until(lambda: first._copied_users.roles, SECONDS_MAX, "the role is copied")
+            may_end.set()
+            wait_until(lambda: "a member was removed" in caplog.text, SECONDS_MAX, "the result")
+            assert first._recording.ended.is_set() == differs
+            wait_restorable(runner)
     assert runner.progress.gaps == 0
 
 
