@@ -45,8 +45,12 @@ class _Loader(YamlLoader):
     """A YAML reader for which `=`, `<<`, `22:22` and `1e999` are strings, as for kubectl."""
 
 
+def _string(loader: _Loader, node: yaml.ScalarNode) -> str:
+    return str(loader.construct_scalar(node))
+
+
 def _number(loader: _Loader, node: yaml.ScalarNode) -> object:
-    text = str(loader.construct_scalar(node))
+    text = _string(loader, node)
     if ":" in text or re.fullmatch(r"[-+]?0[bx]_+", text):
         return text
     number = YamlLoader.yaml_constructors[node.tag](loader, node)
@@ -55,8 +59,8 @@ def _number(loader: _Loader, node: yaml.ScalarNode) -> object:
 
 _Loader.add_constructor("tag:yaml.org,2002:int", _number)
 _Loader.add_constructor("tag:yaml.org,2002:float", _number)
-_Loader.add_constructor("tag:yaml.org,2002:value", _Loader.construct_yaml_str)
-_Loader.add_constructor("tag:yaml.org,2002:merge", _Loader.construct_yaml_str)
+_Loader.add_constructor("tag:yaml.org,2002:value", _string)
+_Loader.add_constructor("tag:yaml.org,2002:merge", _string)
 
 
 @limited_nesting()
