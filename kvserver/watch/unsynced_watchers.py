@@ -1,7 +1,8 @@
 """Sends past events to unsynced watchers: those that start in the past or whose stream was full.
 
-One batch of past events serves all watchers whose next revision is in it. The next batch begins at
-the next revision of the watcher that has waited longest, so none starves. Work is limited by its
+One batch of past events serves all watchers whose next revision is in it. Every other batch is for
+the watcher that has waited longest, so none starves. The rest sweep the history in ascending order,
+so that watchers with different start revisions don't each read it again. Work is limited by its
 estimated cost, because this package has no clock."""
 
 from __future__ import annotations
@@ -44,6 +45,9 @@ class UnsyncedWatchers:
         self._responses: dict[tuple[bytes, bytes, int, int], CachedResponse] = {}
         self._served_bytes = 0
         """An upper bound for the size of `_responses`."""
+        self._is_sweep_turn = True
+        self._sweep_first = self._sweep_last = 0
+        """The revisions that the current sweep has yet to pass."""
 
     def drop_batch(self) -> None:
         """Drop the cached past events, because the store was replaced or no watcher needs them."""
@@ -64,17 +68,33 @@ class UnsyncedWatchers:
         elif current.is_complete and not current.can_serve(head):
             current = None
         if current is None:
+            self._is_sweep_turn = not self._is_sweep_turn
+            if self._is_sweep_turn:
+                head = self._next_in_sweep(revision)
+                self.ready.move_to_end(head, last=False)  # a failed read cancels the first watcher
             current = self._batch = HistoryBatch(self._history, head.next_revision, revision)
         count = 0
         if not current.is_complete:
             failpoints.hit("beforeSyncWatchers")
             count = current.read()
+            if self._is_sweep_turn and isinstance(current, HistoryBatch):
+                self._sweep_first = current.last + 1
         if isinstance(current, HistoryBatch) and current.last < current.first:
             waiting = [other for other in self.ready if other.next_revision == current.first]
             self._batch = LongRevision(self._history, current.first, waiting, self._fragment_bytes)
         elif current.is_complete:
             self._pending.extend(self.ready)
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)
+
+    def _next_in_sweep(self, revision: int) -> Watcher:
+        """Return the watcher that the sweep reaches next. Start a new sweep if there is none."""
+        oldest = self._history.compact_revision
+        first = max(self._sweep_first, oldest)
+        ahead = [one for one in self.ready if first <= one.next_revision <= self._sweep_last]
+        if not ahead:
+            self._sweep_last = revision
+            ahead = [one for one in self.ready if oldest <= one.next_revision]
+        return min(ahead, key=lambda one: one.next_revision)
 
     def next_served(self) -> Watcher | None:
         """Return a watcher whose next events have already been read from the store, or None."""

@@ -204,6 +204,20 @@ def test_one_read_of_the_history_serves_many_watchers(harness: HubHarness) -> No
     assert sum(len(r.events) for r in responses) == 200 * 500 + 2 * 402
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_watchers_with_different_start_revisions_share_a_pass_over_the_history(
+    harness: HubHarness, monkeypatch: pytest.MonkeyPatch, order: int
+) -> None:
+    monkeypatch.setattr(history_batch, "BATCH_EVENTS_MAX", 200)
+    for _ in range(4000):
+        harness.put(b"a")
+    harness.put(b"b")
+    for start in range(1, 4000, 40)[::order]:
+        harness.create(b"b", start_revision=start)
+    assert revisions(harness.take()) == [4002] * 100
+    assert sum(harness.history.read_limits) < 3 * 4000
+
+
 def test_response_header_has_no_revision_that_was_written_after_its_events_were_read(
     harness: HubHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # V5, also when watchers share what was encoded
