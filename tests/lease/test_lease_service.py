@@ -352,6 +352,31 @@ async def test_follower_forwards_lease_requests_to_the_leader() -> None:  # case
         )
 
 
+async def test_follower_forwards_keep_alives_together_and_answers_in_order() -> None:  # K1, K6
+    waiting: list[asyncio.Event] = []
+
+    class SlowLeader(FakeLeader):
+        async def renew(self, lease_id: int) -> int:
+            waiting.append(asyncio.Event())
+            await waiting[-1].wait()
+            return await super().renew(lease_id)
+
+    served = Served(leader=SlowLeader())
+    served.lessor.demote()
+    async with serving(served.service.methods(2_000_000)) as served.channel:
+        client = served.keep_alive()
+        await client.send(100)
+        await until(lambda: len(waiting) == 1)
+        await client.send(101, 100, 102, 13, 13, 100)
+        await served.time_to_live(100)  # the keep-alives have arrived
+        waiting.pop().set()
+        await until(lambda: len(waiting) == 6)
+        for response in reversed(waiting[:-1]):
+            response.set()
+        assert [await client.read() for _ in range(4)] == [(100, 60), (101, 0), (100, 60), (102, 0)]
+        assert (await status(client.call.read()))[1] == "etcdserver: request timed out"
+
+
 async def test_lease_requests_check_permissions_for_the_attached_keys() -> (
     None
 ):  # G1, K11, L2, T4, V4

@@ -30,6 +30,10 @@ APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 """How long a lease request waits for the leader to apply committed entries (spec/lease.md K7)."""
 RENEWALS_PER_BATCH_MAX: Final = 128
 """Maximum number of keep-alives of a stream that are checked and answered together."""
+FORWARDS_PER_STREAM_MAX: Final = 16
+FORWARDS_AHEAD_MAX: Final = 64
+"""Maximum number of keep-alives, of all streams, that a follower forwards while an earlier one of
+the same stream is unanswered."""
 LISTED_PER_STEP: Final = 500
 
 Authorize = Callable[[AnyCall | AnyStream, str, Sequence[bytes]], None]
@@ -70,6 +74,7 @@ class LeaseService:
         self._listing = asyncio.Lock()
         """Held while the leases are listed, which needs a copy of their IDs."""
         self._promotion: asyncio.Event | None = None
+        self._forwards_ahead = 0
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary = {
@@ -186,23 +191,50 @@ class LeaseService:
         try:
             async for first in stream:
                 bodies = [first]
-                if isinstance(stream, StreamingCall) and self._may_renew_at_once(
-                    member.clock.monotonic()
-                ):
-                    bodies += stream.take_received(RENEWALS_PER_BATCH_MAX - 1)
-                for body in self._renew_at_once(stream, bodies):
-                    request = await interceptor.parse_message(
-                        stream, rpc_pb2.LeaseKeepAliveRequest, body
-                    )
-                    lease_id = request.ID
-                    header = member.header(member.store.revision)  # before the renewal (K5)
-                    ttl = await self._renew(stream, lease_id)
-                    response = rpc_pb2.LeaseKeepAliveResponse(ID=lease_id, TTL=ttl)
-                    stream.send(header + response.SerializeToString())
+                if isinstance(stream, StreamingCall):
+                    bodies += stream.take_received(self._read_ahead_max())
+                if member.lessor.is_primary:
+                    for body in self._renew_at_once(stream, bodies):
+                        stream.send(await self._answer(stream, body))
+                else:
+                    await self._forward_together(stream, bodies)
                 if not stream.writable:
                     await stream.drain()
         finally:
             self._guard.discard(stream)
+
+    def _read_ahead_max(self) -> int:
+        """Return how many further keep-alives of a stream may be handled with its next one."""
+        member = self._member
+        if not member.lessor.is_primary:
+            return min(FORWARDS_PER_STREAM_MAX - 1, FORWARDS_AHEAD_MAX - self._forwards_ahead)
+        is_fast = self._may_renew_at_once(member.clock.monotonic())
+        return RENEWALS_PER_BATCH_MAX - 1 if is_fast else 0
+
+    async def _forward_together(self, stream: AnyStream, bodies: list[bytes]) -> None:
+        """Forward keep-alives concurrently, and answer them in order. With one round trip to a busy
+        leader after another, a client with a few hundred leases would lose them."""
+        # A variable for a task would form a reference cycle with the traceback of its error.
+        ahead: list[asyncio.Task[bytes]] = []
+        for body in bodies[1:]:
+            ahead.append(self._member.loop.create_task(self._answer(stream, body)))
+            ahead[-1].add_done_callback(_read_error)
+        self._forwards_ahead += len(bodies) - 1
+        try:
+            stream.send(await self._answer(stream, bodies[0]))
+            while ahead:
+                stream.send(await ahead.pop(0))
+        finally:
+            self._forwards_ahead -= len(bodies) - 1
+            while ahead:
+                ahead.pop().cancel()
+
+    async def _answer(self, stream: AnyStream, body: bytes) -> bytes:
+        """Handle an encoded keep-alive, and return the encoded response."""
+        request = await self._interceptor.parse_message(stream, rpc_pb2.LeaseKeepAliveRequest, body)
+        header = self._member.header(self._member.store.revision)  # before the renewal (K5)
+        ttl = await self._renew(stream, request.ID)
+        return header + rpc_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=ttl).SerializeToString()
 
     def _may_renew_at_once(self, now: float) -> bool:
         """Whether this member can renew leases without a permission check or asking its peers."""
@@ -340,3 +372,8 @@ class LeaseService:
     def _permit(self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]) -> None:
         if self._authorize is not None:
             self._authorize(call, access, keys)
+
+
+def _read_error(task: asyncio.Task[bytes]) -> None:
+    if not task.cancelled():
+        task.exception()  # its stream may have ended, and an unread error stops the member

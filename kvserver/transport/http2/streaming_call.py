@@ -42,7 +42,7 @@ class StreamingCall(GrpcCall):
     _uncredited = 0
     _held_bytes = 0
     _handled_bytes = 0
-    """The size of the message that the handler has read last, and probably still refers to."""
+    """The size of the messages that the handler has read last, and probably still refers to."""
     _full = False
     _enqueued_bytes = 0
     """The size of all output that has ever been queued."""
@@ -105,8 +105,10 @@ class StreamingCall(GrpcCall):
             messages.popleft()
             bodies.append(body)
             size += len(body)
-        self.method.counters.received(len(bodies), size)
-        self._release(len(bodies), size)
+        if bodies:
+            self.method.counters.received(len(bodies), size)
+            self._release(len(bodies), size)
+            self._handled_bytes += size
         return bodies
 
     def _release(self, count: int, size: int) -> None:
