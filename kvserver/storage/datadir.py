@@ -249,7 +249,11 @@ def _make_directory(fs: FileSystem, path: str) -> None:
     if not fs.is_dir(path):
         parent = os.path.dirname(os.path.abspath(path))
         _make_directory(fs, parent)
-        fs.make_dir(path)
+        try:
+            fs.make_dir(path)
+        except FileExistsError:  # members that start together may share a parent directory
+            if not fs.is_dir(path):
+                raise
         fs.sync_dir(parent)
 
 

@@ -220,3 +220,14 @@ def test_etcd_database_next_to_an_old_format_number_is_kept_for_conversion(layou
     Path(layout.database).write_bytes(bytes(16) + BBOLT_MAGIC + bytes(4076))
     prepare_and_release(layout)
     assert holds_etcd_database(FS, layout)
+
+
+def test_parent_that_another_member_has_just_created_is_accepted(layout: DataDir) -> None:
+    class Racing(RealFileSystem):
+        def make_dir(self, path: str) -> None:
+            if path == os.path.dirname(layout.root):
+                os.mkdir(path)
+            super().make_dir(path)
+
+    prepare(Racing(), layout).release()
+    assert os.path.isdir(layout.snap)
