@@ -97,7 +97,7 @@ class ClusterCalls(Calls):
         start = partial(
             SnapshotDownload, self.transport, endpoint, min(timeout_seconds, SECONDS_MAX)
         )
-        download = await self.transport.with_token(lambda _: result_of(in_thread(start)))
+        download = await result_of(in_thread(start))
 
         def copy() -> None:
             for chunk in download:

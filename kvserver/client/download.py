@@ -5,6 +5,7 @@ gRPC's flow control makes the server send no faster than the caller reads."""
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain, islice
 from typing import Any
 
 import grpc
@@ -12,11 +13,13 @@ import grpc
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed
 from kvserver.client.stubs import MethodSelector
-from kvserver.client.transport import Transport
+from kvserver.client.transport import Metadata, Transport
+from kvserver.client.waiting import run
 
 
 class Download:
-    """A server stream from one member. Iterate over it in one thread; `cancel` is thread-safe."""
+    """A server stream from one member. Iterate over it in one thread; `cancel` is thread-safe.
+    The constructor waits for the first message, and renews an auth token that is rejected."""
 
     def __init__(
         self,
@@ -28,10 +31,20 @@ class Download:
     ) -> None:
         self.endpoint = endpoint
         self._is_cancelled = False
-        self._call: Any = transport.stream(endpoint, select_method, request, seconds)
+        self._call: Any = None
+
+        async def start(_: Metadata) -> Iterator[Any]:
+            self._call = transport.stream(endpoint, select_method, request, seconds)
+            responses = self._receive()
+            return chain(list(islice(responses, 1)), responses)
+
+        self._responses = run(transport.with_token(start))
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the messages. Raises `CallFailed` if the stream breaks, but not after `cancel`."""
+        return self._responses
+
+    def _receive(self) -> Iterator[Any]:
         try:
             yield from self._call
         except grpc.RpcError as error:

@@ -10,6 +10,7 @@ from threading import Barrier
 import pytest
 
 from kvserver.client import CallFailed, Client, Code, Denied
+from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.transport import Transport
 from tests.support.auth import enable_auth
 from tests.support.clusters import running_cluster
@@ -44,6 +45,13 @@ def test_maintenance_calls_renew_the_token(server: ServerProcess, root: Client) 
     for call in (root.hash_kv, root.defragment, lambda: root.snapshot(io.BytesIO())):
         invalidate_tokens(server)
         call()
+
+
+def test_snapshot_download_renews_the_token(server: ServerProcess, root: Client) -> None:
+    root.get("key")
+    invalidate_tokens(server)
+    download = SnapshotDownload(root.transport, server.client_endpoint, SECONDS_MAX)
+    assert sum(map(len, download)) == download.total_bytes
 
 
 def test_maintenance_without_permission_is_denied(server: ServerProcess, connect) -> None:

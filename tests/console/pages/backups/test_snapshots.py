@@ -138,6 +138,9 @@ class FakeClient:
         self.is_cancelled = False
         self.transport = self
 
+    def with_token(self, send):
+        return send(())
+
     def stream(self, endpoint, pick, request, seconds):
         return self
 
