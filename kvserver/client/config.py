@@ -127,7 +127,10 @@ class ClientConfig:
             raise ValueError("a cluster needs at least one endpoint")
         if bool(self.tls_certificate) != bool(self.tls_key):  # gRPC would abort the process
             raise ValueError("the client certificate and its key must be given together")
-        if self.tls_ca == b"" and any(endpoint.is_tls for endpoint in self.endpoints):
+        has_tls = any(endpoint.is_tls for endpoint in self.endpoints)
+        if has_tls and self.tls_ca is None:
+            object.__setattr__(self, "tls_ca", _system_certificates())
+        if has_tls and self.tls_ca == b"":
             raise ValueError("the CA file is empty")  # gRPC would trust its bundled authorities
 
     @classmethod
@@ -158,7 +161,7 @@ class ClientConfig:
             raise ValueError("there are options for TLS, but all endpoints begin with http://")
         return cls(
             parsed,
-            tls_ca=ca or (system_certificates() if any(e.is_tls for e in parsed) else None),
+            tls_ca=ca or None,
             tls_certificate=certificate,
             tls_key=key,
             tls_files=tuple(path and os.path.abspath(path) for path in files),
@@ -194,7 +197,7 @@ class ClientConfig:
 OPTION_NAMES = frozenset(Options.__annotations__)
 
 
-def system_certificates() -> bytes | None:
+def _system_certificates() -> bytes | None:
     """Return the operating system's CA certificates. By default gRPC would use its bundled ones."""
     path = ssl.get_default_verify_paths().cafile
     return Path(path).read_bytes() if path else None

@@ -17,7 +17,6 @@ import click
 
 from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, TlsFailed
-from kvserver.client.config import system_certificates
 from kvserver.client.errors import is_unreachable
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.tls import explained
@@ -277,8 +276,6 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
     authority, server_name = _read_file(ca_file), None
     if settings.insecure_skip_tls_verify and any(endpoint.is_tls for endpoint in parsed):
         authority, server_name = _unverified(parsed, settings.dial_timeout)
-    elif authority is None and any(endpoint.is_tls for endpoint in parsed):
-        authority = system_certificates()
     user, password = credentials(settings.user, settings.password, "Password")
     if user and password:  # so that the command's next connection doesn't ask again
         settings.user, settings.password = user, password

@@ -74,7 +74,9 @@ def test_connection_test_gives_a_hint_when_tls_is_used_with_a_plaintext_server(
 
 
 @pytest.mark.parametrize("kind", kinds())
-def test_connection_test_names_the_cause_of_a_tls_error(as_root, kind: str, tmp_path) -> None:
+def test_connection_test_names_the_cause_of_a_tls_error(
+    as_root, kind: str, tmp_path, monkeypatch, temporary_encryption_key: None
+) -> None:
     authority = Authority()
     ada = authority.issue_client("ada")
     certificate, key = authority.issue("member", "127.0.0.1").write(tmp_path, "member")
@@ -91,6 +93,10 @@ def test_connection_test_names_the_cause_of_a_tls_error(as_root, kind: str, tmp_
             assert hint in fact(run_connection_test(as_root, member.client_url, **fields), "hint")
         text = run_connection_test(as_root, member.client_url.replace("https://", "http://"))
         assert "requires TLS; use https://" in plain(text)
+
+        monkeypatch.setenv("SSL_CERT_FILE", str(ca))  # the system's CA certificates
+        own = {"tls_certificate": ada.certificate.decode(), "tls_key": ada.key.decode()}
+        assert states(run_connection_test(as_root, member.client_url, **own)) == ["works"]
 
 
 def test_invalid_certificate_is_reported_before_connecting(as_root, server: ServerProcess) -> None:
