@@ -23,6 +23,7 @@ PROBE_SECONDS = 4.0
 HINTS = (
     ("mismatch", "The certificate is for a different name. Use that name, or set Server name."),
     ("issuer|self.signed|VERIFY_FAILED", "Paste the certificate of its CA under TLS."),
+    ("unencrypted PEM", "Paste the contents of the files under TLS, without indentation."),
     ("client certificate", "Paste a client certificate that the endpoint trusts under TLS."),
     ("Connection refused", "Nothing is listening at this address."),
     ("timed out", "No response. Check the firewall, and whether the endpoint requires https://."),

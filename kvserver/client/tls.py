@@ -89,8 +89,6 @@ def tls_problem(config: ClientConfig, endpoint: Endpoint) -> str | None:
         return f"the server's certificate is not trusted: {error.verify_message}"
     except OSError as error:
         reason = getattr(error, "reason", None) or ""
-    if reason == "KEY_VALUES_MISMATCH":
-        return "the key doesn't match the client certificate"
     if endpoint.is_tls and (alert := reason.partition("ALERT_")[2]):
         return f"{CLIENT_REJECTED} (TLS alert: {alert.replace('_', ' ').lower()})"
     if endpoint.is_tls and _answers_without_tls(config, endpoint):
@@ -107,7 +105,12 @@ def _answers_without_tls(config: ClientConfig, endpoint: Endpoint) -> bool:
 
 
 def _handshake(config: ClientConfig, endpoint: Endpoint) -> str | None:
-    context = tls_context(config)
+    try:
+        context = tls_context(config)
+    except ssl.SSLError as error:
+        if error.reason == "KEY_VALUES_MISMATCH":
+            return "the key doesn't match the client certificate"
+        return "the CA, the client certificate or its key can't be loaded; use unencrypted PEM"
     context.set_alpn_protocols(["h2"])
     name = config.tls_server_name or endpoint.host
     messages: list[int] = []

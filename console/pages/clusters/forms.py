@@ -89,6 +89,14 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
             raise forms.ValidationError("Remove the invisible characters from this name.")
         return name
 
+    def clean_tls_server_name(self) -> str:
+        name: str = self.cleaned_data["tls_server_name"]
+        try:
+            name.encode("idna")
+        except UnicodeError:
+            raise forms.ValidationError("Enter a host name, such as etcd.example.com.") from None
+        return name
+
     def clean(self) -> dict[str, Any]:
         data = super().clean() or {}
         if self._password_target_changed(data):
@@ -100,6 +108,9 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
             )
         if bool(data.get("tls_certificate")) != self._has_key(data):
             self.add_error("tls_certificate", "Enter both the client certificate and its key.")
+        for name in ("tls_ca", "tls_certificate"):
+            if "PRIVATE KEY-----" in data.get(name, ""):
+                self.add_error(name, "Remove the private key: this field isn't stored encrypted.")
         return data
 
     def _password_target_changed(self, data: dict[str, Any]) -> bool:

@@ -97,6 +97,25 @@ def test_connection_test_names_the_cause_of_a_tls_error(
         monkeypatch.setenv("SSL_CERT_FILE", str(ca))  # the system's CA certificates
         own = {"tls_certificate": ada.certificate.decode(), "tls_key": ada.key.decode()}
         assert states(run_connection_test(as_root, member.client_url, **own)) == ["works"]
+        for name in tls:
+            text = run_connection_test(as_root, member.client_url, **own | {name: "/a/file.pem"})
+            assert "use unencrypted PEM" in plain(text)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("tls_ca", "-----BEGIN PRIVATE KEY-----"),
+        ("tls_certificate", "-----BEGIN EC PRIVATE KEY-----"),
+        ("tls_server_name", ".example.com"),
+    ],
+)
+def test_misplaced_key_or_invalid_server_name_is_not_saved(
+    as_root, temporary_encryption_key: None, name: str, value: str
+) -> None:
+    fields = {"name": "one", "environment": "staging", "colour": "teal", "endpoints": "https://h:1"}
+    fields |= {"tls_certificate": "certificate", "tls_key": "key", name: value}
+    assert name in errors(as_root.post(reverse("new_cluster"), fields))
 
 
 def test_invalid_certificate_is_reported_before_connecting(as_root, server: ServerProcess) -> None:
