@@ -20,6 +20,7 @@ from kvserver.admin.observation import Member
 from kvserver.backup import Period, time_text
 
 PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
+REJECTIONS = ("certificate-rejected", "credentials-rejected")
 
 
 @allow(Role.VIEWER)
@@ -50,6 +51,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "restores": "restore" in request.GET,
         "silent": down_voters,
         "finding": health.quorum_finding,
+        "rejections": [f for f in health.findings if f.id in REJECTIONS],
         "other_cluster": next((f for f in health.findings if f.id == "other-cluster"), None),
         "lowest_revision": lowest,
         "higher_backups": _backups_above(lowest, snapshots, spans),

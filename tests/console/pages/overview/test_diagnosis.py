@@ -302,9 +302,9 @@ def test_rejected_certificates_are_diagnosed(
             {"ca.crt": other.certificate},
             {"tls.crt": untrusted.certificate, "tls.key": untrusted.key},
         ):
-            connect(servers, servers, tls=good | changes).expect(
-                "quorum-unknown", "certificate-rejected"
-            )
+            tools = connect(servers, servers, tls=good | changes)
+            tools.expect("quorum-unknown", "certificate-rejected")
+            assert "Check the CA certificate" in tools.page("recovery").text
 
         # Status accepts the certificate's user, but other requests would fail to sign in.
         enable_auth(servers[0], "right")
