@@ -121,7 +121,7 @@ def bad_peer_urls(urls: Sequence[str]) -> str:
             return f"{url} must start with http:// or https:// and a host."
         if port is None:
             return f"{url} has no port."
-        if parts.path not in ("", "/") or parts.query or parts.fragment or parts.username:
+        if parts.path or parts.query or parts.fragment or parts.username:
             return f"{url} must be scheme, host and port only."
     return ""
 

@@ -178,6 +178,7 @@ def test_only_healthy_voters_can_become_leader() -> None:
         (["http://h"], "has no port"),
         (["http://h:99999"], "is not a valid address"),
         (["http://h:1/path"], "host and port only"),
+        (["http://h:1/"], "host and port only"),
         (["http://u@h:1"], "host and port only"),
         (["ftp://h:1"], "must start with"),
     ],
