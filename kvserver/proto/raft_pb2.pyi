@@ -124,12 +124,14 @@ class SnapshotMetadata(_message.Message):
     def __init__(self, conf_state: _Optional[_Union[ConfState, _Mapping]] = ..., index: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
 
 class Snapshot(_message.Message):
-    __slots__ = ("data", "metadata")
+    __slots__ = ("data", "metadata", "term_starts")
     DATA_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
+    TERM_STARTS_FIELD_NUMBER: _ClassVar[int]
     data: bytes
     metadata: SnapshotMetadata
-    def __init__(self, data: _Optional[bytes] = ..., metadata: _Optional[_Union[SnapshotMetadata, _Mapping]] = ...) -> None: ...
+    term_starts: _containers.RepeatedCompositeFieldContainer[Entry]
+    def __init__(self, data: _Optional[bytes] = ..., metadata: _Optional[_Union[SnapshotMetadata, _Mapping]] = ..., term_starts: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ...) -> None: ...
 
 class Message(_message.Message):
     __slots__ = ("type", "to", "term", "logTerm", "index", "entries", "commit", "snapshot", "reject", "rejectHint", "context", "vote", "responses")

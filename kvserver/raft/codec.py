@@ -51,7 +51,8 @@ def snapshot_message(snapshot: Snapshot) -> raft_pb2.Snapshot:
     metadata = raft_pb2.SnapshotMetadata(
         conf_state=conf_state_message(snapshot.conf_state), index=snapshot.index, term=snapshot.term
     )
-    return raft_pb2.Snapshot(data=snapshot.data or None, metadata=metadata)
+    starts = [raft_pb2.Entry(Term=term, Index=index) for term, index in snapshot.term_starts]
+    return raft_pb2.Snapshot(data=snapshot.data or None, metadata=metadata, term_starts=starts)
 
 
 def encode_message(message: Message, entries: Sequence[bytes] | None = None) -> bytes:
@@ -129,7 +130,8 @@ def conf_state_value(message: raft_pb2.ConfState) -> ConfState:
 def snapshot_value(message: raft_pb2.Snapshot) -> Snapshot:
     metadata = message.metadata
     state = conf_state_value(metadata.conf_state)
-    return Snapshot(metadata.index, metadata.term, state, message.data)
+    starts = tuple([(start.Term, start.Index) for start in message.term_starts])
+    return Snapshot(metadata.index, metadata.term, state, message.data, starts)
 
 
 def _snapshot(pb: raft_pb2.Snapshot) -> Snapshot | None:

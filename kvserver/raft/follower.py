@@ -127,8 +127,6 @@ def handle_heartbeat(raft: Raft, message: Message) -> None:
 
 def handle_snapshot(raft: Raft, message: Message) -> None:
     _record_leader_contact(raft, message)
-    for start in message.entries:
-        _check_committed(raft, start.index, start.term)
     snapshot = message.snapshot
     if snapshot is not None and _restore(raft, snapshot):
         _acknowledge(raft, message.from_, raft.log.last_index)
@@ -139,6 +137,11 @@ def handle_snapshot(raft: Raft, message: Message) -> None:
 def _restore(raft: Raft, snapshot: Snapshot) -> bool:
     """Replace the log with the leader's snapshot if needed. Return whether it was replaced."""
     log = raft.log
+    own_starts = dict(log.storage.term_starts(log.committed))
+    for term, index in snapshot.term_starts:
+        _check_committed(raft, index, term)
+        if own_starts.get(term, index) != index:
+            raise _diverged(min(index, own_starts[term]))
     if not log.committed < snapshot.index <= NUMBER_MAX:
         return False
     state = snapshot.conf_state

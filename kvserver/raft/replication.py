@@ -141,9 +141,8 @@ def _maybe_send_snapshot(raft: Raft, to: int, progress: Progress) -> bool:
     """Send a snapshot to a member that needs compacted entries, if it was recently active."""
     if not progress.recent_active:
         return False
-    snapshot, starts = raft.log.storage.snapshot, raft.log.storage.term_starts
-    kind = MessageType.SNAPSHOT
-    raft.send(Message(kind, to, raft.id, raft.term, entries=starts, snapshot=snapshot))
+    snapshot = raft.log.storage.snapshot
+    raft.send(Message(MessageType.SNAPSHOT, to, raft.id, raft.term, snapshot=snapshot))
     progress.become_snapshot(snapshot.index)
     return True
 

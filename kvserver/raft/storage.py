@@ -9,10 +9,12 @@ Used only on the event loop."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
 from kvserver.raft.errors import check, violation
-from kvserver.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
+from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
 
 TERM_STARTS_MAX = 1000
 
@@ -20,9 +22,7 @@ TERM_STARTS_MAX = 1000
 class MemoryStorage:
     """The state a RawNode starts from, and the entries it reads while it runs."""
 
-    __slots__ = (
-        "conf_state", "entries", "hard_state", "offset", "offset_term", "snapshot", "term_starts",
-    )  # fmt: skip
+    __slots__ = ("conf_state", "entries", "hard_state", "offset", "offset_term", "snapshot")
 
     def __init__(
         self,
@@ -40,8 +40,6 @@ class MemoryStorage:
         self.conf_state = self.snapshot.conf_state if conf_state is None else conf_state
         self.offset = self.snapshot.index
         self.offset_term = self.snapshot.term
-        self.term_starts: tuple[Entry, ...] = ()
-        """The first entry of each term that this object has compacted, without data."""
         self.entries: list[Entry] = list(entries)
         for position, entry in enumerate(self.entries, self.offset + 1):
             check(entry.index == position, "entry %d found where %d belongs", entry.index, position)
@@ -63,6 +61,16 @@ class MemoryStorage:
             entries = self.entries
             return entries[position - 1].term if position <= len(entries) else None
         return self.offset_term if position == 0 else None
+
+    def term_starts(self, last: int) -> tuple[tuple[int, int], ...]:
+        """Return `Snapshot.term_starts` for the entries up to index `last`, which must not be
+        before the stored snapshot."""
+        starts, term = list(self.snapshot.term_starts), self.snapshot.term
+        while term < (self.term(last) or 0):
+            first = self.entries[bisect_right(self.entries, term, key=attrgetter("term"))]
+            term = first.term
+            starts.append((term, first.index))
+        return tuple(starts[-TERM_STARTS_MAX:])
 
     def slice(self, first: int, last: int) -> list[Entry]:
         """Return the entries from `first` to `last`, inclusive. None of them may be compacted."""
@@ -94,7 +102,7 @@ class MemoryStorage:
         check(index >= self.snapshot.index, "snapshot %d behind %d", index, self.snapshot.index)
         term = self.term(index)
         check(term is not None, "snapshot at %d, last entry %d", index, self.last_index)
-        self.snapshot = Snapshot(index, term or 0, conf_state, data)
+        self.snapshot = Snapshot(index, term or 0, conf_state, data, self.term_starts(index))
         return self.snapshot
 
     def compact(self, index: int) -> None:
@@ -104,15 +112,8 @@ class MemoryStorage:
         check(index <= self.snapshot.index, "compact %d, snapshot %d", index, self.snapshot.index)
         term = self.term(index)
         check(term is not None, "compact %d, last entry %d", index, self.last_index)
-        for entry in self.entries:
-            if self.offset_term == term:
-                break
-            if entry.term != self.offset_term:
-                start = Entry(entry.index, entry.term, EntryType.NORMAL, b"")
-                self.term_starts = (*self.term_starts, start)[-TERM_STARTS_MAX:]
-                self.offset_term = entry.term
         del self.entries[: index - self.offset]
-        self.offset = index
+        self.offset, self.offset_term = index, term or 0
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace all entries with a snapshot."""

@@ -128,6 +128,8 @@ class Snapshot:
     term: int
     conf_state: ConfState
     data: bytes = b""
+    term_starts: tuple[tuple[int, int], ...] = ()
+    """The latest terms, each with the index of its first entry. etcd's snapshots have none."""
 
 
 class Message(NamedTuple):

@@ -66,7 +66,8 @@ class TestStorage:
         storage = log(2, 3, 4).storage
         storage.create_snapshot(2, CONF)
         storage.compact(2)
-        assert storage.create_snapshot(2, CONF, b"more") == Snapshot(2, 3, CONF, b"more")
+        again = storage.create_snapshot(2, CONF, b"more")
+        assert again == Snapshot(2, 3, CONF, b"more", term_starts=((2, 1), (3, 2)))
 
     def test_log_cannot_be_compacted_beyond_its_snapshot(self) -> None:
         storage = log(2, 3, 4).storage

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.limits import APPEND_BYTES_MAX, PEER_STREAM_BYTES_MAX
+from kvserver.raft.codec import decode_message, encode_message
 from kvserver.raft.config import Config
 from kvserver.raft.errors import DropReason, InvariantViolation, ProposalDropped
 from kvserver.raft.rawnode import RawNode
@@ -455,11 +456,23 @@ class TestNetwork:
         leader.storage.compact(2)
         leader.step(Message(MessageType.HEARTBEAT_RESPONSE, 1, 3, 2))
         (sent,) = leader.ready().messages_now
-        sent = sent._replace(to=1, from_=2, snapshot=Snapshot(9, 2, ConfState((1, 2, 3))))
+        restarted = MemoryStorage(
+            snapshot=decode_message(encode_message(sent)).snapshot, entries=[normal(3, 3)]
+        )
+        snapshot = restarted.create_snapshot(3, ConfState((1, 2, 3)))
+        sent = Message(sent.type, 1, 2, 3, snapshot=snapshot)
         behind.step(append(normal(2, 1), commit=1))
         behind.step(sent)
         assert behind.ready().snapshot == sent.snapshot
         intact.step(append(normal(2, 1), commit=2))
+        with pytest.raises(InvariantViolation, match="diverged"):
+            intact.step(sent)
+
+    def test_snapshot_in_which_a_term_starts_elsewhere_is_fatal(self) -> None:
+        voters, intact = ConfState((1, 2, 3)), _following()
+        intact.step(Message(MessageType.APPEND, 1, 2, 2, 1, 1, (normal(2, 2),), commit=2))
+        other = MemoryStorage(entries=[normal(1, 1), normal(2, 1), normal(3, 2)])
+        sent = Message(MessageType.SNAPSHOT, 1, 2, 2, snapshot=other.create_snapshot(3, voters))
         with pytest.raises(InvariantViolation, match="diverged"):
             intact.step(sent)
 

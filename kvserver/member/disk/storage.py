@@ -391,7 +391,8 @@ class MemberStorage:
         term = self._node.term_at(self.applied_index)
         assert term is not None, "the last applied entry is in the log, or right before it"
         image = encode_legacy_image(self._membership)
-        snapshot = Snapshot(self.applied_index, term, self._node.conf_state, image)
+        starts = self._node.storage.term_starts(self.applied_index)
+        snapshot = Snapshot(self.applied_index, term, self._node.conf_state, image, starts)
         return snapshot, self.backend.open_snapshot()
 
     @property
