@@ -151,7 +151,7 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
             stack.enter_context(etcd_excluded(fs, layout))
             wal_parent = os.path.dirname(layout.wal.rstrip(os.sep)) or layout.root
             for directory in (layout.root, layout.member, layout.snap, wal_parent):
-                _make_directory(fs, directory)
+                make_directory(fs, directory)
             lock = _lock(fs, layout)
         except OSError as error:
             raise DataDirError(
@@ -244,11 +244,11 @@ def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> N
         raise
 
 
-def _make_directory(fs: FileSystem, path: str) -> None:
+def make_directory(fs: FileSystem, path: str) -> None:
     """Create a directory and its parents durably, unless it exists."""
     if not fs.is_dir(path):
         parent = os.path.dirname(os.path.abspath(path))
-        _make_directory(fs, parent)
+        make_directory(fs, parent)
         try:
             fs.make_dir(path)
         except FileExistsError:  # members that start together may share a parent directory

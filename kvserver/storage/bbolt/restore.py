@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 
 from kvserver.errors import KeydeckError
@@ -34,8 +34,8 @@ from kvserver.storage.backend.tables import MEMBERS
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.importer import Bump, Importer
 from kvserver.storage.bbolt.tables import Contents
-from kvserver.storage.datadir import LOCK_NAME, STAGING_NAME, DataDir, prepare
-from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem
+from kvserver.storage.datadir import LOCK_NAME, STAGING_NAME, DataDir, make_directory, prepare
+from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem, closing_handle
 from kvserver.storage.snap.snapshotter import Snapshotter
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.wal import Wal
@@ -84,11 +84,11 @@ def restore(
     refuse_used_target(fs, target)
     with (
         open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents,
-        _staging(fs, target) as staging,
+        _locked_staging_root(fs, target) as root,
+        _staging(fs, target, root) as staging,
     ):
         lock = prepare(fs, staging, log)
         try:
-            fs.copy_owner(target.root, staging.root)
             snapshot = _fill_backend(staging, contents, cluster, bump, open_backend)
             _create_wal(fs, staging, cluster, snapshot, segment_bytes)
         finally:
@@ -98,7 +98,8 @@ def restore(
 def refuse_used_target(fs: FileSystem, target: DataDir) -> None:
     """Raise `RestoreRefused` with etcd's message if the target is in use. An empty directory is
     allowed, because it may be the mount point of a volume."""
-    if not _is_free(fs, target.root, STAGING_NAME) or _is_being_restored(fs, target):
+    has_link = os.path.islink(os.path.join(target.root, STAGING_NAME))
+    if has_link or not _is_free(fs, target.root, STAGING_NAME):
         raise RestoreRefused(f'data-dir "{target.root}" not empty or could not be read')
     if _has_separate_wal_directory(target) and not _is_free(fs, target.wal):
         raise RestoreRefused(f'wal-dir "{target.wal}" not empty or could not be read')
@@ -107,17 +108,6 @@ def refuse_used_target(fs: FileSystem, target: DataDir) -> None:
 def _is_free(fs: FileSystem, path: str, *leftovers: str) -> bool:
     allowed = {LOST_AND_FOUND, *leftovers}
     return not fs.exists(path) or (fs.is_dir(path) and set(fs.listdir(path)) <= allowed)
-
-
-def _is_being_restored(fs: FileSystem, target: DataDir) -> bool:
-    path = os.path.join(target.root, STAGING_NAME, "member", LOCK_NAME)
-    if not fs.exists(path):
-        return False
-    handle = fs.open(path)
-    try:
-        return not fs.lock(handle)
-    finally:
-        fs.close(handle)
 
 
 def _has_separate_wal_directory(target: DataDir) -> bool:
@@ -129,30 +119,51 @@ def _relative_wal_path(target: DataDir) -> str:
 
 
 @contextmanager
-def _staging(fs: FileSystem, target: DataDir) -> Iterator[DataDir]:
-    """Yield a temporary data directory. Move it to `target` on success, else delete it."""
+def _locked_staging_root(fs: FileSystem, target: DataDir) -> Iterator[str]:
+    """Create and lock the directory in which a restore works, and delete it afterwards. Meanwhile,
+    other restores and servers refuse the target."""
     root = os.path.join(target.root, STAGING_NAME)
+    lock, existed = os.path.join(root, LOCK_NAME), fs.exists(target.root)
+    make_directory(fs, root)
+    with suppress(FileExistsError):
+        fs.close(fs.create(lock))
+    for path in root, lock:
+        fs.copy_owner(target.root, path)
+    handle = fs.open(lock)
+    if not fs.lock(handle):
+        fs.close(handle)
+        raise RestoreRefused(f'another restore into "{target.root}" is running')
+    try:
+        with closing_handle(fs, handle):  # NFS can't delete a directory that has an open file
+            refuse_used_target(fs, target)  # again, because verifying a snapshot takes long
+            yield root
+    finally:
+        _remove(fs, root)
+        if not existed and not fs.listdir(target.root):
+            fs.remove_tree(target.root)
+    fs.sync_dir(target.root)
+
+
+@contextmanager
+def _staging(fs: FileSystem, target: DataDir, root: str) -> Iterator[DataDir]:
+    """Yield a data directory in `root`. Move it to `target` on success, else delete it."""
     separate_wal = target.wal if _has_separate_wal_directory(target) else ""
-    existed = {path: fs.exists(path) for path in (target.root, target.wal)}
+    wal_existed = fs.exists(target.wal)
     staging = DataDir.at(
         root, separate_wal or os.path.join(root, "member", _relative_wal_path(target))
     )
-    _remove(fs, root)  # of a restore that was killed
+    _remove(fs, staging.member)  # of a restore that was killed
     try:
         yield staging
         fs.rename(staging.member, target.member)
     except BaseException:
-        _remove(fs, root)
-        if separate_wal and existed[separate_wal]:  # it may be a mount point
+        _remove(fs, staging.member)
+        if separate_wal and wal_existed:  # it may be a mount point
             for name in set(fs.listdir(separate_wal)) - {LOST_AND_FOUND}:
                 fs.unlink(os.path.join(separate_wal, name))
         elif separate_wal:
             _remove(fs, separate_wal)
-        if not existed[target.root]:
-            _remove(fs, target.root)
         raise
-    fs.remove_tree(root)
-    fs.sync_dir(target.root)
 
 
 def _remove(fs: FileSystem, path: str) -> None:

@@ -19,6 +19,7 @@ from kvserver.raft.types import HardState
 from kvserver.storage.backend.api import Pair as Row
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import TABLES
+from kvserver.storage.bbolt import restore as restore_module
 from kvserver.storage.bbolt.reader import Pair
 from kvserver.storage.datadir import STAGING_NAME, DataDir, DataDirError, prepare
 from kvserver.storage.filesystem import RealFileSystem
@@ -466,3 +467,22 @@ def test_failed_compact_leaves_no_output(workdir: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(os, "fsync", lambda handle: os.close(-1))
     assert run(["compact", file, "-o", "failed"]) == 1
     assert not (workdir / "failed").exists()
+
+
+@pytest.mark.parametrize("step", ["open_backup", "prepare", "_create_wal"])
+def test_one_of_two_concurrent_restores_succeeds(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    command = ["snapshot", "restore", saved(workdir), "--data-dir", "d", "--wal-dir", "w"]
+    original, codes = getattr(restore_module, step), []
+
+    def after_another_restore(*arguments: object, **options: object) -> object:
+        monkeypatch.setattr(restore_module, step, original)
+        codes.append(run(command))
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(restore_module, step, after_another_restore)
+    codes.append(run(command))
+    assert sorted(codes) == [0, 1]
+    assert os.listdir("d") == ["member"]
+    assert run(["check", "d", "--wal-dir", "w"]) == 0
