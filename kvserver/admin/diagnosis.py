@@ -46,7 +46,9 @@ LATENCY_LIMITS = (
 )
 ALARM_TEXT = re.compile(r"(?:memberID:\s*(\d+)\s+)?alarm:\s*(\w+)")
 """etcd omits the ID 0, which means that it can't tell which member differs."""
-FREE_SPACE_COMMAND = "kvctl compaction REVISION && kvctl defrag --cluster"
+FREE_SPACE_COMMAND = (
+    "kvctl compaction --physical --command-timeout=1h REVISION && kvctl defrag --cluster"
+)
 
 
 class Severity(IntEnum):

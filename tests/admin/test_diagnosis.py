@@ -205,7 +205,12 @@ def test_failures_to_connect_or_sign_in_never_give_destructive_advice() -> None:
             State.NEAR_QUOTA,
             "kvctl defrag --endpoints=http://m2:2379",
         ),
-        (responding(2, db_quota_bytes=1100), "near-quota", State.NEAR_QUOTA, "kvctl compaction"),
+        (
+            responding(2, db_quota_bytes=1100),
+            "near-quota",
+            State.NEAR_QUOTA,
+            "kvctl compaction --physical",
+        ),
         (responding(2, db_size_bytes=10**9), "fragmented", State.HEALTHY, "kvctl defrag"),
         (responding(2, raft_index=2000), "member-behind", State.BEHIND, "kvctl top"),
         (responding(2, leader_id=2), "leaders-differ", State.HEALTHY, "kvctl endpoint status"),

@@ -75,8 +75,8 @@ HINTS = {
     "--endpoints ({endpoints}), and most of its cluster? Find out with: kvctl doctor",
     "etcdserver: user name is empty": "This cluster expects you to sign in: --user NAME",
     "etcdserver: permission denied": "What the user's roles allow: kvctl user get NAME --detail",
-    "etcdserver: mvcc: database space exceeded": "To free space: kvctl compaction REVISION, "
-    "kvctl defrag --cluster, kvctl alarm disarm",
+    "etcdserver: mvcc: database space exceeded": "To free space: kvctl compaction --physical "
+    "--command-timeout=1h REVISION, kvctl defrag --cluster, kvctl alarm disarm",
     "etcdserver: no leader": "Most members must run for this: kvctl endpoint status --cluster",
     "unhealthy cluster": "More about the members: kvctl endpoint status --cluster -w table",
 }
