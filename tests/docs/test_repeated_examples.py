@@ -10,6 +10,21 @@ import pytest
 from tests.docs.examples import read_examples
 from tests.support.etcd_binaries import REPOSITORY
 
+STUBS = """
+EDITOR=false
+editor() { false; }; systemd-sysusers() { :; }; journalctl() { :; }; kvctl() { :; }; kvutl() { :; }
+systemctl() { touch started; }
+"""
+
+
+def run_example(directory: Path, guide: str, text: str) -> None:
+    """Run the examples that contain `text`, with `directory` as the root."""
+    examples = read_examples((REPOSITORY / f"docs/guides/{guide}.md").read_text())
+    code = "\n".join(example.code for example in examples if text in example.code)
+    code = code.replace("/etc/", "etc/").replace("deploy/", f"{REPOSITORY}/deploy/")
+    (directory / "etc/systemd/system").mkdir(parents=True, exist_ok=True)
+    subprocess.run(["bash", "-c", STUBS + code], cwd=directory)
+
 
 @pytest.mark.parametrize(
     ("guide", "text", "name"),
@@ -17,16 +32,31 @@ from tests.support.etcd_binaries import REPOSITORY
         ("clusters", "server.env", "etc/keydeck/server.env"),
         ("console", "console.env", "etc/keydeck/console.env"),
         ("tls", "for ca in", "ca.key"),
+        ("damage", "for file in", "m1.old/member/db"),
     ],
 )
 def test_example_keeps_an_existing_file(tmp_path: Path, guide: str, text: str, name: str) -> None:
-    examples = read_examples((REPOSITORY / f"docs/guides/{guide}.md").read_text())
-    code = next(example.code for example in examples if text in example.code)
-    lines = code.replace("/etc/", "etc/").splitlines()
-    script = "\n".join(x for x in lines if not x.startswith(("system", "editor", "journalctl")))
-    (tmp_path / "deploy").symlink_to(REPOSITORY / "deploy")
-    (tmp_path / "etc/keydeck").mkdir(parents=True)
-    (tmp_path / "etc/systemd/system").mkdir(parents=True)
-    (tmp_path / name).write_text("mine")
-    subprocess.run(["sh", "-c", script], cwd=tmp_path)
+    for path, content in (name, "mine"), ("m1.data/member/db.damaged", ""):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(content)
+    run_example(tmp_path, guide, text)
     assert (tmp_path / name).read_text() == "mine"
+
+
+@pytest.mark.parametrize("guide", ["clusters", "console"])
+def test_unit_does_not_start_if_the_editor_fails(tmp_path: Path, guide: str) -> None:
+    run_example(tmp_path, guide, "systemctl enable")
+    assert not (tmp_path / "started").exists()
+
+
+@pytest.mark.parametrize(
+    ("guide", "text", "name"),
+    [("tls", "issue()", "m1.key"), ("users", "$new", "checkout.password")],
+)
+def test_renewed_secret_keeps_its_mode(tmp_path: Path, guide: str, text: str, name: str) -> None:
+    secret = tmp_path / name
+    secret.touch()
+    secret.chmod(0o640)
+    run_example(tmp_path, "tls", "for ca in")
+    run_example(tmp_path, guide, text)
+    assert secret.read_text() and secret.stat().st_mode & 0o777 == 0o640
