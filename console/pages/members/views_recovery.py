@@ -100,6 +100,7 @@ def _continue_from(row: MemberHealth | None) -> list[tuple[str, str]]:
         f"--name={name or 'ITS-NAME'}",
         "--data-dir=ITS-DATA-DIRECTORY",
         "--force-new-cluster",
+        "--initial-cluster-state=existing",
     ]
     return [(label, " \\\n  ".join([server, *flags])) for label, server, _ in PROGRAMS]
 
