@@ -149,7 +149,8 @@ class Sampler:
         )
         health = _through_tunnel(health) if is_tunnel else health
         reached = [member.reached_at for member in members if member.status]
-        used = set(reached) & set(map(check_endpoint, cluster.endpoint_list))
+        responding = set(reached).union(*(member.also_reached_at for member in members))
+        used = responding & set(map(check_endpoint, cluster.endpoint_list))
         if reached and not used:
             health = _with_finding(health, _endpoints_down(reached))
         if dropped := slot.revision_drop.check(health, now):
@@ -158,7 +159,7 @@ class Sampler:
         if slot.divergence:
             health = _with_finding(health, slot.divergence)
         voters = [m for m in members if m.status and not m.is_learner]
-        is_direct = any(used.intersection(member.endpoints) for member in voters)
+        is_direct = any(m.reached_at in used.intersection(m.endpoints) for m in voters)
         others = [m.reached_at for m in voters if m.reached_at not in used]
         to_add = others if is_direct and len(used) == 1 else []
         return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)

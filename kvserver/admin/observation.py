@@ -75,6 +75,8 @@ class Member:
     clock_offset_seconds: float | None = None
     last_repair: tuple[str, float] | None = None
     """The part that the member last found damaged, and when it repaired itself, in Unix seconds."""
+    also_reached_at: tuple[str, ...] = ()
+    """The other endpoints at which it responded, such as a load balancer."""
 
     @property
     def hex_id(self) -> str:

@@ -260,9 +260,15 @@ class Observer:
     ) -> Member:
         # Only an earlier response shows which member is behind a tunnel.
         endpoints = [*self._locate(member), self._reached_at.get(member.id)]
-        for result in sorted(
-            results, key=lambda r: (r.endpoint not in self._configured, r.round_trip_seconds)
-        ):
+        # Any other address may be a load balancer, which sends the next request to another member.
+        own = set(self._locate(member)).difference(
+            *(self._locate(other) for other in self._members if other.id != member.id)
+        )
+
+        def preference(r: EndpointResult) -> tuple[bool, bool, float]:
+            return r.endpoint not in own, r.endpoint not in self._configured, r.round_trip_seconds
+
+        for result in sorted(results, key=preference):
             if (response := result.response) is None:
                 continue
             is_ours = self._is_member(result) or not self._cluster_id
@@ -275,6 +281,12 @@ class Observer:
                     status=status_of(response),
                     round_trip_seconds=result.round_trip_seconds,
                     reached_at=str(result.endpoint),
+                    also_reached_at=tuple(
+                        str(other.endpoint)
+                        for other in results
+                        if other is not result and self._is_member(other)
+                        if other.response and other.response.header.member_id == member.id
+                    ),
                 )
         if leaderless.intersection(endpoints):
             return replace(member, failure="no leader", cause=Cause.NO_LEADER)
