@@ -138,6 +138,8 @@ def register_connection(name: str, endpoints: Sequence[str]) -> Cluster:
     connection already exists, its endpoints are replaced only if `endpoints` differ from those of
     the last start, so that changes made under Clusters are kept."""
     text = "\n".join(endpoints)
+    while Cluster.objects.filter(name=name).exists():
+        name += " (new)"
     cluster, _ = Cluster.objects.get_or_create(
         slug=LOCAL, defaults={"name": name, "endpoints": text, "colour": "teal"}
     )

@@ -11,11 +11,11 @@ from django.utils.text import slugify
 from console.cluster_api import check_endpoint
 from console.domain.byte_text import show
 from console.encryption import encrypt
-from console.models import Cluster
+from console.models import LOCAL, Cluster
 from console.web.forms import CodeInput, Form, PasswordField
 
 COLOURS = ("teal", "blue", "violet", "pink", "red", "orange", "green", "grey")
-RESERVED_SLUGS = {"new"}
+RESERVED_SLUGS = {"new", "live", LOCAL}
 
 
 class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not generic at run time
