@@ -61,7 +61,7 @@ VARIABLES = {
     "KEYDECK_CLUSTER_CERTIFICATES": Variable(
         "",
         "A directory with `ca.crt`, `tls.crt` and `tls.key` for the cluster of `serve "
-        "--endpoints`. Changed files are read again.",
+        "--endpoints`. Changed files are read again; invalid ones don't replace valid ones.",
     ),
     "KEYDECK_SECRET_KEY": Variable(
         "", "Signs sessions. Without it, a key is created in the data directory."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import ssl
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -13,7 +14,7 @@ from django.core.management import CommandError
 from django.db import OperationalError
 
 from console.cluster_api.client_pool import clients
-from console.encryption import decrypt, encrypt
+from console.encryption import SecretLost, decrypt, encrypt
 from console.jobs import runner
 from console.jobs.backups.continuous import ContinuousBackups
 from console.jobs.scheduler import scheduler
@@ -29,6 +30,8 @@ from console.serving.first_start import (
     register_connection,
     setup_lock,
 )
+from kvserver.client import ClientConfig, Endpoint
+from kvserver.client.tls import tls_context
 from kvserver.platform.memory import return_freed_memory
 
 EXIT_SECONDS_MAX = 10.0
@@ -59,7 +62,7 @@ def serve(
                 first_password(password)
         try:
             read_certificates()
-        except OSError as error:
+        except (OSError, ValueError) as error:
             raise CommandError(f"KEYDECK_CLUSTER_CERTIFICATES: {error}") from None
         _run_server(host, port, ready)
     finally:
@@ -119,14 +122,30 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
 
 def read_certificates() -> None:
     """Copy changed certificate files into the stored cluster connection. Another program renews
-    them, for example in a mounted Kubernetes Secret. Raises OSError."""
+    them, for example in a mounted Kubernetes Secret. Raises OSError or ValueError, and then keeps
+    the stored ones."""
     directory = settings.CLUSTER_CERTIFICATES
-    if not directory:
+    cluster = Cluster.objects.filter(slug=LOCAL).first()
+    if not directory or cluster is None:
         return
-    ca, certificate, key = (Path(directory, name).read_text() for name in (CA, CERTIFICATE, KEY))
-    cluster = Cluster.objects.get(slug=LOCAL)
-    known = (cluster.tls_ca, cluster.tls_certificate, decrypt(cluster.tls_key_encrypted))
-    if known != (ca, certificate, key):
-        cluster.tls_ca, cluster.tls_certificate = ca, certificate
-        cluster.tls_key_encrypted = encrypt(key)
-        cluster.save()
+    files = [Path(directory, name).read_text() for name in (CA, CERTIFICATE, KEY)]
+    with suppress(SecretLost):
+        if files == [cluster.tls_ca, cluster.tls_certificate, decrypt(cluster.tls_key_encrypted)]:
+            return
+    cluster.tls_ca, cluster.tls_certificate, key = files
+    _check_certificates(cluster, key)
+    cluster.tls_key_encrypted = encrypt(key)
+    cluster.save(update_fields=["tls_ca", "tls_certificate", "tls_key_encrypted", "changed_at"])
+
+
+def _check_certificates(cluster: Cluster, key: str) -> None:
+    ca, certificate = cluster.tls_ca.encode(), cluster.tls_certificate.encode()
+    if b"PRIVATE KEY-----" in ca + certificate:
+        raise ValueError(f"only {KEY} may contain a private key")
+    endpoints = tuple(map(Endpoint.parse, cluster.endpoint_list))
+    try:
+        tls_context(ClientConfig(endpoints, ca or None, certificate, key.encode()))
+    except ssl.SSLError as error:
+        raise ValueError(
+            f"the files must be unencrypted PEM, and {KEY} must match {CERTIFICATE}: {error}"
+        ) from None

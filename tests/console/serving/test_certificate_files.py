@@ -11,28 +11,54 @@ from console.encryption import decrypt
 from console.models import Cluster
 from console.serving.console import read_certificates
 from console.serving.first_start import register_connection
+from tests.support.certificates import Authority
 
 pytestmark = pytest.mark.django_db
 
 
-def write(directory: Path, content: str) -> None:
-    for name in ("ca.crt", "tls.crt", "tls.key"):
-        (directory / name).write_text(f"{content} {name}")
-
-
-def test_renewed_certificate_files_update_the_connection(tmp_path: Path, settings: Any) -> None:
+@pytest.fixture
+def local(tmp_path: Path, settings: Any) -> Cluster:
+    """The connection of `--endpoints`, with the certificates in `tmp_path`."""
     settings.CLUSTER_CERTIFICATES = str(tmp_path)
-    cluster = register_connection("local", ["https://127.0.0.1:2379"])
-    for content in ("first", "second"):
-        write(tmp_path, content)
-        read_certificates()
-        cluster.refresh_from_db()
-        assert cluster.tls_ca == f"{content} ca.crt"
-        assert cluster.tls_certificate == f"{content} tls.crt"
-        assert decrypt(cluster.tls_key_encrypted) == f"{content} tls.key"
-    saved = cluster.changed_at
+    register_connection("local", ["https://127.0.0.1:2379"])
+    write(tmp_path)
     read_certificates()
-    assert Cluster.objects.get(pk=cluster.pk).changed_at == saved
+    return Cluster.objects.get()
+
+
+def write(directory: Path) -> None:
+    authority = Authority()
+    authority.identity.write(directory, "ca")
+    authority.issue("console", "localhost").write(directory, "tls")
+
+
+@pytest.mark.parametrize("is_key_lost", [False, True])
+def test_renewed_certificate_files_update_the_connection(
+    local: Cluster, tmp_path: Path, is_key_lost: bool
+) -> None:
+    if is_key_lost:
+        Cluster.objects.update(tls_key_encrypted="encrypted with another key")
+    write(tmp_path)
+    read_certificates()
+    local.refresh_from_db()
+    assert local.tls_ca == (tmp_path / "ca.crt").read_text()
+    assert local.tls_certificate == (tmp_path / "tls.crt").read_text()
+    assert decrypt(local.tls_key_encrypted) == (tmp_path / "tls.key").read_text()
+    read_certificates()
+    assert Cluster.objects.get().changed_at == local.changed_at
+
+
+@pytest.mark.parametrize(
+    ("name", "parts"),
+    [("tls.key", []), ("tls.key", ["ca.key"]), ("tls.crt", ["tls.crt", "tls.key"])],
+)
+def test_invalid_certificate_files_are_not_stored(
+    local: Cluster, tmp_path: Path, name: str, parts: list[str]
+) -> None:
+    (tmp_path / name).write_text("".join((tmp_path / part).read_text() for part in parts))
+    with pytest.raises(ValueError, match="key"):
+        read_certificates()
+    assert Cluster.objects.get().changed_at == local.changed_at
 
 
 def test_connection_keeps_its_certificates_when_no_certificate_directory_is_set(
