@@ -29,7 +29,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     down_voters = [row for row in rows if not row.row.is_running and not row.row.member.is_learner]
     running = [row for row in health.rows if row.is_running and not row.member.is_learner]
     survivors = running if health.is_quorum_lost else []
-    survivor = _newest(survivors)
+    survivor = _newest(survivors) if health.has_member_list else None
     verified = Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
     snapshots = list(verified.order_by("-taken_at"))
     backup = snapshots[0] if snapshots else None

@@ -41,6 +41,11 @@ def test_survivor_is_named_only_if_none_can_be_newer(page_for, survivors, named)
     assert ("newest-unknown" in states(page)) == (named is None)
 
 
+def test_survivor_is_not_named_without_the_member_list(page_for) -> None:
+    page = page_for(health_of([silent(0, Cause.NO_LEADER, name="", peer_urls=())]))
+    assert "newest-unknown" in states(page)
+
+
 def test_restore_command_is_for_a_running_member_and_names_it(page_for) -> None:
     page = page_for(health_of([*LOST, NEW]))
     assert f"--initial-cluster=m2={NEW.peer_urls[0]}" in text_of(page, "#backup-1")
