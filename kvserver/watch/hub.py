@@ -23,7 +23,7 @@ from kvserver.watch.deletion_sender import DeletionSender
 from kvserver.watch.delivery import deliver
 from kvserver.watch.encoded_events import EncodedEvents, History, entry_of, is_filtered, prev_kv_of
 from kvserver.watch.synced_watchers import SyncedWatchers
-from kvserver.watch.unsynced_watchers import READ_WORK, SERVE_WORK, STEP_WORK_MAX, UnsyncedWatchers
+from kvserver.watch.unsynced_watchers import SERVE_WORK, STEP_WORK_MAX, UnsyncedWatchers
 from kvserver.watch.watcher import NO_DELETE, NO_PUT, PREV_KV, Phase, StreamState, Watcher
 
 FAILED: Final = "keydeck: the events of this watch can't be read; see the member's log"
@@ -130,8 +130,10 @@ class WatchHub:
 
     def step(self) -> bool:
         """Send a limited amount of past events to watchers that are behind. Return whether more can
-        be sent at once. The limit grows with the write rate, so that watchers catch up."""
-        extra = min(2 * READ_WORK * self._events_since_step, EXTRA_STEPS_MAX * STEP_WORK_MAX)
+        be sent at once. The limit grows with the work that new events cause, so that watchers catch
+        up."""
+        added = self._unsynced.work_per_event * self._events_since_step
+        extra = min(2 * added, EXTRA_STEPS_MAX * STEP_WORK_MAX)
         work_max, self._events_since_step = STEP_WORK_MAX + extra, 0
         work = 0
         deletions = self._deletions

@@ -24,7 +24,12 @@ READ_WORK: Final = 4
 """Estimated microseconds for reading one past event from the store."""
 SERVE_WORK: Final = 3
 """Estimated microseconds for sending one response to a watcher. Each event adds one more."""
+CACHED_EVENTS_PER_WORK: Final = 16
+"""Events are so much cheaper in a response that was already sent to another watcher."""
 BYTES_PER_WORK: Final = 4000
+RECENT_REVISIONS_MAX: Final = 1000
+"""Watchers that are at most so far behind get extra batches. Clients that read a key and then watch
+it, as for a lock, would otherwise wait until the sweep has passed the whole history."""
 
 
 class UnsyncedWatchers:
@@ -46,12 +51,22 @@ class UnsyncedWatchers:
         self._served_bytes = 0
         """An upper bound for the size of `_responses`."""
         self._is_sweep_turn = True
+        self._is_extra_turn = False
+        """Whether the batch is for a watcher within `RECENT_REVISIONS_MAX`, between two turns."""
         self._sweep_first = self._sweep_last = 0
         """The revisions that the current sweep has yet to pass."""
+        self._recent_work = self._recent_events = 0
+        """The cost of responses, and the number of events read. Each new batch halves both."""
+
+    @property
+    def work_per_event(self) -> int:
+        """The estimated microseconds for reading an event and sending it to all its watchers."""
+        return READ_WORK + self._recent_work // max(1, self._recent_events)
 
     def drop_batch(self) -> None:
         """Drop the cached past events, because the store was replaced or no watcher needs them."""
         self._batch = None
+        self._recent_work = self._recent_events = 0
         self._pending.clear()
         self._responses.clear()
 
@@ -68,16 +83,18 @@ class UnsyncedWatchers:
         elif current.is_complete and not current.can_serve(head):
             current = None
         if current is None:
-            self._is_sweep_turn = not self._is_sweep_turn
-            if self._is_sweep_turn:
-                head = self._next_in_sweep(revision)
-                self.ready.move_to_end(head, last=False)  # a failed read cancels the first watcher
+            self._recent_work //= 2
+            self._recent_events //= 2
+            head = self._take_turn(revision)
+            self.ready.move_to_end(head, last=False)  # a failed read cancels the first watcher
             current = self._batch = HistoryBatch(self._history, head.next_revision, revision)
         count = 0
         if not current.is_complete:
             failpoints.hit("beforeSyncWatchers")
             count = current.read()
-            if self._is_sweep_turn and isinstance(current, HistoryBatch):
+            self._recent_events += count
+            is_sweep = self._is_sweep_turn and not self._is_extra_turn
+            if is_sweep and isinstance(current, HistoryBatch):
                 self._sweep_first = current.last + 1
         if isinstance(current, HistoryBatch) and current.last < current.first:
             waiting = [other for other in self.ready if other.next_revision == current.first]
@@ -85,6 +102,16 @@ class UnsyncedWatchers:
         elif current.is_complete:
             self._pending.extend(self.ready)
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)
+
+    def _take_turn(self, revision: int) -> Watcher:
+        """Return the watcher at whose next revision a new batch begins."""
+        first = max(revision - RECENT_REVISIONS_MAX, self._history.compact_revision)
+        recent = [one for one in self.ready if first <= one.next_revision <= revision]
+        self._is_extra_turn = bool(recent) and not self._is_extra_turn
+        if self._is_extra_turn:
+            return min(recent, key=lambda one: one.next_revision)
+        self._is_sweep_turn = not self._is_sweep_turn
+        return self._next_in_sweep(revision) if self._is_sweep_turn else next(iter(self.ready))
 
     def _next_in_sweep(self, revision: int) -> Watcher:
         """Return the watcher that the sweep reaches next. Start a new sweep if there is none."""
@@ -116,7 +143,9 @@ class UnsyncedWatchers:
         assert current is not None and current.can_serve(watcher)
         response = self._response(watcher, current)
         size = sum(map(len, response.entries))
-        work = SERVE_WORK + response.event_count + size // BYTES_PER_WORK
+        events_per_work = CACHED_EVENTS_PER_WORK if response.header else 1
+        work = SERVE_WORK + response.event_count // events_per_work + size // BYTES_PER_WORK
+        self._recent_work += work
         self._served_bytes += size
         # etcd's gRPC proxy takes the header to mean that no earlier event is missing.
         revision = revision if response.is_full else response.next_revision - 1

@@ -169,6 +169,32 @@ def test_watcher_catches_up_under_heavy_writes(harness: HubHarness) -> None:
     assert harness.hub.slow_watcher_count == 0
 
 
+def test_many_watchers_of_a_busy_range_catch_up_under_heavy_writes(harness: HubHarness) -> None:
+    for _ in range(600):
+        harness.create(b"a", b"b", start_revision=1)
+    for _ in range(30):
+        harness.put(*[b"a%d" % number for number in range(50)])
+        harness.hub.step()
+        harness.sink.queue.clear()
+    assert harness.hub.slow_watcher_count == 0
+
+
+def test_watcher_from_a_recent_revision_does_not_wait_for_long_replays(
+    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history_batch, "BATCH_EVENTS_MAX", 200)
+    for _ in range(4000):
+        harness.put(b"a")
+    harness.put(b"lock")
+    for start in range(1, 3000, 100):
+        harness.create(b"b", start_revision=start)
+    harness.hub.step()
+    harness.create(b"lock", start_revision=4002)
+    for _ in range(3):
+        harness.hub.step()
+    assert revisions(harness.sink.read()) == [4002]
+
+
 def test_history_is_not_read_twice_for_a_slow_watcher(harness: HubHarness) -> None:
     for _ in range(4000):
         harness.put(b"a")
@@ -209,6 +235,7 @@ def test_watchers_with_different_start_revisions_share_a_pass_over_the_history(
     harness: HubHarness, monkeypatch: pytest.MonkeyPatch, order: int
 ) -> None:
     monkeypatch.setattr(history_batch, "BATCH_EVENTS_MAX", 200)
+    monkeypatch.setattr(unsynced_watchers, "RECENT_REVISIONS_MAX", 20)  # on the same scale
     for _ in range(4000):
         harness.put(b"a")
     harness.put(b"b")
