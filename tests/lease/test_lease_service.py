@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Iterable
 from unittest.mock import Mock
 
@@ -16,6 +17,7 @@ from kvserver.proto import rpc_pb2, rpc_pb2_grpc
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.services.lease import Authorize, LeaderLeases, LeaseService
+from kvserver.transport.turns import TASK_SECONDS
 from tests.support.fake_member import WAIT_SECONDS, FakeMember, serving, until
 
 NO_LEADER = (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
@@ -375,6 +377,30 @@ async def test_follower_forwards_keep_alives_together_and_answers_in_order() -> 
             response.set()
         assert [await client.read() for _ in range(4)] == [(100, 60), (101, 0), (100, 60), (102, 0)]
         assert (await status(client.call.read()))[1] == "etcdserver: request timed out"
+
+
+async def test_backlog_of_keep_alives_with_permission_checks_gets_longer_turns() -> None:  # K11
+    turn: list[object] = []
+    sizes: list[int] = []
+
+    def authorize(call: object, access: str, keys: Iterable[bytes]) -> None:
+        turn.append(call)
+        sizes.append(len(turn))
+        asyncio.get_running_loop().call_soon(turn.clear)
+        end = time.monotonic() + TASK_SECONDS  # each check uses up a normal turn
+        while time.monotonic() < end:
+            continue
+
+    served = Served(authorize=authorize)
+    served.lessor.grant(5, 10, served.member.clock.now - 11)
+    async with serving(served.service.methods(2_000_000)) as served.channel:
+        client = served.keep_alive()
+        await client.send(*[5] * 100)
+        await served.time_to_live(5)  # the keep-alives have arrived, and wait for the revocation
+        served.lessor.revoke(5)
+        assert [await client.read() for _ in range(100)] == [(5, 0)] * 100
+        client.call.cancel()
+    assert max(sizes) > 2
 
 
 async def test_lease_requests_check_permissions_for_the_attached_keys() -> (

@@ -30,6 +30,9 @@ APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 """How long a lease request waits for the leader to apply committed entries (spec/lease.md K7)."""
 RENEWALS_PER_BATCH_MAX: Final = 128
 """Maximum number of keep-alives of a stream that are checked and answered together."""
+SINGLE_RENEWAL_SECONDS: Final = 0.00003
+"""The leader's estimated time for a keep-alive outside a batch, as with authentication. In turns of
+the normal length, a busy leader would answer too few of them to keep a client's leases alive."""
 FORWARDS_PER_STREAM_MAX: Final = 16
 FORWARDS_AHEAD_MAX: Final = 64
 """Maximum number of keep-alives, of all streams, that a follower forwards while an earlier one of
@@ -193,6 +196,8 @@ class LeaseService:
                 bodies = [first]
                 if isinstance(stream, StreamingCall):
                     bodies += stream.take_received(self._read_ahead_max())
+                    is_single = member.lessor.is_primary and len(bodies) == 1
+                    stream.seconds_per_message = SINGLE_RENEWAL_SECONDS if is_single else 0.0
                 if member.lessor.is_primary:
                     for body in self._renew_at_once(stream, bodies):
                         stream.send(await self._answer(stream, body))
