@@ -260,13 +260,17 @@ class Observer:
     ) -> Member:
         # Only an earlier response shows which member is behind a tunnel.
         endpoints = [*self._locate(member), self._reached_at.get(member.id)]
-        # Any other address may be a load balancer, which sends the next request to another member.
         own = set(self._locate(member)).difference(
             *(self._locate(other) for other in self._members if other.id != member.id)
         )
 
-        def preference(r: EndpointResult) -> tuple[bool, bool, float]:
-            return r.endpoint not in own, r.endpoint not in self._configured, r.round_trip_seconds
+        # A load balancer sends the next request to another member. With an endpoint per member,
+        # those are safer: http://localhost:2379 may be another server with the same default IDs.
+        may_be_balanced = len(self._configured) < len(self._members)
+
+        def preference(r: EndpointResult) -> tuple[bool, bool, bool, float]:
+            is_shared, is_found = r.endpoint not in own, r.endpoint not in self._configured
+            return may_be_balanced and is_shared, is_found, is_shared, r.round_trip_seconds
 
         for result in sorted(results, key=preference):
             if (response := result.response) is None:

@@ -56,13 +56,16 @@ def test_observer_reports_a_wrong_password_when_etcd_3_4_is_reached_through_a_tu
     assert member.cause is Cause.CREDENTIALS
 
 
-def test_member_is_addressed_at_its_own_url_instead_of_a_load_balancer(tmp_path: Path) -> None:
-    with running_cluster(ETCD, tmp_path) as [server]:
-        balancer = f"http://localhost:{server.client_endpoint.port}"
-        with Client(balancer) as client:
-            [member] = Observer(client).observe(SECONDS_MAX).members
-    assert member.reached_at == server.client_url
-    assert member.also_reached_at == (balancer,)
+def test_advertised_url_is_preferred_only_if_an_endpoint_may_be_a_load_balancer(
+    tmp_path: Path,
+) -> None:
+    with running_cluster(ETCD, tmp_path, size=2) as servers:
+        aliases = [f"http://localhost:{server.client_endpoint.port}" for server in servers]
+        with Client(aliases[0]) as balanced, Client(aliases) as tunneled:
+            first, _ = Observer(balanced).observe(SECONDS_MAX).members
+            members = Observer(tunneled).observe(SECONDS_MAX).members
+    assert (first.reached_at, first.also_reached_at) == (servers[0].client_url, (aliases[0],))
+    assert [member.reached_at for member in members] == aliases
 
 
 def test_peer_port_is_reported_as_not_serving_clients(tmp_path: Path) -> None:
