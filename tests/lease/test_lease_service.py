@@ -379,7 +379,7 @@ async def test_follower_forwards_keep_alives_together_and_answers_in_order() -> 
         assert (await status(client.call.read()))[1] == "etcdserver: request timed out"
 
 
-async def test_backlog_of_keep_alives_with_permission_checks_gets_longer_turns() -> None:  # K11
+async def test_backlog_of_keep_alives_with_permission_checks_is_batched() -> None:  # K11
     turn: list[object] = []
     sizes: list[int] = []
 
@@ -400,7 +400,7 @@ async def test_backlog_of_keep_alives_with_permission_checks_gets_longer_turns()
         served.lessor.revoke(5)
         assert [await client.read() for _ in range(100)] == [(5, 0)] * 100
         client.call.cancel()
-    assert max(sizes) > 2
+    assert max(sizes) > 50
 
 
 async def test_lease_requests_check_permissions_for_the_attached_keys() -> (
@@ -428,5 +428,6 @@ async def test_lease_requests_check_permissions_for_the_attached_keys() -> (
         ("write", []),
         ("read", [b"secret"]),
         ("read", [b"secret"]),
+        ("write", [b"secret"]),  # ends the batch
         ("write", [b"secret"]),
     ]

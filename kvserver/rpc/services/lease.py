@@ -30,9 +30,6 @@ APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 """How long a lease request waits for the leader to apply committed entries (spec/lease.md K7)."""
 RENEWALS_PER_BATCH_MAX: Final = 128
 """Maximum number of keep-alives of a stream that are checked and answered together."""
-SINGLE_RENEWAL_SECONDS: Final = 0.00003
-"""The leader's estimated time for a keep-alive outside a batch, as with authentication. In turns of
-the normal length, a busy leader would answer too few of them to keep a client's leases alive."""
 FORWARDS_PER_STREAM_MAX: Final = 16
 FORWARDS_AHEAD_MAX: Final = 64
 """Maximum number of keep-alives, of all streams, that a follower forwards while an earlier one of
@@ -196,8 +193,6 @@ class LeaseService:
                 bodies = [first]
                 if isinstance(stream, StreamingCall):
                     bodies += stream.take_received(self._read_ahead_max())
-                    is_single = member.lessor.is_primary and len(bodies) == 1
-                    stream.seconds_per_message = SINGLE_RENEWAL_SECONDS if is_single else 0.0
                 if member.lessor.is_primary:
                     for body in self._renew_at_once(stream, bodies):
                         stream.send(await self._answer(stream, body))
@@ -242,10 +237,9 @@ class LeaseService:
         return header + rpc_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=ttl).SerializeToString()
 
     def _may_renew_at_once(self, now: float) -> bool:
-        """Whether this member can renew leases without a permission check or asking its peers."""
+        """Whether this member can renew leases without asking its peers."""
         return (
             self._member.lessor.is_primary
-            and (self._authorize is None or self._interceptor.is_auth_disabled)
             and self._member.is_active_leader(now)
             and not self._is_pending(Kind.LEASE_REVOKE, 0, self._member.node.committed)
             and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
@@ -259,16 +253,26 @@ class LeaseService:
         if not self._may_renew_at_once(now):
             return bodies
         header = member.header(member.store.revision)
+        is_open = self._interceptor.is_auth_disabled
         answers = []
         for body in bodies:
             lease_id = plain_keep_alive(body)
-            ttl = member.lessor.renew(lease_id, now) if lease_id else None
+            if not lease_id or not (is_open or self._is_permitted(stream, lease_id)):
+                break
+            ttl = member.lessor.renew(lease_id, now)
             if not ttl:
                 break
             answers.append(keep_alive_response(header, body, ttl))
         if answers:
             stream.send_many(answers)
         return bodies[len(answers) :]
+
+    def _is_permitted(self, stream: AnyStream, lease_id: int) -> bool:
+        try:
+            self._permit(stream, "write", self._member.state.lease_keys(lease_id))
+        except errors.RequestError:
+            return False  # `_renew` waits for a new token, or reports the error
+        return True
 
     async def _renew(self, stream: AnyStream, lease_id: int) -> int:
         """Renew a lease. Return its granted TTL, or 0 if it doesn't exist."""

@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvserver.platform.scheduler import STEP_SECONDS
 from kvserver.transport.body_stream import PIECE_BYTES
 from kvserver.transport.errors import FLOW_CONTROL_ERROR, INTERNAL, OK, RpcError
 from kvserver.transport.grpc.framing import (
@@ -52,8 +51,6 @@ class StreamingCall(GrpcCall):
     message ends in `_enqueued_bytes`."""
     _turn_end = 0.0
     """The time after which the handler must pause for other connections before it reads on."""
-    seconds_per_message = 0.0
-    """If the handler sets this estimate, its turns grow with the number of waiting messages."""
     _messages: deque[bytes | Compressed]
 
     def start(self) -> None:
@@ -71,9 +68,7 @@ class StreamingCall(GrpcCall):
     async def __anext__(self) -> bytes:
         clock = self.context.turns.clock
         if self._messages and clock() > self._turn_end:
-            extra = min(len(self._messages) * self.seconds_per_message, STEP_SECONDS - TASK_SECONDS)
-            await self._next_turn(TASK_SECONDS + extra)
-            self._turn_end += extra
+            await self._next_turn(TASK_SECONDS)
         while not self._messages:
             if self.ended or self.done:
                 raise StopAsyncIteration
