@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 
 from kvserver.errors import KeydeckError
@@ -85,28 +85,44 @@ def restore(
     with (
         open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents,
         _locked_staging_root(fs, target) as root,
-        _staging(fs, target, root) as staging,
+        ExitStack() as on_error,
     ):
+        staging = _staging(target, root)
+        _remove(fs, staging.member)  # of a restore that was killed
+        on_error.callback(_remove, fs, staging.member)
         lock = prepare(fs, staging, log)
         try:
             snapshot = _fill_backend(staging, contents, cluster, bump, open_backend)
+            if _has_separate_wal_directory(target):
+                _refuse_used_wal(fs, target)  # again, because the lock doesn't cover it
+                existed = fs.exists(target.wal)
+                on_error.callback(_remove_wal, fs, target.wal, keeps_directory=existed)
             _create_wal(fs, staging, cluster, snapshot, segment_bytes)
         finally:
             lock.release()
+        fs.rename(staging.member, target.member)
+        on_error.pop_all()
 
 
 def refuse_used_target(fs: FileSystem, target: DataDir) -> None:
     """Raise `RestoreRefused` with etcd's message if the target is in use. An empty directory is
     allowed, because it may be the mount point of a volume."""
     has_link = os.path.islink(os.path.join(target.root, STAGING_NAME))
-    if has_link or not _is_free(fs, target.root, STAGING_NAME):
+    has_separate_wal = _has_separate_wal_directory(target)
+    wal_name = os.path.relpath(target.wal, target.root) if has_separate_wal else ""
+    if has_link or not _is_free(fs, target.root, STAGING_NAME, wal_name):
         raise RestoreRefused(f'data-dir "{target.root}" not empty or could not be read')
-    if _has_separate_wal_directory(target) and not _is_free(fs, target.wal):
+    if has_separate_wal:
+        _refuse_used_wal(fs, target)
+
+
+def _refuse_used_wal(fs: FileSystem, target: DataDir) -> None:
+    if not _is_free(fs, target.wal):
         raise RestoreRefused(f'wal-dir "{target.wal}" not empty or could not be read')
 
 
-def _is_free(fs: FileSystem, path: str, *leftovers: str) -> bool:
-    allowed = {LOST_AND_FOUND, *leftovers}
+def _is_free(fs: FileSystem, path: str, *ignored: str) -> bool:
+    allowed = {LOST_AND_FOUND, *ignored}
     return not fs.exists(path) or (fs.is_dir(path) and set(fs.listdir(path)) <= allowed)
 
 
@@ -144,26 +160,19 @@ def _locked_staging_root(fs: FileSystem, target: DataDir) -> Iterator[str]:
     fs.sync_dir(target.root)
 
 
-@contextmanager
-def _staging(fs: FileSystem, target: DataDir, root: str) -> Iterator[DataDir]:
-    """Yield a data directory in `root`. Move it to `target` on success, else delete it."""
-    separate_wal = target.wal if _has_separate_wal_directory(target) else ""
-    wal_existed = fs.exists(target.wal)
-    staging = DataDir.at(
-        root, separate_wal or os.path.join(root, "member", _relative_wal_path(target))
-    )
-    _remove(fs, staging.member)  # of a restore that was killed
-    try:
-        yield staging
-        fs.rename(staging.member, target.member)
-    except BaseException:
-        _remove(fs, staging.member)
-        if separate_wal and wal_existed:  # it may be a mount point
-            for name in set(fs.listdir(separate_wal)) - {LOST_AND_FOUND}:
-                fs.unlink(os.path.join(separate_wal, name))
-        elif separate_wal:
-            _remove(fs, separate_wal)
-        raise
+def _staging(target: DataDir, root: str) -> DataDir:
+    """Return the paths that `target` has while it is being built in `root`."""
+    if _has_separate_wal_directory(target):
+        return DataDir.at(root, target.wal)
+    return DataDir.at(root, os.path.join(root, "member", _relative_wal_path(target)))
+
+
+def _remove_wal(fs: FileSystem, path: str, *, keeps_directory: bool) -> None:
+    if keeps_directory:  # it may be a mount point
+        for name in set(fs.listdir(path)) - {LOST_AND_FOUND}:
+            fs.unlink(os.path.join(path, name))
+    else:
+        _remove(fs, path)
 
 
 def _remove(fs: FileSystem, path: str) -> None:

@@ -486,3 +486,27 @@ def test_one_of_two_concurrent_restores_succeeds(
     assert sorted(codes) == [0, 1]
     assert os.listdir("d") == ["member"]
     assert run(["check", "d", "--wal-dir", "w"]) == 0
+
+
+def test_restore_keeps_a_log_that_was_created_meanwhile(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = ["snapshot", "restore", saved(workdir), "--wal-dir", "w", "--data-dir"]
+
+    def after_another_restore(fs: RealFileSystem, layout: DataDir, _log: object) -> object:
+        monkeypatch.setattr(restore_module, "prepare", prepare)
+        assert run([*command, "other"]) == 0
+        return prepare(fs, layout)
+
+    monkeypatch.setattr(restore_module, "prepare", after_another_restore)
+    assert run([*command, "d"]) == 1
+    assert run(["check", "other", "--wal-dir", "w"]) == 0
+
+
+def test_restore_accepts_a_wal_directory_in_the_data_directory_if_empty(workdir: Path) -> None:
+    command = ["snapshot", "restore", saved(workdir), "--data-dir", "d", "--wal-dir", "d/wal"]
+    os.makedirs("d/wal/other")
+    assert run(command) == 1
+    os.rmdir("d/wal/other")
+    assert run(command) == 0
+    assert run(["check", "d", "--wal-dir", "d/wal"]) == 0
