@@ -50,7 +50,13 @@ from kvserver.storage.backend.tables import (
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image, PageMap
 from kvserver.storage.bbolt.spool import ImageBuilder
-from kvserver.storage.datadir import DataDir, etcd_excluded, replacing_database, write_format
+from kvserver.storage.datadir import (
+    DataDir,
+    etcd_excluded,
+    reject_diverged,
+    replacing_database,
+    write_format,
+)
 from kvserver.storage.filesystem import FileSystem, closing_handle, file_bytes
 from kvserver.storage.member_record import read_record
 from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
@@ -116,6 +122,7 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
     Returns the cluster version, or "" if there is none yet. An etcd of that version starts on the
     directory as the same member.
     """
+    reject_diverged(fs, layout)  # etcd would let the leader overwrite the data
     with _conversion(fs, layout, log) as (point, new):
         if record := read_record(fs, layout.member):
             with_ids_of_log(record, point.contents.metadata)

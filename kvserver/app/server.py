@@ -41,8 +41,8 @@ from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_log import AuthorLog
-from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
-from kvserver.storage.filesystem import RealFileSystem, read_or_empty, replace_file
+from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare, reject_diverged
+from kvserver.storage.filesystem import RealFileSystem, replace_file
 from kvserver.storage.member_record import MemberRecord, write_record
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport import Server as Transport
@@ -69,7 +69,6 @@ class MemberServer:
         self._fs = RealFileSystem(syncs=not config.unsafe_no_fsync, log=log)
         self._fatal: asyncio.Future[None] = loop.create_future()
         self._layout = DataDir.at(config.data_dir, config.wal_dir)
-        self._diverged_path = os.path.join(self._layout.member, "diverged")
         """This file keeps the member stopped, so that no leader's snapshot replaces its data."""
         self._lock = prepare(self._fs, self._layout, log)
         gc.disable()
@@ -86,13 +85,9 @@ class MemberServer:
 
     def _recover(self) -> Recovered:
         config = self._config
-        if read_or_empty(self._fs, self._diverged_path):
-            if not config.force_new_cluster:
-                raise FatalError(
-                    f"{DIVERGED}, and this member has writes that the leader lacks. Replace it, or"
-                    " continue with its data alone (--force-new-cluster)"
-                )
-            os.remove(self._diverged_path)
+        if config.force_new_cluster and self._fs.exists(self._layout.diverged):
+            self._fs.unlink(self._layout.diverged)
+        reject_diverged(self._fs, self._layout)
         if holds_etcd_database(self._fs, self._layout):
             limits = Limits(config.quota_bytes, config.max_learners, config.drops_v2_keys)
             from_etcd(self._fs, self._layout, limits, self._clock.monotonic, self._log)
@@ -326,7 +321,7 @@ class MemberServer:
             self._fatal.set_exception(error)
             if DIVERGED in str(error):
                 with suppress(OSError):
-                    replace_file(self._fs, self._diverged_path, f"{error}\n".encode())
+                    replace_file(self._fs, self._layout.diverged, f"{error}\n".encode())
 
     def _callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Handle an uncaught exception on the event loop.

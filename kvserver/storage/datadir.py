@@ -40,6 +40,7 @@ from typing import NamedTuple
 
 from kvserver.errors import FatalError
 from kvserver.observability.logs import NULL_LOGGER, Logger
+from kvserver.raft.errors import DIVERGED
 from kvserver.storage.filesystem import (
     DIRECTORY_MODE,
     FILE_MODE,
@@ -102,6 +103,10 @@ class DataDir(NamedTuple):
     @property
     def database(self) -> str:
         return os.path.join(self.snap, "db")
+
+    @property
+    def diverged(self) -> str:
+        return os.path.join(self.member, "diverged")
 
     @classmethod
     def at(cls, root: str, wal_dir: str = "") -> DataDir:
@@ -175,6 +180,15 @@ def reject_wrong_level(fs: FileSystem, layout: DataDir) -> None:
                 f"{layout.root!r} isn't a member's data directory, but {other!r} is one. "
                 "`keydeck serve --data-dir DIR` uses DIR/member as its member's data directory"
             )
+
+
+def reject_diverged(fs: FileSystem, layout: DataDir) -> None:
+    """Raise `DataDirError` if the member has stopped so that a leader can't overwrite its data."""
+    if read_or_empty(fs, layout.diverged):
+        raise DataDirError(
+            f"{DIVERGED}, and this member has writes that the leader lacks. Replace it, or "
+            "continue with its data alone (kvserver --force-new-cluster)"
+        )
 
 
 def reject_old_format(fs: FileSystem, layout: DataDir) -> None:

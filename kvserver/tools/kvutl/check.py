@@ -29,7 +29,7 @@ from kvserver.storage.backend.tables import (
     SCHEDULED_COMPACT_REVISION,
 )
 from kvserver.storage.bbolt.format import ImageError
-from kvserver.storage.datadir import DataDir, has_format, holds_etcd_database
+from kvserver.storage.datadir import DataDir, has_format, holds_etcd_database, reject_diverged
 from kvserver.storage.filesystem import FileSystem, RealFileSystem
 from kvserver.storage.key_table import KeyTable, key_table
 from kvserver.storage.member_record import MemberRecord, read_record
@@ -80,6 +80,7 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
         if sys.stdout.isatty():
             print(f"→ Guide: {guides.command(GUIDE)}")
         click.get_current_context().exit(EXIT_FAILED)
+    reject_diverged(RealFileSystem(), DataDir.at(path))
     print("OK")
 
 

@@ -31,6 +31,7 @@ from kvserver.storage.mvcc.revision import main_of
 from kvserver.storage.wal.segment import DAMAGED_SUFFIX
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import quoted
+from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.kvutl.database import data_directory, refuse_wrong_wal_dir
 from kvserver.tools.kvutl.options import one_file, utl_command
 from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
@@ -68,7 +69,7 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
             f"and may hold other data: {guides.command(SET_ASIDE_GUIDE)}"
         )
     rows, log = _read(fs, source)
-    with tempfile.TemporaryDirectory(prefix="kvutl-salvage-") as directory:
+    with unwinding_on_signals(), tempfile.TemporaryDirectory(prefix="kvutl-salvage-") as directory:
         path = os.path.join(directory, "db")
         size = os.path.getsize(source.database) if rows else 0
         with closing(LmdbBackend(path, map_bytes(size))) as backend:

@@ -9,6 +9,8 @@ import fcntl
 import os
 import random
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -314,3 +316,24 @@ def test_salvaged_member_has_new_ids(originals: Path, tmp_path: Path, capsys: Ca
         assert kvutl(["dump-logs", path]) == 0
     words = capsys.readouterr().out.split()
     assert len({word for word in words if word.startswith(("nodeID=", "clusterID="))}) == 4
+
+
+@pytest.mark.parametrize("command", ["check", "migrate --to etcd --data-dir"])
+def test_diverged_member_is_refused(
+    originals: Path, tmp_path: Path, capsys: Capture, command: str
+) -> None:
+    source = shutil.copytree(originals / "whole", tmp_path / "d")
+    (source / "member/diverged").write_text("at entry 7")
+    assert kvutl([*command.split(), str(source)]) == 1
+    assert "logs have diverged" in capsys.readouterr().err
+
+
+def test_interrupted_salvage_leaves_no_copy(originals: Path, tmp_path: Path) -> None:
+    program = (
+        "import os, signal; from kvserver.tools.kvutl.main import run\n"
+        "os.rename = lambda *paths: signal.raise_signal(signal.SIGTERM)\n"
+        f"exit(run(['salvage', '{originals}/whole', '--output={tmp_path}/new']))"
+    )
+    environment = {**os.environ, "TMPDIR": str(tmp_path)}
+    code = subprocess.call([sys.executable, "-c", program], env=environment)
+    assert (code, os.listdir(tmp_path)) == (143, [])
