@@ -69,7 +69,6 @@ class MemberServer:
         self._fs = RealFileSystem(syncs=not config.unsafe_no_fsync, log=log)
         self._fatal: asyncio.Future[None] = loop.create_future()
         self._layout = DataDir.at(config.data_dir, config.wal_dir)
-        """This file keeps the member stopped, so that no leader's snapshot replaces its data."""
         self._lock = prepare(self._fs, self._layout, log)
         gc.disable()
         try:

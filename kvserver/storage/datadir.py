@@ -106,6 +106,7 @@ class DataDir(NamedTuple):
 
     @property
     def diverged(self) -> str:
+        """This file keeps the member stopped, so that no leader's snapshot replaces its data."""
         return os.path.join(self.member, "diverged")
 
     @classmethod
