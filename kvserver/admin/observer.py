@@ -43,6 +43,7 @@ UNRESPONSIVE_SECONDS = 0.3
 """How long a poll waits for an endpoint whose last request timed out. The request itself keeps its
 full timeout, so that a late response is noticed."""
 HEDGE_SECONDS = 0.1
+LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1", "::1", "0.0.0.0", "::"})
 
 NO_TOKEN = UserEmpty.message
 TLS_REJECTION = re.compile(
@@ -79,6 +80,10 @@ class Observer:
         self._locate = locate or self._advertised_endpoints
         self._cluster_id = 0
         self._reached_at: dict[int, Endpoint] = {}
+        self._responders: set[tuple[Endpoint, int]] = set()
+        """Each endpoint with the IDs of the members that have responded at it."""
+        self._is_local = any(endpoint.is_socket for endpoint in self._configured)
+        """Whether the cluster is known to run on this machine."""
         self._unresponsive: set[Endpoint] = set()
         self._unconfirmed_since: float | None = None
 
@@ -138,13 +143,24 @@ class Observer:
     def _advertised_endpoints(self, member: Member) -> list[Endpoint]:
         configured = self._configured
         found = [endpoint for endpoint in configured if str(endpoint) in member.endpoints]
-        for url in member.endpoints:
-            with suppress(ValueError):
-                endpoint = Endpoint.parse(url)
-                # The credentials of a TLS connection are never sent as plain text.
-                if endpoint.is_tls or not any(other.is_tls for other in configured):
-                    found.append(endpoint)
+        for endpoint in _client_endpoints([member]):
+            # A server on this machine with the same flags has the same IDs as the remote one.
+            if endpoint.host in LOCAL_HOSTS and not self._is_local:
+                continue
+            # The credentials of a TLS connection are never sent as plain text.
+            if endpoint.is_tls or not any(other.is_tls for other in configured):
+                found.append(endpoint)
         return found
+
+    def _prefers_advertised(self) -> bool:
+        """Whether to address members at their own URLs, because a configured endpoint may be a load
+        balancer. A tunnel to each member is safer: its URL may lead to another cluster here."""
+        configured, members = self._configured, self._members
+        return (
+            len(configured) < len(members)
+            or any(endpoint in configured for endpoint in _client_endpoints(members))
+            or any(sum((e, m.id) in self._responders for m in members) > 1 for e in configured)
+        )
 
     def _is_member(self, result: EndpointResult) -> bool:
         return result.response is not None and result.response.header.cluster_id == self._cluster_id
@@ -174,6 +190,7 @@ class Observer:
                     max(0, short_deadline - monotonic()) if is_unresponsive else None
                 )
                 self._reached_at[response.header.member_id] = endpoint
+                self._responders.add((endpoint, response.header.member_id))
             except grpc.FutureTimeoutError:
                 failure = CallFailed(Code.DEADLINE_EXCEEDED, "", str(endpoint), was_sent=True)
             except grpc.RpcError as error:
@@ -252,6 +269,8 @@ class Observer:
                 Member(m.ID, m.name, m.isLearner, tuple(m.clientURLs), peer_urls=tuple(m.peerURLs))
                 for m in sorted(listed.members, key=lambda member: (member.name, member.ID))
             ]
+            if _local_ports(self._configured) & _local_ports(_client_endpoints(self._members)):
+                self._is_local = True
             return None
         return reason
 
@@ -263,14 +282,11 @@ class Observer:
         own = set(self._locate(member)).difference(
             *(self._locate(other) for other in self._members if other.id != member.id)
         )
-
-        # A load balancer sends the next request to another member. With an endpoint per member,
-        # those are safer: http://localhost:2379 may be another server with the same default IDs.
-        may_be_balanced = len(self._configured) < len(self._members)
+        prefers_advertised = self._prefers_advertised()
 
         def preference(r: EndpointResult) -> tuple[bool, bool, bool, float]:
             is_shared, is_found = r.endpoint not in own, r.endpoint not in self._configured
-            return may_be_balanced and is_shared, is_found, is_shared, r.round_trip_seconds
+            return prefers_advertised and is_shared, is_found, is_shared, r.round_trip_seconds
 
         for result in sorted(results, key=preference):
             if (response := result.response) is None:
@@ -408,6 +424,19 @@ def _is_from_server(result: EndpointResult) -> bool:
 def _needs_token(result: EndpointResult) -> bool:
     failure = result.failure
     return failure is not None and (failure.message == NO_TOKEN or is_token_expired(failure))
+
+
+def _client_endpoints(members: Iterable[Member]) -> list[Endpoint]:
+    endpoints = []
+    for member in members:
+        for url in member.endpoints:
+            with suppress(ValueError):
+                endpoints.append(Endpoint.parse(url))
+    return endpoints
+
+
+def _local_ports(endpoints: Iterable[Endpoint]) -> set[int]:
+    return {endpoint.port for endpoint in endpoints if endpoint.host in LOCAL_HOSTS}
 
 
 def _has_responded(member: Member) -> bool:

@@ -64,8 +64,26 @@ def test_advertised_url_is_preferred_only_if_an_endpoint_may_be_a_load_balancer(
         with Client(aliases[0]) as balanced, Client(aliases) as tunneled:
             first, _ = Observer(balanced).observe(SECONDS_MAX).members
             members = Observer(tunneled).observe(SECONDS_MAX).members
+        with Client([aliases[0], servers[1].client_url]) as mixed:
+            assert Observer(mixed).observe(SECONDS_MAX).members[0].reached_at == first.reached_at
     assert (first.reached_at, first.also_reached_at) == (servers[0].client_url, (aliases[0],))
     assert [member.reached_at for member in members] == aliases
+
+
+def test_local_server_with_the_same_ids_is_not_taken_for_a_remote_one(tmp_path: Path) -> None:
+    peer = "http://localhost:2380"
+    flags = ["--name=m", f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=m={peer}"]
+    flags.append("--initial-cluster-token=same")
+    with running_cluster(ETCD, tmp_path / "local", flags=flags) as [local]:
+        flags.append(f"--advertise-client-urls={local.client_url}")
+        with (
+            running_cluster(ETCD, tmp_path / "remote", flags=flags) as [remote],
+            closing(remote.client()) as client,
+        ):
+            observer = Observer(client)
+            assert observer.observe(SECONDS_MAX).has_quorum
+            remote.kill()
+            assert observer.observe(SECONDS_MAX).members[0].status is None
 
 
 def test_peer_port_is_reported_as_not_serving_clients(tmp_path: Path) -> None:
@@ -83,7 +101,7 @@ def test_other_cluster_at_an_advertised_url_does_not_confirm_the_quorum(tmp_path
             running_cluster(ETCD, tmp_path / "ours", flags=flags) as [server],
             closing(server.client()) as client,
         ):
-            observer = Observer(client)
+            observer = Observer(client, locate=lambda member: [other.client_endpoint])
             wait_until(lambda: observer.observe(SECONDS_MAX).has_quorum, SECONDS_MAX, "it responds")
             server.kill()
             observation = observer.observe(SECONDS_MAX)
