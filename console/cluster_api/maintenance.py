@@ -20,7 +20,8 @@ from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.admin.metrics import DEFRAGMENTED, read_metrics
 from kvserver.admin.observation import Member, MemberStatus
 from kvserver.admin.observer import status_of
-from kvserver.client import Endpoint
+from kvserver.client import CallFailed, Endpoint
+from kvserver.client.stubs import MethodSelector
 from kvserver.client.waiting import in_thread
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -128,13 +129,30 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
 
 
 def _hash_at(reader: Reader, members: Sequence[Member], revision: int) -> list[EndpointResult]:
-    return fan_out(
-        reader._client,
-        [Endpoint.parse(member.reached_at) for member in members],
-        lambda stubs: stubs.maintenance.HashKV,
-        rpc_pb2.HashKVRequest(revision=revision),
-        HASH_SECONDS_MAX,
-    )
+    request = rpc_pb2.HashKVRequest(revision=revision)
+    return _send_to(reader, members, lambda s: s.maintenance.HashKV, request, HASH_SECONDS_MAX)
+
+
+def _send_to(
+    reader: Reader,
+    members: Sequence[Member],
+    select_method: MethodSelector,
+    request: object,
+    seconds: float,
+) -> list[EndpointResult]:
+    """Send a request to each member. A response from another one, as through a load balancer, is
+    a failure."""
+    endpoints = [Endpoint.parse(member.reached_at) for member in members]
+    results = fan_out(reader._client, endpoints, select_method, request, seconds)
+    return [_only_from(member, result) for member, result in zip(members, results, strict=True)]
+
+
+def _only_from(member: Member, result: EndpointResult) -> EndpointResult:
+    if result.response is None or result.response.header.member_id == member.id:
+        return result
+    found = f"member {result.response.header.member_id:x} answers, not {member.hex_id}"
+    failure = CallFailed(Code.FAILED_PRECONDITION, found, str(result.endpoint), was_sent=True)
+    return replace(result, response=None, failure=failure)
 
 
 def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
@@ -145,8 +163,7 @@ def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
     after that has different data, and is hashed at the lower revision."""
     members, revision = [row.member for row in health.rows], health.revision
     reached = [member for member in members if member.reached_at]
-    endpoints = [Endpoint.parse(member.reached_at) for member in reached]
-    reads = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=b"\0", count_only=True))
+    reads = _ask(reader, reached, rpc_pb2.RangeRequest(key=b"\0", count_only=True))
     lower = {
         member.id: read.revision
         for member, read in zip(reached, reads, strict=True)
@@ -165,11 +182,11 @@ def read_on_members(
 ) -> tuple[list[Reading], int]:
     """Read a key from each member. Returns the readings in the order of `members`, and the revision
     at which they are compared."""
-    endpoints = [Endpoint.parse(member.reached_at) for member in members if member.reached_at]
-    serializable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key, serializable=True))
-    linearizable = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key))
+    reached = [member for member in members if member.reached_at]
+    serializable = _ask(reader, reached, rpc_pb2.RangeRequest(key=key, serializable=True))
+    linearizable = _ask(reader, reached, rpc_pb2.RangeRequest(key=key))
     at = min((answer.revision for answer in serializable if answer.is_answer), default=0)
-    pinned = _ask(reader, endpoints, rpc_pb2.RangeRequest(key=key, serializable=True, revision=at))
+    pinned = _ask(reader, reached, rpc_pb2.RangeRequest(key=key, serializable=True, revision=at))
     answers = zip(linearizable, serializable, pinned, strict=True)
     readings = []
     for member in members:
@@ -182,10 +199,10 @@ def read_on_members(
 
 
 def _ask(
-    reader: Reader, endpoints: list[Endpoint], request: rpc_pb2.RangeRequest
+    reader: Reader, members: Sequence[Member], request: rpc_pb2.RangeRequest
 ) -> list[MemberAnswer]:
-    answers = fan_out(
-        reader._client, endpoints, lambda stubs: stubs.kv.Range, request, COMPARISON_SECONDS_MAX
+    answers = _send_to(
+        reader, members, lambda stubs: stubs.kv.Range, request, COMPARISON_SECONDS_MAX
     )
     return [_member_answer(answer) for answer in answers]
 

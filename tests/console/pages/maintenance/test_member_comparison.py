@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -132,7 +133,7 @@ def test_key_comparison_reads_at_the_newest_revision_that_all_members_have(monke
 
     def fan_out(client, endpoints, pick, request, seconds):
         requests.append(request)
-        headers = [rpc_pb2.ResponseHeader(revision=revision) for revision in (9, 7)]
+        headers = [rpc_pb2.ResponseHeader(member_id=i, revision=r) for i, r in ((1, 9), (2, 7))]
         answers = [rpc_pb2.RangeResponse(header=header) for header in headers]
         return [EndpointResult(e, a, None, 0.0) for e, a in zip(endpoints, answers, strict=True)]
 
@@ -223,10 +224,11 @@ def fake_members(monkeypatch, *revisions: tuple[int, int]) -> Health:
 
     def fan_out(client, endpoints, pick, request, seconds):
         def response(endpoint):
+            number = int(endpoint.host[1])
+            header = {"member_id": number, "revision": revisions[number - 1][1]}
             if isinstance(request, rpc_pb2.HashKVRequest):
-                return rpc_pb2.HashKVResponse(hash=request.revision)
-            _, revision = revisions[int(endpoint.host[1]) - 1]
-            return rpc_pb2.RangeResponse(header={"revision": revision})
+                return rpc_pb2.HashKVResponse(header=header, hash=request.revision)
+            return rpc_pb2.RangeResponse(header=header)
 
         return [EndpointResult(endpoint, response(endpoint), None, 0.0) for endpoint in endpoints]
 
@@ -266,3 +268,10 @@ def test_write_during_a_key_comparison_is_not_reported_as_lag() -> None:
     new, old = member_answer(9, b"w", 9), member_answer(7, b"v")
     rows = compare_readings([reading("m1", new, old), reading("m2", new, old)])
     assert summarize(rows, 7)[0] == "ok"
+
+
+def test_comparisons_reject_the_response_of_another_member(monkeypatch) -> None:
+    fake_members(monkeypatch, (9, 9), (9, 9))
+    members = [responding(1), replace(responding(2), reached_at=responding(1).reached_at)]
+    assert verdict(hashes_now(READER, health_of(members))[0])[0] == "warn"
+    assert not read_on_members(READER, members, b"key")[0][1].serializable.is_answer
