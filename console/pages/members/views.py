@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Any
 
 from django.http import HttpResponse
@@ -37,13 +38,11 @@ def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> 
 
 def start_command_context(health: Health, member: Member, name: str) -> dict[str, Any]:
     flags = start_flags(name or "NAME", member.peer_urls, forms.members_of(health), member)
-    lines = [f"--{flag}={value}" for flag, value in flags.items()]
+    all_flags = {"data-dir": f"{name or 'NAME'}.data"} | flags
+    lines = [f"--{flag}={shlex.quote(value)}" for flag, value in all_flags.items()]
     return {
         "flags": flags,
-        "start_lines": [
-            (label, " \\\n  ".join([program, f"--data-dir={name or 'NAME'}.data", *lines]))
-            for label, program in PROGRAMS
-        ],
+        "start_lines": [(label, " \\\n  ".join([program, *lines])) for label, program in PROGRAMS],
     }
 
 

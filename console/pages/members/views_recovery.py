@@ -97,7 +97,7 @@ def _backups_above(
 def _continue_from(row: MemberHealth | None) -> list[tuple[str, str]]:
     name = row.member.name if row else ""
     flags = [
-        f"--name={name or 'ITS-NAME'}",
+        f"--name={shlex.quote(name or 'ITS-NAME')}",
         "--data-dir=ITS-DATA-DIRECTORY",
         "--force-new-cluster",
         "--initial-cluster-state=existing",
@@ -124,8 +124,8 @@ def _download(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
 
 def _restore(first: Member | None, file: str) -> list[tuple[str, str]]:
     """Return the commands that restore a backup as the first member of a new cluster."""
-    name = first.name if first else "ITS-NAME"
-    peer = first.peer_urls[0] if first and first.peer_urls else "http://HOST:2380"
+    name = shlex.quote(first.name) if first else "ITS-NAME"
+    peer = shlex.quote(first.peer_urls[0]) if first and first.peer_urls else "http://HOST:2380"
     token = f"restore-{now():%Y%m%d-%H%M%S}"
     flags = [
         f"snapshot restore {file}",

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import shlex
+from dataclasses import replace
+
 import pytest
 from django.urls import reverse
 
 from console.jobs.backups.snapshot_job import source
 from console.models import Snapshot
 from console.monitoring.sampler import Poll, sampler
+from console.pages.members.views import start_command_context
 from kvserver.admin.diagnosis import diagnose
 from kvserver.admin.observation import Cause, Observation
 from tests.console.support.pages import select, states, text_of, texts
@@ -105,3 +109,17 @@ def test_continuing_from_a_member_is_shown_on_request_if_none_responds(page_for)
     assert "--force-new-cluster" in text_of(page, "[aria-labelledby=survivor]")
     assert "--initial-cluster-state=existing" in text_of(page, "[aria-labelledby=survivor]")
     assert not select(page, "#read")
+
+
+def test_commands_quote_names_and_peer_urls(page_for) -> None:
+    member = replace(NEW, name="a $(id)", peer_urls=("http://a'b:2380",))
+    health = health_of([member, *LOST])
+    [(_, start), _] = start_command_context(health, member, member.name)["start_lines"]
+    page = page_for(health)
+    for command in (start, text_of(page, "#survivor-1"), text_of(page, "#backup-1")):
+        assert "--name=a $(id)" in map(str.strip, shlex.split(command))
+
+
+def test_continuing_from_a_member_includes_restarting_the_clients(page_for) -> None:
+    page = page_for(health_of([NEW, *LOST]))
+    assert "Restart the clients" in text_of(page, "[aria-labelledby=survivor]")
