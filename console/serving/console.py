@@ -61,7 +61,7 @@ def serve(
             if password:
                 first_password(password)
         try:
-            read_certificates()
+            read_certificates(is_start=True)
         except (OSError, ValueError) as error:
             raise CommandError(f"KEYDECK_CLUSTER_CERTIFICATES: {error}") from None
         _run_server(host, port, ready)
@@ -120,10 +120,10 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
             lease.release()
 
 
-def read_certificates() -> None:
+def read_certificates(*, is_start: bool = False) -> None:
     """Copy changed certificate files into the stored cluster connection. Another program renews
     them, for example in a mounted Kubernetes Secret. Raises OSError or ValueError, and then keeps
-    the stored ones."""
+    the stored ones. An empty file removes a certificate only at the start."""
     directory = settings.CLUSTER_CERTIFICATES
     cluster = Cluster.objects.filter(slug=LOCAL).first()
     if not directory or cluster is None:
@@ -132,7 +132,11 @@ def read_certificates() -> None:
     with suppress(SecretLost):
         if files == [cluster.tls_ca, cluster.tls_certificate, decrypt(cluster.tls_key_encrypted)]:
             return
-    cluster.tls_ca, cluster.tls_certificate, key = files
+    ca, certificate, key = files
+    is_emptied = (cluster.tls_ca and not ca) or (cluster.tls_certificate and not certificate)
+    if is_emptied and not is_start:
+        raise ValueError(f"{CA} or {CERTIFICATE} is empty; restart the console if that is intended")
+    cluster.tls_ca, cluster.tls_certificate = ca, certificate
     _check_certificates(cluster, key)
     cluster.tls_key_encrypted = encrypt(key)
     cluster.save(update_fields=["tls_ca", "tls_certificate", "tls_key_encrypted", "changed_at"])

@@ -78,3 +78,16 @@ def test_edited_endpoints_are_kept_until_the_console_is_started_with_others() ->
     Cluster.objects.update(endpoints="http://b:2379")
     assert register_connection("local", ["http://a:2379"]).endpoints == "http://b:2379"
     assert register_connection("local", ["http://c:2379"]).endpoints == "http://c:2379"
+
+
+@pytest.mark.parametrize("names", [["ca.crt"], ["tls.crt", "tls.key"]])
+def test_emptied_certificate_files_are_stored_only_at_the_start(
+    local: Cluster, tmp_path: Path, names: list[str]
+) -> None:
+    for name in names:
+        (tmp_path / name).write_text("")
+    with pytest.raises(ValueError, match="empty"):
+        read_certificates()
+    assert Cluster.objects.get().changed_at == local.changed_at
+    read_certificates(is_start=True)
+    assert Cluster.objects.get().changed_at > local.changed_at
