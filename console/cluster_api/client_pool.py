@@ -120,6 +120,9 @@ def client_config(cluster: Cluster) -> ClientConfig:
     )
 
 
-def check_endpoint(text: str) -> str:
-    """The endpoint in its normalised form; raises ValueError with the reason."""
+def check_endpoint(text: str, *, prefers_tls: bool = False) -> str:
+    """The endpoint in its normalised form; raises ValueError with the reason. `prefers_tls`
+    decides on the scheme if the text has none."""
+    if prefers_tls and "://" not in text:
+        text = f"https://{text}"
     return str(Endpoint.parse(text))

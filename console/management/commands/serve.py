@@ -149,8 +149,9 @@ class Command(BaseCommand):
         words = options["endpoints"].replace(",", " ").split()
         if not words:
             raise CommandError("--no-member needs --endpoints http://host:port,...")
+        has_tls = bool(settings.CLUSTER_CERTIFICATES)
         try:
-            return [check_endpoint(word) for word in words]
+            return [check_endpoint(word, prefers_tls=has_tls) for word in words]
         except ValueError as error:
             raise CommandError(f"--endpoints: {error}") from None
 

@@ -70,9 +70,10 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
 
     def clean_endpoints(self) -> str:
         checked = []
+        has_tls = any(self[name].data for name in ("tls_ca", "tls_certificate", "tls_server_name"))
         for text in self.cleaned_data["endpoints"].replace(",", " ").split():
             try:
-                checked.append(check_endpoint(text))
+                checked.append(check_endpoint(text, prefers_tls=has_tls))
             except ValueError as error:
                 raise forms.ValidationError(str(error)) from None
         if len({text.startswith("https://") for text in checked}) > 1:

@@ -124,6 +124,13 @@ def test_connection_form_rejects_invalid_endpoints(as_admin, endpoints: str, mes
     assert message in answer.text
 
 
+@pytest.mark.parametrize(("ca", "stored"), [("", "http://h:1"), ("PEM", "https://h:1")])
+def test_endpoint_without_a_scheme_follows_the_tls_settings(as_admin, ca: str, stored: str) -> None:
+    fields = {"name": "x", "environment": "staging", "colour": "red", "endpoints": "h:1"}
+    as_admin.post(reverse("new_cluster"), fields | {"tls_ca": ca})
+    assert Cluster.objects.get(name="x").endpoints == stored
+
+
 def test_audit_page_filters_rows(as_admin, cluster, prefix, store) -> None:
     as_admin.post(reverse("new_key", args=["one"]), {"key": prefix.decode(), "value": "v"})
     found = as_admin.get(reverse("audit"), {"q": prefix.decode()}).text
