@@ -379,7 +379,10 @@ async def test_follower_forwards_keep_alives_together_and_answers_in_order() -> 
         assert (await status(client.call.read()))[1] == "etcdserver: request timed out"
 
 
-async def test_backlog_of_keep_alives_with_permission_checks_is_batched() -> None:  # K11
+@pytest.mark.parametrize("key_count", [1, 100])
+async def test_backlog_of_keep_alives_is_batched_unless_permission_checks_are_slow(
+    key_count: int,
+) -> None:  # K11
     turn: list[object] = []
     sizes: list[int] = []
 
@@ -387,6 +390,7 @@ async def test_backlog_of_keep_alives_with_permission_checks_is_batched() -> Non
         turn.append(call)
         sizes.append(len(turn))
         asyncio.get_running_loop().call_soon(turn.clear)
+        served.member.clock.now += 0.001
         end = time.monotonic() + TASK_SECONDS  # each check uses up a normal turn
         while time.monotonic() < end:
             continue
@@ -395,12 +399,15 @@ async def test_backlog_of_keep_alives_with_permission_checks_is_batched() -> Non
     served.lessor.grant(5, 10, served.member.clock.now - 11)
     async with serving(served.service.methods(2_000_000)) as served.channel:
         client = served.keep_alive()
-        await client.send(*[5] * 100)
+        served.lessor.grant(6, 10, served.member.clock.now)
+        for number in range(key_count):
+            served.lessor.attach(6, b"%d" % number)
+        await client.send(5, *[6] * 99)
         await served.time_to_live(5)  # the keep-alives have arrived, and wait for the revocation
         served.lessor.revoke(5)
-        assert [await client.read() for _ in range(100)] == [(5, 0)] * 100
+        assert [await client.read() for _ in range(100)] == [(5, 0), *[(6, 10)] * 99]
         client.call.cancel()
-    assert max(sizes) > 50
+    assert max(sizes) > 40 if key_count == 1 else max(sizes) < 10
 
 
 async def test_lease_requests_check_permissions_for_the_attached_keys() -> (

@@ -16,6 +16,7 @@ from kvserver.lease.errors import NotPrimary
 from kvserver.limits import LEASE_COST_BYTES
 from kvserver.member.loop import MemberLoop
 from kvserver.platform import failpoints
+from kvserver.platform.scheduler import STEP_SECONDS
 from kvserver.proto import internal_pb2, rpc_pb2
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
@@ -30,6 +31,8 @@ APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 """How long a lease request waits for the leader to apply committed entries (spec/lease.md K7)."""
 RENEWALS_PER_BATCH_MAX: Final = 128
 """Maximum number of keep-alives of a stream that are checked and answered together."""
+CHEAP_CHECK_KEYS_MAX: Final = 16
+"""Checking a lease with more keys can take milliseconds, if each key has a separate permission."""
 FORWARDS_PER_STREAM_MAX: Final = 16
 FORWARDS_AHEAD_MAX: Final = 64
 """Maximum number of keep-alives, of all streams, that a follower forwards while an earlier one of
@@ -194,7 +197,11 @@ class LeaseService:
                 if isinstance(stream, StreamingCall):
                     bodies += stream.take_received(self._read_ahead_max())
                 if member.lessor.is_primary:
-                    for body in self._renew_at_once(stream, bodies):
+                    began = member.clock.monotonic()
+                    for body in self._renew_at_once(stream, bodies, began):
+                        if isinstance(stream, StreamingCall) and self._must_pause(began, body):
+                            await stream.next_turn(STEP_SECONDS)
+                            began = member.clock.monotonic()
                         stream.send(await self._answer(stream, body))
                 else:
                     await self._forward_together(stream, bodies)
@@ -245,11 +252,10 @@ class LeaseService:
             and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
         )
 
-    def _renew_at_once(self, stream: AnyStream, bodies: list[bytes]) -> list[bytes]:
+    def _renew_at_once(self, stream: AnyStream, bodies: list[bytes], now: float) -> list[bytes]:
         """Answer the encoded keep-alive requests in `bodies` in order. Stop at the first request
         that might have to wait or might fail, and return the unanswered requests."""
         member = self._member
-        now = member.clock.monotonic()
         if not self._may_renew_at_once(now):
             return bodies
         header = member.header(member.store.revision)
@@ -263,9 +269,20 @@ class LeaseService:
             if not ttl:
                 break
             answers.append(keep_alive_response(header, body, ttl))
+            if not is_open and self._must_pause(now, body):
+                break
         if answers:
             stream.send_many(answers)
         return bodies[len(answers) :]
+
+    def _must_pause(self, began: float, body: bytes) -> bool:
+        """Whether a batch has used up its turn, and the keep-alive `body` may be slow to check.
+        Cheap ones continue, because a leader that lacks CPU time would answer too few otherwise."""
+        member = self._member
+        if self._interceptor.is_auth_disabled or member.clock.monotonic() - began <= STEP_SECONDS:
+            return False
+        lease_id = plain_keep_alive(body)
+        return not lease_id or len(member.lessor.keys(lease_id)) > CHEAP_CHECK_KEYS_MAX
 
     def _is_permitted(self, stream: AnyStream, lease_id: int) -> bool:
         try:

@@ -68,7 +68,7 @@ class StreamingCall(GrpcCall):
     async def __anext__(self) -> bytes:
         clock = self.context.turns.clock
         if self._messages and clock() > self._turn_end:
-            await self._next_turn(TASK_SECONDS)
+            await self.next_turn(TASK_SECONDS)
         while not self._messages:
             if self.ended or self.done:
                 raise StopAsyncIteration
@@ -80,7 +80,7 @@ class StreamingCall(GrpcCall):
         ratio = COMPRESSION_RATIO_MAX if isinstance(received, Compressed) else 1
         seconds = size * ratio * SECONDS_PER_BYTE
         if seconds > TASK_SECONDS:  # many streams can get such a message at the same moment
-            await self._next_turn(seconds)
+            await self.next_turn(seconds)
             if self.done:
                 raise StopAsyncIteration
         self._messages.popleft()
@@ -90,7 +90,8 @@ class StreamingCall(GrpcCall):
         self.method.counters.received(1, len(body))
         return body
 
-    async def _next_turn(self, seconds: float) -> None:
+    async def next_turn(self, seconds: float) -> None:
+        """Pause for other connections, before work that takes about `seconds`."""
         await self.table.handlers.next_turn(seconds)
         self._turn_end = self.context.turns.clock() + TASK_SECONDS
 
