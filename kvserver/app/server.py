@@ -84,9 +84,8 @@ class MemberServer:
 
     def _recover(self) -> Recovered:
         config = self._config
-        if config.force_new_cluster and self._fs.exists(self._layout.diverged):
-            self._fs.unlink(self._layout.diverged)
-        reject_diverged(self._fs, self._layout)
+        if not config.force_new_cluster:
+            reject_diverged(self._fs, self._layout)
         if holds_etcd_database(self._fs, self._layout):
             limits = Limits(config.quota_bytes, config.max_learners, config.drops_v2_keys)
             from_etcd(self._fs, self._layout, limits, self._clock.monotonic, self._log)
@@ -101,6 +100,8 @@ class MemberServer:
             config.quota_bytes,
             self._log,
         )
+        if self._fs.exists(self._layout.diverged):  # the log now removes the other members
+            self._fs.unlink(self._layout.diverged)
         threshold = config.bootstrap_defrag_threshold_megabytes * MEGABYTE
         if threshold:
             defragment_above_threshold(recovered.backend, threshold, self._log)

@@ -337,3 +337,14 @@ def test_interrupted_salvage_leaves_no_copy(originals: Path, tmp_path: Path) -> 
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     code = subprocess.call([sys.executable, "-c", program], env=environment)
     assert (code, os.listdir(tmp_path)) == (143, [])
+
+
+async def test_diverged_mark_stays_until_a_forced_start_succeeds(tmp_path: Path) -> None:
+    async with running(tmp_path):
+        (mark := tmp_path / "member/diverged").write_text("at entry 7")
+    with pytest.raises(FatalError):
+        async with running(tmp_path, force_new_cluster=True, wal_dir=str(tmp_path / "wrong")):
+            pass
+    assert mark.exists()
+    async with running(tmp_path, force_new_cluster=True):
+        assert not mark.exists()
