@@ -10,6 +10,9 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+DISK_STALLED = "the disk has stalled"
+"""The error in the status of a member whose WAL write has outlasted the request timeout."""
+
 
 class Code(IntEnum):
     """gRPC status codes, by their numbers on the wire."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
 from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
-from kvserver.errors import NoLeader
+from kvserver.errors import DISK_STALLED, NoLeader
 from kvserver.platform.clock import utc
 
 ELECTION_SECONDS_MAX = 3.0
@@ -147,7 +147,8 @@ class MemberHealth:
     def is_dependable(self) -> bool:
         """Whether the member is known to follow a leader closely, so that it could stand in for
         another. A connection to the others doesn't show that."""
-        return self.is_usable and self.has_caught_up and not _reports_no_leader(self.member)
+        is_stuck = _reports_no_leader(self.member) or DISK_STALLED in self.notes
+        return self.is_usable and self.has_caught_up and not is_stuck
 
     @property
     def has_caught_up(self) -> bool:
@@ -625,7 +626,10 @@ def _check_raft(
             yield Finding("member-behind", Severity.WARN, title, summary, advice, "kvctl top")
         if status and (errors := _other_errors(status)):
             summary = f"{name} reports: {', '.join(errors)}."
-            yield Finding("member-errors", Severity.WARN, f"{name}: errors", summary, read_log)
+            severity, advice = Severity.WARN, read_log
+            if DISK_STALLED in errors:
+                severity, advice = Severity.DANGER, "Writes through it fail. Check its disk."
+            yield Finding("member-errors", severity, f"{name}: errors", summary, advice)
     if len({row.member.status.leader_id for row in rows if row.member.status} - {0}) > 1:
         summary = "The members report different leaders."
         advice = "This is normal during an election. If it lasts, compare their terms."

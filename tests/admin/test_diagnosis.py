@@ -300,3 +300,8 @@ def test_certificate_is_reported_shortly_before_it_expires(
 ) -> None:
     health = diagnose(confirmed(M1, certificate_ends={"https://m1:2379": days * DAY_SECONDS}))
     assert (problems(health), health.severity) == (expected, severity)
+
+
+def test_stalled_disk_is_critical_and_leaves_no_spare_member() -> None:
+    health = diagnose(confirmed(M1, M2, responding(3, errors=("the disk has stalled",))))
+    assert (health.severity, health.survives) == (Severity.DANGER, 0)

@@ -81,6 +81,8 @@ async def test_member_with_a_blocked_raft_loop_or_disk_is_live_but_not_ready(
             paths = "/health", "/readyz", "/health?serializable=true", "/livez"
             health, ready, *others = await asyncio.gather(*map(member.get, paths))
             assert await put.code() is not grpc.StatusCode.OK
+            errors = (await member.maintenance.Status(rpc_pb2.StatusRequest())).errors
+            assert errors == ["the disk has stalled"] * (failpoint == "walBeforeSync")
         finally:
             failpoints.disarm_all()
             thawed.set()

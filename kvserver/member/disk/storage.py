@@ -131,6 +131,7 @@ class MemberStorage:
         self._conf_state_bytes = encode_conf_state(node.conf_state)
         self._conf_state_index = 0
         self._unwritten_bytes = 0
+        self._append_started = 0.0
         self._is_backlogged = False
         """Whether changes are applied faster than the disk can write them."""
         self._is_job_under_way = False
@@ -162,6 +163,11 @@ class MemberStorage:
         """Whether more entries from the leader would only pile up in memory."""
         return self._is_backlogged or self._unwritten_bytes > UNWRITTEN_BYTES_MAX
 
+    @property
+    def append_seconds(self) -> float:
+        """How long the current WAL write has been running; 0 if there is none."""
+        return self._clock.monotonic() - self._append_started if self.appends_under_way else 0.0
+
     def append(
         self, hard_state: HardState | None, entries: list[Entry], done: Callable[[], None]
     ) -> None:
@@ -170,6 +176,7 @@ class MemberStorage:
 
         def finished(took_seconds: float) -> None:
             self.appends_under_way -= 1
+            self._append_started = self._clock.monotonic()  # of the next one, if any
             self._unwritten_bytes -= size
             self.stats.wal_fsync.observe(took_seconds)
             if took_seconds > 1.0:
@@ -180,6 +187,8 @@ class MemberStorage:
         size = len(batch.data)
         self.stats.wal_bytes += size
         self._unwritten_bytes += size
+        if not self.appends_under_way:
+            self._append_started = self._clock.monotonic()
         self.appends_under_way += 1
         self._wal_thread.submit(partial(self._wal.write, batch), finished)
 

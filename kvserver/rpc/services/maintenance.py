@@ -97,6 +97,8 @@ class MaintenanceService:
             yield errors.NoLeader.message
         for member_id, kind in self._member.alarms.pairs():
             yield f"memberID:{member_id} alarm:{alarm_name(kind)} "
+        if self._storage.append_seconds > self._member.request_timeout_seconds:
+            yield errors.DISK_STALLED
 
     def defragment(self, call: AnyCall, body: bytes) -> None:
         """Defragment the database without blocking other requests. A call that arrives during a
