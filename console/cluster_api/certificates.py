@@ -15,7 +15,7 @@ from math import inf
 
 from kvserver.admin.observation import Member
 from kvserver.admin.observer import certificate_end
-from kvserver.client import Endpoint
+from kvserver.client import ClientConfig, Endpoint
 
 REFRESH_SECONDS = 600.0
 EXPIRED_REFRESH_SECONDS = 5.0
@@ -34,9 +34,11 @@ class Certificates:
         self._ends: dict[str, float] = {}
         self._checked_at: dict[str, float] = {}
 
-    def ends(self, members: Iterable[Member]) -> dict[str, float]:
+    def ends(
+        self, members: Iterable[Member], config: ClientConfig | None = None
+    ) -> dict[str, float]:
         """Return the cached expiry time (Unix time) of each member's certificate, by address.
-        Outdated cache entries are refreshed in the background."""
+        With `config`, outdated cache entries are refreshed in the background."""
         urls = {
             url
             for member in members
@@ -47,9 +49,10 @@ class Certificates:
             for address in addresses:
                 is_expired = self._ends.get(address, inf) < time.time()
                 age_seconds = time.monotonic() - self._checked_at.get(address, -inf)
-                if age_seconds > (EXPIRED_REFRESH_SECONDS if is_expired else REFRESH_SECONDS):
+                age_seconds_max = EXPIRED_REFRESH_SECONDS if is_expired else REFRESH_SECONDS
+                if config and age_seconds > age_seconds_max:
                     self._checked_at[address] = time.monotonic()
-                    self._pool.submit(self._refresh, address)
+                    self._pool.submit(self._refresh, address, config)
             return {address: self._ends[address] for address in addresses & self._ends.keys()}
 
     def soonest(self, members: Iterable[Member]) -> Expiry | None:
@@ -61,11 +64,11 @@ class Certificates:
         end = datetime.fromtimestamp(ends[address], UTC)
         return address, end, (end - datetime.now(UTC)).days
 
-    def _refresh(self, address: str) -> None:
+    def _refresh(self, address: str, config: ClientConfig) -> None:
         """Read the expiry time of the certificate at `address`. On failure, keep the cached
         time."""
         with suppress(ValueError):
-            if end := certificate_end(Endpoint.parse(address), CONNECT_SECONDS_MAX):
+            if end := certificate_end(config, Endpoint.parse(address), CONNECT_SECONDS_MAX):
                 with self._lock:
                     self._ends[address] = end
 

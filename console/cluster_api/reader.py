@@ -242,7 +242,7 @@ class Reader:
     def health(self) -> Health:
         """Poll all members and return a diagnosis of the cluster's health."""
         observation = clients.connection(self.cluster).observer.observe(STATUS_SECONDS)
-        ends = certificates.ends(observation.members)
+        ends = certificates.ends(observation.members, self._config)
         members = tuple(member_facts.added_to(m, self._config) for m in observation.members)
         return diagnose(replace(observation, members=members, certificate_ends=ends))
 

@@ -22,7 +22,7 @@ from kvserver.admin.fan_out import EndpointResult, Timer
 from kvserver.admin.metrics import read_metrics
 from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
 from kvserver.client.client import Client
-from kvserver.client.config import Endpoint
+from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
     FAILOVER_CODES,
     LEADER_CHANGED,
@@ -32,7 +32,7 @@ from kvserver.client.errors import (
     is_token_expired,
 )
 from kvserver.client.hedged_read import HedgedRead
-from kvserver.client.tls import CLIENT_REJECTED, connect_tls, explained
+from kvserver.client.tls import CLIENT_REJECTED, connect_tls, explained, tls_context
 from kvserver.client.transport import REQUIRE_LEADER
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code, NoLeader, UserEmpty
@@ -404,12 +404,12 @@ def failure_reason(failure: CallFailed) -> str:
     return reason[:1].lower() + reason[1:120]
 
 
-def certificate_end(endpoint: Endpoint, seconds: float) -> float | None:
+def certificate_end(config: ClientConfig, endpoint: Endpoint, seconds: float) -> float | None:
     """The Unix time at which the endpoint's certificate expires; None without a TLS handshake. The
     certificate isn't verified, so that an expired one can be read."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
+        context = tls_context(config)  # a TLS 1.2 handshake may need the client's certificate
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with connect_tls(context, endpoint, endpoint.host, seconds) as tls:
             certificate = x509.load_der_x509_certificate(tls.getpeercert(binary_form=True) or b"")
     except (OSError, ValueError):

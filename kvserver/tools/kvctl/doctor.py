@@ -69,7 +69,7 @@ def examine(client: Client, seconds: float) -> Health:
     leader election to end."""
     # These take a while to import, which other commands shouldn't pay for.
     from kvserver.admin.endpoint_guard import EndpointGuard
-    from kvserver.admin.metrics import LAST_REPAIR, LATENCIES, read_metrics
+    from kvserver.admin.metrics import LAST_REPAIR, LATENCIES, QUOTA, read_metrics
     from kvserver.admin.observer import Observer, certificate_end
 
     observer = Observer(client, guard=EndpointGuard(client))
@@ -79,28 +79,30 @@ def examine(client: Client, seconds: float) -> Health:
         observation = observer.observe(seconds)
     members, certificate_ends = list(observation.members), {}
     for index, member in enumerate(members):
-        if not member.reached_at.startswith("http"):
+        if not member.status or not member.reached_at.startswith("http"):
             continue
         endpoint = Endpoint.parse(member.reached_at)
         with suppress(OSError):
             metrics = read_metrics(
-                client.config, endpoint, seconds, LAST_REPAIR, *LATENCIES.values()
+                client.config, endpoint, seconds, LAST_REPAIR, QUOTA, *LATENCIES.values()
             )
             offset = metrics.wall_seconds and metrics.wall_seconds - SystemClock().wall()
             p99 = metrics.p99_seconds()
+            quota = member.status.db_quota_bytes or int(metrics.total(QUOTA))  # etcd before 3.6
             members[index] = replace(
                 member,
+                status=replace(member.status, db_quota_bytes=quota),
                 p99_seconds=p99,
                 clock_offset_seconds=offset,
                 last_repair=metrics.last_repair(),
             )
-        if endpoint.is_tls and (end := certificate_end(endpoint, seconds)):
+        if endpoint.is_tls and (end := certificate_end(client.config, endpoint, seconds)):
             certificate_ends[member.reached_at] = end
     return diagnose(replace(observation, members=tuple(members), certificate_ends=certificate_ends))
 
 
 def check_prefixes(connection: Connection) -> Iterator[Finding]:
-    """Yield a warning if the cluster has very many keys and most of them share one prefix."""
+    """Yield a warning if the cluster has very many keys and most of them are in one folder."""
     try:
         count = connection.client.range("", prefix=True, count_only=True).count
         if count <= MANY_KEYS:
@@ -110,12 +112,12 @@ def check_prefixes(connection: Connection) -> Iterator[Finding]:
         for number, kv in enumerate(all_keys(connection, b"", keys_only=True)):
             if number == KEYS_COUNTED_MAX:
                 break
-            counts[b"/".join(kv.key.split(b"/")[:3])] += 1
+            counts[b"/".join(kv.key.split(b"/")[:-1][:3])] += 1
     except CallFailed:
         return  # the user may not read everything
     [(prefix, largest)] = counts.most_common(1)
     shown = prefix.decode(errors="backslashreplace")
-    if largest > PREFIX_SHARE_MAX * counts.total():
+    if prefix and largest > PREFIX_SHARE_MAX * counts.total():
         yield Finding(
             "large-prefix",
             Severity.WARN,
@@ -125,4 +127,4 @@ def check_prefixes(connection: Connection) -> Iterator[Finding]:
             f"kvctl tree {shlex.quote(shown)}",
         )
     else:
-        yield Finding("keys", Severity.OK, "Keys", f"Keys: {count}; no prefix has most of them")
+        yield Finding("keys", Severity.OK, "Keys", f"Keys: {count}")

@@ -6,9 +6,11 @@ from types import SimpleNamespace
 
 from console.cluster_api import certificates
 from kvserver.admin.observation import Member
+from kvserver.client import ClientConfig, Endpoint
 from tests.support.servers import wait_until
 
 URL = "https://m1:2379"
+CONFIG = ClientConfig((Endpoint.parse(URL),))
 
 
 def test_renewal_of_an_expired_certificate_is_noticed_within_seconds(monkeypatch) -> None:
@@ -17,6 +19,6 @@ def test_renewal_of_an_expired_certificate_is_noticed_within_seconds(monkeypatch
     monkeypatch.setattr(certificates, "time", clock)
     monkeypatch.setattr(certificates, "certificate_end", lambda *_: end)
     cache, members = certificates.Certificates(), [Member(1, "m1", False, (URL,))]
-    wait_until(lambda: cache.ends(members) == {URL: end}, 10, "the expired certificate")
+    wait_until(lambda: cache.ends(members, CONFIG) == {URL: end}, 10, "the expired certificate")
     now, end = 1010, 9000
-    wait_until(lambda: cache.ends(members) == {URL: end}, 10, "the renewed certificate")
+    wait_until(lambda: cache.ends(members, CONFIG) == {URL: end}, 10, "the renewed certificate")

@@ -14,7 +14,7 @@ from console.domain.roles import Role
 from console.models import Cluster, Snapshot
 from console.monitoring.sampler import sampler
 from kvserver.admin.observer import certificate_end
-from kvserver.client import Endpoint
+from kvserver.client import ClientConfig, Endpoint
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache, health, member
@@ -77,7 +77,8 @@ def test_recovery_page_says_that_a_healthy_cluster_needs_no_recovery(cluster: Cl
 
 def test_unreachable_endpoint_has_no_certificate_expiry() -> None:
     [port] = free_ports(1)
-    assert certificate_end(Endpoint("127.0.0.1", port, is_tls=True), 30) is None
+    endpoint = Endpoint("127.0.0.1", port, is_tls=True)
+    assert certificate_end(ClientConfig((endpoint,)), endpoint, 30) is None
 
 
 def test_leader_of_an_unreachable_cluster_is_unknown(dead: Cluster) -> None:
