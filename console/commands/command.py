@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import base64
 import json
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -48,7 +49,8 @@ class Command(str):
         body = json.dumps(_jsonable(call.body)).replace("'", "\\u0027")
         token = ' -H "Authorization: $ETCD_TOKEN"' if self.user else ""
         return (
-            f"curl -sS{'N' if call.is_stream else ''}{token} {self.endpoint}{call.path} -d '{body}'"
+            f"curl -sS{'N' if call.is_stream else ''}{token} "
+            f"{shlex.quote(self.endpoint + call.path)} -d '{body}'"
         )
 
     @property
@@ -61,7 +63,7 @@ class Command(str):
             "    return base64.b64encode(data).decode()",
             "",
             "def call(path, body):",
-            f'    request = urllib.request.Request("{self.endpoint}" + path,',
+            f"    request = urllib.request.Request({json.dumps(self.endpoint)} + path,",
             "        json.dumps(body).encode(),",
             f'        {{"Content-Type": "application/json"{token}}})',
             "    with urllib.request.urlopen(request) as answer:",

@@ -76,7 +76,7 @@ class Etcdctl:
         return self._words([name, *words], Call(f"/v3/{path}", request))
 
     def _start(self) -> str:
-        start = ["etcdctl", f"--endpoints={','.join(self.endpoints)}"]
+        start = ["etcdctl", f"--endpoints={shell_word(','.join(self.endpoints).encode())}"]
         if self.user:
             start.append(f"--user={shell_word(self.user.encode())}")
         return " ".join(start)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from hashlib import blake2s
@@ -11,6 +12,7 @@ from typing import Any
 from django import template
 from django.forms import BoundField
 from django.template import Context
+from django.template.defaultfilters import stringfilter
 from django.urls import reverse
 from django.utils.html import escape, format_html, format_html_join
 from django.utils.safestring import SafeString, mark_safe
@@ -44,6 +46,7 @@ from kvserver.client.key_ranges import KeyRange
 register = template.Library()
 register.filter(bytesize)
 register.filter(show)
+register.filter("shell_word", stringfilter(shlex.quote))
 register.simple_tag(describe_range, name="range_words")
 
 NAME_END_CHARACTERS = 8

@@ -88,3 +88,11 @@ def test_generated_commands_contain_no_secrets() -> None:
 
 def test_command_without_a_gateway_call_has_no_python_or_curl_code() -> None:
     assert Etcdctl(("http://h:1",)).line("snapshot save", "f").calls == ()
+
+
+def test_endpoint_is_quoted() -> None:
+    endpoint = 'http://"$(echo)":1'
+    command = Etcdctl((endpoint,)).get(b"k")
+    for line in command, command.curl:
+        assert endpoint in subprocess.check_output(["sh", "-c", f"echo {line}"], text=True)
+    compile(command.python, "shown", "exec")
