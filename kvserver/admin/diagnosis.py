@@ -144,10 +144,16 @@ class MemberHealth:
         return self.state not in absent
 
     @property
+    def is_stalled(self) -> bool:
+        """Whether the member's disk hangs. It then still confirms reads, and may report a leader
+        that is gone and a commit index that it hasn't stored."""
+        return DISK_STALLED in self.notes
+
+    @property
     def is_dependable(self) -> bool:
         """Whether the member is known to follow a leader closely, so that it could stand in for
         another. A connection to the others doesn't show that."""
-        is_stuck = _reports_no_leader(self.member) or DISK_STALLED in self.notes
+        is_stuck = _reports_no_leader(self.member) or self.is_stalled
         return self.is_usable and self.has_caught_up and not is_stuck
 
     @property
@@ -365,6 +371,14 @@ def _check_quorum(
     observation: Observation, voters: Sequence[MemberHealth], spare: int, has_list: bool
 ) -> Finding:
     total, running = len(voters), sum(row.is_running for row in voters)
+    stalled = [row for row in voters if row.is_stalled]
+    if stalled and has_list and running - len(stalled) < quorum(total):
+        summary = f"Writes fail: without {_names(stalled)}, too few members are known to work."
+        advice = (
+            "Check the stalled disks, and start the members that are down. If a disk is "
+            "permanently lost, stop its member, then check the cluster again."
+        )
+        return Finding("quorum-stalled", Severity.DANGER, "Waiting for a disk", summary, advice)
     repairing = _names(row for row in voters if row.state is State.REPAIRING)
     if observation.has_quorum and repairing and has_list and running < quorum(total):
         # A repairing member confirms reads, but acknowledges no write until it has its data.

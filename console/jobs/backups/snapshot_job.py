@@ -75,6 +75,7 @@ def source(health: Health, wanted: str = "") -> Member | None:
         rows.sort(key=lambda row: (row.member.is_learner, not row.is_dependable))
     else:
         rows.sort(key=lambda row: (row.member.is_learner, row.raft_lag))
+    rows.sort(key=lambda row: row.is_stalled)  # its snapshot would hang
     return rows[0].member if rows else None
 
 

@@ -14,6 +14,7 @@ from console.monitoring.sampler import Poll, sampler
 from console.pages.members.views import start_command_context
 from kvserver.admin.diagnosis import diagnose
 from kvserver.admin.observation import Cause, Observation
+from kvserver.errors import DISK_STALLED
 from tests.console.support.pages import select, states, text_of, texts
 from tests.support.observations import health_of, responding, silent
 
@@ -123,3 +124,23 @@ def test_commands_quote_names_and_peer_urls(page_for) -> None:
 def test_continuing_from_a_member_includes_restarting_the_clients(page_for) -> None:
     page = page_for(health_of([NEW, *LOST]))
     assert "Restart the clients" in text_of(page, "[aria-labelledby=survivor]")
+
+
+STALLED = responding(1, leader_id=3, applied_index=70, errors=(DISK_STALLED,))
+"""It keeps reporting its last leader, and a commit index that isn't on its disk."""
+
+
+def test_snapshot_without_a_quorum_is_not_taken_from_a_stalled_disk() -> None:
+    intact = responding(2, leader_id=0)
+    assert source(health_of([STALLED, intact, silent(3)])) == intact
+
+
+@pytest.mark.parametrize(
+    "others", [[silent(2), responding(3, leader_id=3)], [responding(2, leader_id=0), silent(3)]]
+)
+def test_stalled_disk_that_the_quorum_needs_comes_before_any_recovery(page_for, others) -> None:
+    health = health_of([STALLED, *others])
+    page = page_for(health)
+    assert health.findings[0].id == "quorum-stalled"
+    assert health.quorum_finding.advice in text_of(page, ".sentence")
+    assert not select(page, "#survivor") and "?restore=all" not in page.content.decode()
