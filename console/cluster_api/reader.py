@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -241,10 +242,14 @@ class Reader:
 
     def health(self) -> Health:
         """Poll all members and return a diagnosis of the cluster's health."""
-        observation = clients.connection(self.cluster).observer.observe(STATUS_SECONDS)
+        connection = clients.connection(self.cluster)
+        observation = connection.observer.observe(STATUS_SECONDS)
+        stuck = connection.log_progress.stuck_ids(observation.members, time.monotonic())
         ends = certificates.ends(observation.members, self._config)
         members = tuple(member_facts.added_to(m, self._config) for m in observation.members)
-        return diagnose(replace(observation, members=members, certificate_ends=ends))
+        return diagnose(
+            replace(observation, members=members, certificate_ends=ends, stuck_ids=stuck)
+        )
 
     def compare_revisions(self, health: Health) -> Finding | None:
         """Return a finding if linearizable reads prove that the members' data differs."""

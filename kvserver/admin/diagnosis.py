@@ -125,11 +125,18 @@ class MemberHealth:
     notes: tuple[str, ...] = ()
     is_cut_off: bool = False
     """Whether the member responds, but has no leader although the cluster has a quorum."""
+    is_stuck: bool = False
+    """Whether the member's commit index has stopped behind the others'."""
 
     @property
     def is_usable(self) -> bool:
-        """Whether the member responds and isn't cut off."""
-        return self.member.status is not None and not self.is_cut_off
+        """Whether the member responds, and is neither cut off nor stalled."""
+        return self.member.status is not None and self.can_acknowledge
+
+    @property
+    def can_acknowledge(self) -> bool:
+        """Whether the member is running, and nothing is known to keep it from storing writes."""
+        return self.is_running and not (self.is_cut_off or self.is_stalled)
 
     @property
     def severity(self) -> Severity:
@@ -145,20 +152,20 @@ class MemberHealth:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the member's disk hangs. It then still confirms reads, and may report a leader
-        that is gone and a commit index that it hasn't stored."""
-        return DISK_STALLED in self.notes
+        """Whether the member's log has stopped, as when its disk hangs. It may still confirm reads,
+        and report a leader that is gone and a commit index that it hasn't stored."""
+        return self.is_stuck or DISK_STALLED in self.notes
 
     @property
     def is_dependable(self) -> bool:
         """Whether the member is known to follow a leader closely, so that it could stand in for
         another. A connection to the others doesn't show that."""
-        is_stuck = _reports_no_leader(self.member) or self.is_stalled
-        return self.is_usable and self.has_caught_up and not is_stuck
+        return self.is_usable and self.has_caught_up and not _reports_no_leader(self.member)
 
     @property
     def has_caught_up(self) -> bool:
-        return self.member.status is not None and not _is_behind(self.member.status, self.raft_lag)
+        status = self.member.status
+        return status is not None and not (self.is_stuck or _is_behind(status, self.raft_lag))
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,16 +311,17 @@ def _member_health(
     if is_near_quota:
         percent = 100 * status.db_size_bytes // status.db_quota_bytes
         notes.append(f"database at {percent} % of its quota")
+    is_stuck = member.id in observation.stuck_ids
     states = {
         State.NOSPACE: "NOSPACE" in own_alarms,
         State.NO_LEADER: is_cut_off or not status.leader_id,
-        State.BEHIND: _is_behind(status, raft_lag),
+        State.BEHIND: is_stuck or _is_behind(status, raft_lag),
         State.CORRUPT: any(alarm.kind == "CORRUPT" for alarm in alarms),
         State.NEAR_QUOTA: is_near_quota,
         State.ERRORS: bool(notes),
     }
     state = next((state for state, applies in states.items() if applies), State.HEALTHY)
-    return MemberHealth(member, state, is_leader, raft_lag, tuple(notes), is_cut_off)
+    return MemberHealth(member, state, is_leader, raft_lag, tuple(notes), is_cut_off, is_stuck)
 
 
 def _lacks_leader(member: Member, observation: Observation, leader: Member | None) -> bool:
@@ -375,10 +383,10 @@ def _check_quorum(
     if stalled and has_list and running - len(stalled) < quorum(total):
         summary = f"Writes fail: without {_names(stalled)}, too few members are known to work."
         advice = (
-            "Check the stalled disks, and start the members that are down. If a disk is "
-            "permanently lost, stop its member, then check the cluster again."
+            f"Check the disk and log of {_names(stalled)}, and start the members that are down. "
+            "If a disk is permanently lost, stop its member, then check the cluster again."
         )
-        return Finding("quorum-stalled", Severity.DANGER, "Waiting for a disk", summary, advice)
+        return Finding("quorum-stalled", Severity.DANGER, "Writes stalled", summary, advice)
     repairing = _names(row for row in voters if row.state is State.REPAIRING)
     if observation.has_quorum and repairing and has_list and running < quorum(total):
         # A repairing member confirms reads, but acknowledges no write until it has its data.

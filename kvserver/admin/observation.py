@@ -113,3 +113,5 @@ class Observation:
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
     """The expiry time of each endpoint's certificate, in Unix seconds."""
     wall_seconds: float = 0.0
+    stuck_ids: frozenset[int] = frozenset()
+    """The voters whose commit index has stopped behind the others'. It takes several polls."""

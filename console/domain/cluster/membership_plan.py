@@ -20,7 +20,7 @@ VOTERS_USUAL_MAX = 7
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """The number of voters, and how many of them are known to be running and not cut off."""
+    """The number of voters, and how many of them can acknowledge writes."""
 
     voters: int
     up: int
@@ -66,7 +66,7 @@ class Plan:
 
 def quorum_of(rows: Iterable[MemberHealth]) -> Quorum:
     voters = [row for row in rows if not row.member.is_learner]
-    running = [row for row in voters if row.is_running and not row.is_cut_off]
+    running = [row for row in voters if row.can_acknowledge]
     return Quorum(len(voters), len(running), sum(not row.is_dependable for row in running))
 
 
@@ -214,7 +214,7 @@ def plan_promote(health: Health, row: MemberHealth) -> Plan:
 def plan_remove(health: Health, row: MemberHealth) -> Plan:
     member = row.member
     before = quorum_of(health.rows)
-    is_up = row.is_running and not row.is_cut_off
+    is_up = row.can_acknowledge
     after = quorum_of(other for other in health.rows if other.member.id != member.id)
     others_down = [
         other.member.label
@@ -325,6 +325,8 @@ def _leadership(health: Health) -> list[Check]:
 
 def _is_usable(row: MemberHealth) -> Check:
     problem = "is cut off from the leader" if row.is_cut_off else f"is {row.state}"
+    if row.is_stalled:
+        problem = "has stalled"
     text = f"{row.member.label} {'responds' if row.is_usable else problem}"
     return Check("is-up", row.is_usable, text)
 

@@ -63,6 +63,8 @@ def problems(health: Health) -> dict[str, str]:
             found[row.member.hex_id or "unknown"] = f"{row.member.label} is {row.state}"
         elif row.is_cut_off or (row.state is State.NO_LEADER and health.leader):
             found[row.member.hex_id or "unknown"] = f"{row.member.label} has no leader"
+        elif row.is_stalled:
+            found[row.member.hex_id] = f"{row.member.label} has stalled"
     if any(alarm.kind == "CORRUPT" for alarm in health.alarms):
         found["corrupt"] = "the members' data differs"
     return found
@@ -71,7 +73,7 @@ def problems(health: Health) -> dict[str, str]:
 def stops_writes(health: Health, member: Member) -> bool:
     """Whether the cluster has no quorum while this member is defragmented."""
     others = [r for r in health.rows if not r.member.is_learner and r.member.id != member.id]
-    return sum(row.is_running and not row.is_cut_off for row in others) < health.quorum
+    return sum(row.can_acknowledge for row in others) < health.quorum
 
 
 @dataclass(frozen=True, slots=True)

@@ -227,3 +227,12 @@ def test_next_step_of_a_member_replacement_follows_from_the_member_list() -> Non
     assert steps(*alive, added) == ([True, True, False, False], "start")
     assert steps(*alive, member(9, learner=True)) == ([True, True, True, False], "promote")
     assert steps(*alive, member(9)) == ([True] * 4, "")
+
+
+def test_voter_with_a_stuck_log_cannot_lead_and_is_removed_first() -> None:
+    members = (member(1), member(2), member(3, index=INDEX - 1))
+    found = diagnose(Observation(members, True, stuck_ids=frozenset({3})))
+    assert found.has_finding("member-behind") and found.survives == 0
+    assert "is-up" in unmet(plan_move(found, row(found, 3)))
+    assert "keeps-quorum" in unmet(plan_remove(found, row(found, 2)))
+    assert plan_remove(found, row(found, 3)).is_ready

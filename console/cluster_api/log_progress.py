@@ -1,0 +1,35 @@
+"""Finds voters whose Raft log has stopped. An etcd member with a hung disk reports no error."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kvserver.admin.observation import Member
+
+STUCK_SECONDS = 10.0
+
+
+class LogProgress:
+    """Compares the commit indexes of successive polls of one cluster; thread-safe."""
+
+    def __init__(self) -> None:
+        self._behind_since: dict[tuple[int, int], float] = {}
+        """By member ID and commit index. Each poll replaces the dictionary."""
+
+    def stuck_ids(self, members: Iterable[Member], now_seconds: float) -> frozenset[int]:
+        """Record a poll. Return the voters that report a leader, but have stayed at one commit
+        index while another member was ahead."""
+        statuses = {member.id: member.status for member in members if member.status}
+        # The current leader is the reference, because a member with another history may be ahead.
+        ranks = [(s.raft_term, s.leader_id == id_, s.raft_index) for id_, s in statuses.items()]
+        _, _, newest = max(ranks, default=(0, False, 0))
+        behind = [
+            (id_, status.raft_index)
+            for id_, status in statuses.items()
+            if status.leader_id and not status.is_learner and status.raft_index < newest
+        ]
+        since = {key: self._behind_since.get(key, now_seconds) for key in behind}
+        self._behind_since = since
+        return frozenset(
+            id_ for (id_, _), began in since.items() if now_seconds - began >= STUCK_SECONDS
+        )
