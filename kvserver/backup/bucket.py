@@ -1,4 +1,4 @@
-"""A `Target` in S3, Google Cloud Storage or Azure Blob Storage, through obstore."""
+"""A `Target` in an S3 bucket, through obstore."""
 
 from __future__ import annotations
 
@@ -47,12 +47,11 @@ class Bucket:
         self.url = url
         config: Any = dict(options)
         client: Any = dict(TIMEOUTS)
-        if url.startswith("s3:"):
-            config["disable_bulk_delete"] = True  # some servers, such as Google's, lack it
+        config["disable_bulk_delete"] = True  # some servers, such as Google's, lack it
         endpoint = config.get("endpoint")
-        if endpoint is None and url.startswith("s3:"):
+        if endpoint is None:
             endpoint = next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), None)
-        elif url.startswith("s3:") and (os.environ.get(OVERRIDE) or endpoint) != endpoint:
+        elif (os.environ.get(OVERRIDE) or endpoint) != endpoint:
             raise TargetError(f"{OVERRIDE} names another server than the URL's endpoint: unset it")
         if endpoint is not None and not re.fullmatch(r"https?://[^\s/]+\S*", endpoint):
             raise TargetError("a backup URL's endpoint must begin with https:// or http://")
@@ -145,10 +144,8 @@ def _reason(error: Exception) -> str:
         return "access is denied"
     if status := re.search(r"status code: (\d+[\w ]*)", text):
         return f"the server answers {status[1]}"
-    if re.search(r"169\.254\.169\.254|metadata\.google\.internal", text):
+    if "169.254.169.254" in text:  # the address that provides a machine's role
         return "no credentials were found"
-    if "Unable to open service account file" in text:  # the "path" may be the key itself
-        return "the service account must be the path of a readable key file"
     if "CaUsedAsEndEntity" in text:
         return "its certificate is marked as a CA: give the server one with CA:FALSE"
     if "UnknownIssuer" in text:

@@ -18,7 +18,6 @@ from kvserver.backup.errors import Damaged, TargetError
 from kvserver.errors import BackupError
 from kvserver.platform.clock import SystemClock
 
-BUCKET_SCHEMES = ("s3", "gs", "az")
 URL_OPTIONS = ("endpoint", "region")
 PARTIAL = re.compile(r".*/\.keydeck-partial-(\d+)-\w+")
 """The name of a file that is still being written, or was left by a crash, with its Unix time."""
@@ -50,8 +49,8 @@ class Target(Hashable, Protocol):
 
 
 def open_target(url: str, options: Mapping[str, str] | None = None) -> Target:
-    """Return the target at a path or a `file://`, `s3://`, `gs://` or `az://` URL, without
-    accessing it. Raises `TargetError` for an invalid URL.
+    """Return the target at a path or a `file://` or `s3://` URL, without accessing it.
+    Raises `TargetError` for an invalid URL.
 
     An object store's credentials come from the environment or from `options`, which are obstore's
     configuration keys, such as `access_key_id`. The URL's query can set `endpoint` and `region`."""
@@ -69,17 +68,13 @@ def open_target(url: str, options: Mapping[str, str] | None = None) -> Target:
         )
     if parts.scheme == "file" and parts.path and not parts.netloc and not query:
         return Directory(Path(unquote(parts.path)))
-    if parts.scheme not in BUCKET_SCHEMES or not parts.netloc or ":" in parts.netloc:
-        raise TargetError(
-            "a backup URL is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or "
-            "az://CONTAINER/PREFIX"
-        )
+    if parts.scheme != "s3" or not parts.netloc or ":" in parts.netloc:
+        raise TargetError("a backup URL is a directory or s3://BUCKET/PREFIX")
     try:
         from kvserver.backup.bucket import Bucket  # obstore is optional
     except ImportError:
-        text = f"{parts.scheme}:// needs the package obstore: pip install '.[backup]'"
-        raise TargetError(text) from None
-    return Bucket(f"{parts.scheme}://{parts.netloc}{parts.path}", {**query, **(options or {})})
+        raise TargetError("s3:// needs the package obstore: pip install '.[backup]'") from None
+    return Bucket(f"s3://{parts.netloc}{parts.path}", {**query, **(options or {})})
 
 
 class Directory:

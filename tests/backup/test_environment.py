@@ -227,10 +227,3 @@ def test_endpoint_that_a_variable_would_override_is_refused(monkeypatch) -> None
 
 def test_delete_works_in_a_store_without_bulk_deletion(store: Target) -> None:
     store.delete("name")
-
-
-def test_google_key_in_place_of_its_path_is_not_printed(monkeypatch) -> None:
-    monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT", '{"private_key": "secret"}')
-    with pytest.raises(TargetError, match="key file") as refusal:
-        open_target("gs://bucket")
-    assert "secret" not in str(refusal.value)

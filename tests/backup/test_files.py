@@ -473,7 +473,8 @@ def test_file_instead_of_a_directory_is_explained(tmp_path: Path) -> None:
         "file://host/SECRET",
         "s3://key:SECRET@bucket/prefix",
         "s3://key:SECRET/more@bucket",
-        "az://container/prefix?sig=SECRET",
+        "gs://bucket",
+        "s3://bucket/prefix?sig=SECRET",
         "s3://bucket?endpoint=https://user:SECRET@host",
     ],
 )
@@ -483,17 +484,10 @@ def test_invalid_url_is_refused_without_showing_it(url: str) -> None:
     assert "SECRET" not in str(raised.value)
 
 
-@pytest.mark.parametrize(
-    ("url", "options", "reason"),
-    [
-        ("s3://b", {"access_key_id": "a\n", "secret_access_key": "SECRET"}, "invalid characters"),
-        ("gs://b", {"service_account_key": '{"private_key": "SECRET"}'}, "missing field"),
-        ("az://b", {"account_name": "a", "account_key": "SECRET!"}, "Invalid Access Key"),
-    ],
-)
-def test_malformed_credentials_are_explained(url: str, options: dict, reason: str) -> None:
-    with pytest.raises(TargetError, match=rf"^can't \w+ {url}: .*{reason}") as raised:
-        read_catalog(open_target(url, options))
+def test_malformed_credentials_are_explained() -> None:
+    options = {"access_key_id": "a\n", "secret_access_key": "SECRET"}
+    with pytest.raises(TargetError, match=r"^can't \w+ s3://b: .*invalid characters") as raised:
+        read_catalog(open_target("s3://b", options))
     assert "SECRET" not in str(raised.value)
 
 

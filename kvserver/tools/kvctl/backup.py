@@ -59,8 +59,8 @@ HISTORY = click.option(
 
 backup = CtlGroup(
     "backup",
-    help="Back up continuously to a directory, or to an s3://, gs:// or az:// URL. `kvutl snapshot "
-    "restore URL` restores any moment.",
+    help="Back up continuously to a directory or an s3:// URL. `kvutl snapshot restore URL` "
+    "restores any moment.",
 )
 
 
