@@ -13,6 +13,7 @@ from typing import Any
 from lightkube import ApiError, Client
 from lightkube.codecs import from_dict
 from lightkube.generic_resource import create_namespaced_resource
+from lightkube.models.meta_v1 import Status
 from lightkube.resources.core_v1 import Event, Node, PersistentVolumeClaim, Pod, Secret
 from lightkube.types import PatchType
 
@@ -110,7 +111,7 @@ class Objects:
 
     def create(self, manifest: Manifest) -> None:
         """Create an object unless it exists. Raises `Refused` if another owner uses the name."""
-        resource: Any = from_dict(manifest)
+        resource = _resource(manifest)
         try:
             self._client.create(resource)
         except ApiError as error:
@@ -120,20 +121,20 @@ class Objects:
 
     def dry_run(self, manifest: Manifest) -> Any:
         """Return an object as the API server would create it, with its defaults."""
-        resource: Any = from_dict(manifest)
+        resource = _resource(manifest)
         return self._client.create(resource, dry_run=True)
 
     def apply(self, manifest: Manifest) -> None:
         """Create or update an object. Raises `Refused` if another owner uses the name, or if the
         object's cluster has been deleted."""
-        resource: Any = from_dict(manifest)
+        resource = _resource(manifest)
         for attempts_left in reversed(range(APPLY_ATTEMPTS)):
             metadata = dict(manifest["metadata"])
             if (found := self._refuse_foreign(type(resource), metadata)) is not None:
                 metadata["resourceVersion"] = found.metadata.resourceVersion
                 for owner in metadata.get("ownerReferences", ()):
                     self._check_adoption(found, owner)
-            resource = from_dict({**manifest, "metadata": metadata})
+            resource = _resource({**manifest, "metadata": metadata})
             try:
                 self._client.apply(resource, force=True)
                 return
@@ -235,6 +236,16 @@ class Objects:
         }
         resource: Any = Event.from_dict(event)
         self._client.create(resource)
+
+
+def _resource(manifest: Manifest) -> Any:
+    """Convert a manifest for lightkube. The CRD doesn't check all of `podTemplate`, so this can
+    fail before the API server is asked; it then raises the server's error for an invalid object."""
+    try:
+        return from_dict(manifest)
+    except ValueError as error:
+        message = f"{manifest['kind']} {manifest['metadata']['name']} is invalid: {error}"
+        raise ApiError(status=Status(code=INVALID[0], message=message)) from None
 
 
 def labels_of(found: Any) -> Mapping[str, str]:

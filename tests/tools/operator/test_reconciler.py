@@ -321,6 +321,19 @@ def test_update_beyond_a_resource_quota_can_be_taken_back() -> None:
     assert "c-a" in api.names("Pod")
 
 
+def test_malformed_template_is_reported_and_does_not_keep_a_member_from_restarting() -> None:
+    api = with_outdated_pods()
+    rules = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1}]}
+    spec = api.stored["EtcdCluster", "c"]["spec"]
+    spec["podTemplate"] = {"affinity": {"podAntiAffinity": rules}}
+    del api.stored["PersistentVolumeClaim", "c-a"]["metadata"]["annotations"][LAST_SETTINGS]
+    del api.stored["Pod", "c-a"], api.stored["Pod", "c-b"]
+    api.reconcile_cluster("c")
+    assert api.names("Pod") == ["c-b", "c-c"]
+    api.reconcile_cluster("c")
+    assert "podAffinityTerm" in api.status("EtcdCluster", "c")["reason"]
+
+
 def test_rejected_pod_does_not_keep_another_member_from_restarting() -> None:
     api = with_update_beyond_a_resource_quota()
     api.stored["Pod", "c-b"]["status"] = {"phase": "Failed", "reason": "Evicted"}
