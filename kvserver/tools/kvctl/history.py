@@ -179,7 +179,8 @@ def difference(
     name = quoted(present.key)[1:-1]
     try:
         old, new = (
-            kv.value.decode().splitlines() if kv is not None else [] for kv in (before, after)
+            [line.decode() for line in kv.value.splitlines()] if kv is not None else []
+            for kv in (before, after)
         )
     except UnicodeDecodeError:
         sizes = [human_size(len(kv.value)) if kv else "missing" for kv in (before, after)]

@@ -328,6 +328,13 @@ def test_diff_of_a_value_with_repeated_lines_shows_only_the_changed_lines(done: 
     assert [line for line in lines if line[0] in "+-"] == ["-first", "+FIRST", "-last", "+LAST"]
 
 
+def test_diff_does_not_take_a_form_feed_for_a_line_ending(done: Done) -> None:
+    done("put", "form-feed", "a\nb")
+    before = revision(done)
+    done("put", "form-feed", "a\fb")
+    assert "\n+a\fb\n" in done("diff", f"--from-rev={before}", "form-feed")
+
+
 def test_import_of_long_keys_keeps_each_request_below_the_size_limit(done: Done) -> None:
     """Long keys count twice, because each is also in a comparison of its transaction."""
     entries = (f'{{"key": "long/{number:08000}", "value": ""}}\n' for number in range(120))
