@@ -226,7 +226,7 @@ def migrate(
         elif program == "etcd":
             version = to_etcd(fs, layout, limits)
             release = f"etcd {version.removesuffix('.0')}" if version else "etcd"
-            print(f"Converted. Start {release} with --data-dir {data_dir}")
+            print(f"Converted. Start {release} with the member's usual flags.")
         else:
             from_etcd(fs, layout, limits, SystemClock().monotonic)
-            print(f"Converted. Start kvserver with --data-dir {data_dir}")
+            print("Converted. Start kvserver with the member's usual flags.")
