@@ -38,8 +38,8 @@ RESTART_SECONDS_MAX = 120.0
 NO_DATA = "cannot fetch cluster info from peer urls"
 """The error of Keydeck and etcd if they start without data and can't join a cluster."""
 EMPTY_VOLUME = (
-    "Its volume has no data of this member. Check that it is the right disk. To replace the member,"
-    " delete its volume and its pod"
+    "Its volume has no data of this member. Check that it is the right disk. If the other members"
+    " have a quorum, delete its volume and its pod to have it replaced"
 )
 RELEASE_SECONDS_MAX = 30.0
 """How long a pod may exist after its deadline. The kubelet kills it only then, and moves the
