@@ -590,7 +590,7 @@ class Delivery(models.Model):
     class Meta:
         ordering: ClassVar = ["-id"]
         constraints: ClassVar = [
-            # An alert is sent again when its severity or title changes, but doesn't flap.
+            # An alert is sent again when its severity or title changes.
             models.UniqueConstraint(
                 fields=["alert", "recipient", "event", "severity", "title"],
                 name="one_message_a_change",

@@ -30,6 +30,8 @@ CLAIM = timedelta(seconds=60)
 """The time after which an attempt without a result is repeated."""
 RETRY_PERIOD = timedelta(hours=24)
 """How long messages are retried after their alert was resolved."""
+REPEAT_INTERVAL = timedelta(minutes=1)
+"""The minimum time between two equal messages about an alert that flaps."""
 
 Event, State = Delivery.Event, Delivery.State
 
@@ -63,6 +65,7 @@ def queue_messages() -> None:
         old, new = (
             (State.PENDING, State.SILENCED) if is_silenced else (State.SILENCED, State.PENDING)
         )
+        _detach_superseded(alert)
         messages = alert.deliveries.filter(event=Event.FIRING, state=old)
         (messages if is_silenced else messages.filter(title=alert.title)).update(state=new)
         for recipient in recipients:
@@ -103,6 +106,18 @@ def send_test(recipient: NotificationTarget) -> Delivery:
         error=error,
         state=State.FAILED if error else State.DELIVERED,
     )
+
+
+def _detach_superseded(alert: Alert) -> None:
+    """Let an alert that has returned to an earlier title or severity be sent again. The earlier
+    message stays in the delivery log, but no longer counts for the unique constraint."""
+    later = _same_alert_and_recipient().filter(event=Event.FIRING, pk__gt=OuterRef("pk"))
+    alert.deliveries.exclude(state=State.PENDING).filter(
+        Exists(later.exclude(state=State.SILENCED, attempts=0)),
+        title=alert.title,
+        severity=alert.severity,
+        created_at__lt=now() - REPEAT_INTERVAL,
+    ).update(alert=None)
 
 
 def _queue(alert: Alert, recipient: NotificationTarget, event: str, state: str) -> None:

@@ -177,6 +177,21 @@ def test_alert_that_becomes_critical_is_sent_again(observe, recipient) -> None:
     assert critical.values("key") == everything.values("key")[:1]
 
 
+def test_alert_that_returns_to_an_earlier_title_is_sent_again(observe, recipient) -> None:
+    hook = recipient()
+    observe(DOWN)
+    observe(health_of([responding(1), silent(2), responding(3)]))
+    observe(DOWN)
+    assert len(hook.received) == 2, "a flapping alert is held back"
+    for _ in range(2):
+        Delivery.objects.update(created_at=now() - timedelta(minutes=1))
+        deliver()
+    assert hook.values("title") == [("m3 is down",), ("m2 is down",), ("m3 is down",)]
+    observe(HEALTHY)
+    assert hook.values("state")[3:] == [("resolved",)]
+    assert Delivery.objects.count() == 4
+
+
 def test_failed_message_is_retried_for_its_recipient_only(observe, recipient, as_root) -> None:
     flaky, working = recipient(503, 200), recipient()
     observe(FULL)
