@@ -218,14 +218,17 @@ def _recover(state: ClusterState) -> Step | None:
     """Return the operator's next step in recovering from a lost quorum. The cluster is rebuilt from
     the data of one member, which the user has chosen (spec/operator.md R7)."""
     chosen = state.recovering
+    for found in state.instances:
+        if found.is_recovering and found is not chosen:  # it would resume if the volume returned
+            return CancelRecovery(found.name, "its volume is retired or gone")
     if chosen is None:
         if state.recovery is None or recovery_refusal(state):
             return None
         return BeginRecovery(state.recovery.member)
     name, pod = chosen.name, chosen.pod
+    if state.members is not None and not (pod and pod.forces_new_cluster):
+        return CancelRecovery(name, "the cluster has a quorum again")
     if pod is not None and not pod.forces_new_cluster:
-        if state.members is not None:
-            return CancelRecovery(name, "the cluster has a quorum again")
         if pod.is_overdue:
             return CancelRecovery(name, "its pod doesn't end")
         if state.recovery is None or state.recovery.member != name:

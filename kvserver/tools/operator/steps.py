@@ -135,8 +135,8 @@ class BeginRecovery(Step):
 
 @dataclass(frozen=True, slots=True)
 class CancelRecovery(Step):
-    """An operator step that ends a recovery while the chosen member still has its old pod, because
-    the quorum has returned, that pod's node has failed, or the request was withdrawn."""
+    """An operator step that ends an unfinished recovery, because the quorum has returned, the
+    chosen member's node or volume is gone, or the request was withdrawn."""
 
     name: str
     reason: str

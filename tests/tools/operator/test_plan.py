@@ -507,6 +507,22 @@ def test_recovery_names_the_error_of_a_ready_member_and_does_not_advise_retiring
     assert "wrong password" in text and "retired" not in text
 
 
+@pytest.mark.parametrize("change", [{"is_retired": True}, {"has_data": False}])
+def test_abandoned_recovery_is_cancelled_before_any_other_step(change: dict[str, bool]) -> None:
+    state = settled().observe()
+    first, *others = state.instances
+    abandoned = replace(first, is_recovering=True, **change)
+    step = plan(replace(state, instances=(abandoned, *others), members=None))
+    assert isinstance(step, steps.CancelRecovery) and step.name == first.name
+
+
+def test_old_recovery_label_does_not_stop_a_cluster_that_has_a_quorum() -> None:
+    state = settled().observe()
+    old = replace(state.instances[0], name="old", is_recovering=True, pod=None)
+    step = plan(replace(state, instances=(old, *state.instances)))
+    assert isinstance(step, steps.CancelRecovery) and step.name == "old"
+
+
 def test_member_whose_update_is_rejected_is_not_removed_by_scaling_down() -> None:
     state = settled().observe()
     first, *others = state.instances

@@ -450,7 +450,8 @@ class World:
             case steps.NoteRecovered(name):
                 for other, volume in self.volumes.items():
                     volume.is_retired = other != name
-                    volume.is_recovering = volume.is_leaving = volume.is_removed = False
+                    volume.is_removed = False
+                self.volumes[name].is_recovering = self.volumes[name].is_leaving = False
             case _:
                 assert self.has_quorum() and self.observed is self.cluster, (
                     "changed a stray cluster"
