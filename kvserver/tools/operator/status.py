@@ -236,6 +236,7 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
         yield "No member can join while a downgrade is enabled. Run `etcdctl downgrade cancel`"
     if state.image.problem:
         yield f"Image {state.image.name} is not used: {state.image.problem}"
+    yield from (found.summary for found in health.problems if found.id == "member-damaged")
     for instance in state.instances:
         pod = instance.pod
         if pod and pod.problem and not instance.is_retired:

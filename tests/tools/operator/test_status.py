@@ -312,3 +312,9 @@ def test_zero_replicas_do_not_end_the_pods_that_keep_deleted_volumes() -> None:
     state = observed([pod(READY)] * 3)
     deleted = tuple(replace(found, has_volume=False) for found in state.instances)
     assert "Save a snapshot" in str(plan(replace(state, replicas=0, instances=deleted)))
+
+
+def test_status_without_a_quorum_names_a_damaged_member() -> None:
+    first, *others = SILENT.members
+    seen = Observation((replace(first, cause=Cause.DAMAGED), *others))
+    assert "c-a is damaged" in status_of(seen, [pod(UNREADY)] * 3)["reason"]
