@@ -97,10 +97,10 @@ class ClusterCalls(Calls):
         start = partial(
             SnapshotDownload, self.transport, endpoint, min(timeout_seconds, SECONDS_MAX)
         )
-        download = await result_of(in_thread(start))
+        started = in_thread(start)
 
         def copy() -> None:
-            for chunk in download:
+            for chunk in started.result():
                 written = file.write(chunk)
                 while isinstance(file, RawIOBase) and written is not None and written < len(chunk):
                     written += file.write(chunk[written:])
@@ -108,9 +108,10 @@ class ClusterCalls(Calls):
                 file.flush()
 
         try:
+            await result_of(started)
             await result_of(in_thread(copy))
-        finally:
-            download.cancel()
+        finally:  # also if the stream begins only later: an open one blocks etcd's defragmentation
+            started.add_done_callback(lambda done: done.exception() or done.result().cancel())
 
 
 class AuthCalls(Calls):

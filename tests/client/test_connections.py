@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial, wraps
+from types import SimpleNamespace
 
 import anyio
 import grpc
@@ -151,6 +152,26 @@ async def test_snapshot_refuses_a_file_whose_writes_must_be_awaited(tmp_path) ->
     async with file, AsyncClient("127.0.0.1:1", timeout_seconds=0.1) as etcd:
         with pytest.raises(TypeError, match="ordinary file"):
             await etcd.snapshot(file)
+
+
+async def test_snapshot_cancelled_before_its_first_chunk_ends_its_stream(
+    member: Member, monkeypatch
+) -> None:
+    has_started, may_return, is_cancelled = (threading.Event() for _ in range(3))
+
+    def slow_download(*_: object) -> SimpleNamespace:
+        has_started.set()
+        may_return.wait(30)
+        return SimpleNamespace(cancel=is_cancelled.set)
+
+    monkeypatch.setattr("kvserver.client.admin_calls.SnapshotDownload", slow_download)
+    async with AsyncClient([member.address, "127.0.0.1:1"]) as etcd:
+        snapshot = asyncio.create_task(etcd.snapshot(io.BytesIO()))
+        assert await asyncio.to_thread(has_started.wait, 30)
+        snapshot.cancel()
+        await asyncio.wait([snapshot])
+        may_return.set()
+        assert await asyncio.to_thread(is_cancelled.wait, 10)
 
 
 def test_snapshot_is_not_taken_from_a_member_that_is_cut_off(member: Member, connect) -> None:
