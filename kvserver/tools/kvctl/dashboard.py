@@ -35,6 +35,8 @@ REQUESTS = "grpc_server_handled_total"
 STREAMED = "grpc_server_msg_received_total"
 CPU, MEMORY = "process_cpu_seconds_total", "process_resident_memory_bytes"
 ROWS_MAX = 10
+TABLES = 5
+"""Each has a line for its title and one for its header. All but the members' can be shortened."""
 INTERVAL_SECONDS_MAX = 60
 
 
@@ -63,7 +65,9 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
         while True:
             keys = count_keys(connection, interval)
             after = sample(connection, observer)
-            live.update(Group(*tables(before, after, writes.take(), keys)), refresh=True)
+            free_lines = live.console.height - len(after.members) - 2 * TABLES
+            rows_max = min(max(free_lines // (TABLES - 1), 1), ROWS_MAX)
+            live.update(Group(*tables(before, after, writes.take(), keys, rows_max)), refresh=True)
             before = after
 
 
@@ -158,15 +162,16 @@ def tables(
     after: Sample,
     writes: Sequence[tuple[str, float, float]],
     keys: Sequence[clients_pb2.BusyKey],
+    rows_max: int = ROWS_MAX,
 ) -> Iterator[Table]:
     yield _member_table(before, after)
-    yield _request_table(before, after)
+    yield _request_table(before, after, rows_max)
     if after.clients:
-        yield _client_table(before, after)
+        yield _client_table(before, after, rows_max)
     if keys:
-        yield _key_table(keys, after.at - before.at)
+        yield _key_table(keys[:rows_max], after.at - before.at)
     table = _table("Most written prefixes", "prefix", "changes/s", "values/s")
-    for prefix, changes, size in writes:
+    for prefix, changes, size in writes[:rows_max]:
         table.add_row(prefix, f"{changes:.1f}", human_size(int(size)))
     yield table
 
@@ -181,9 +186,11 @@ class EscapingTable(Table):
 
 
 def _table(title: str, *columns: str) -> Table:
-    table = EscapingTable(title=title, title_justify="left", expand=True)
+    table = EscapingTable(
+        title=title, title_justify="left", title_style="reverse", box=None, expand=True
+    )
     for number, column in enumerate(columns):
-        table.add_column(column, justify="right" if number else "left")
+        table.add_column(column, justify="right" if number else "left", no_wrap=True)
     return table
 
 
@@ -210,7 +217,7 @@ def _member_table(before: Sample, after: Sample) -> Table:
     return table
 
 
-def _client_table(before: Sample, after: Sample) -> Table:
+def _client_table(before: Sample, after: Sample, rows_max: int) -> Table:
     """Return a table of clients, sorted by their traffic since the previous sample."""
     table = _table("Busiest clients", "address", "user", "client", "requests/s", "traffic/s")
     seconds = after.at - before.at
@@ -220,7 +227,7 @@ def _client_table(before: Sample, after: Sample) -> Table:
         then = before.clients.get(address, nothing)
         traffic = traffic_bytes(now) - traffic_bytes(then)
         rates.append((traffic / seconds, (now.requests - then.requests) / seconds, now))
-    for size, requests, client in sorted(rates, key=lambda rate: rate[0], reverse=True)[:ROWS_MAX]:
+    for size, requests, client in sorted(rates, key=lambda rate: rate[0], reverse=True)[:rows_max]:
         address, user, agent, *_ = client_cells(client)
         table.add_row(address, user, agent, f"{requests:.1f}", human_size(int(size)))
     return table
@@ -228,13 +235,13 @@ def _client_table(before: Sample, after: Sample) -> Table:
 
 def _key_table(keys: Sequence[clients_pb2.BusyKey], seconds: float) -> Table:
     table = _table("Busiest keys", "key or range", "reads/s", "writes/s")
-    for busy_key in keys[:ROWS_MAX]:
+    for busy_key in keys:
         rates = (f"{count / seconds:.1f}" for count in (busy_key.reads, busy_key.writes))
         table.add_row(range_text(busy_key.key, busy_key.range_end), *rates)
     return table
 
 
-def _request_table(before: Sample, after: Sample) -> Table:
+def _request_table(before: Sample, after: Sample, rows_max: int) -> Table:
     """Return a table of requests per second by RPC method, summed over all members. On a stream,
     each message from the client counts as a request."""
     rates: Counter[str] = Counter()
@@ -248,7 +255,7 @@ def _request_table(before: Sample, after: Sample) -> Table:
                     if labels.get("grpc_type") == is_wanted:
                         rates[labels["grpc_method"]] += int(sign * value)
     table = _table("Requests", "method", "per second")
-    for method, count in rates.most_common(ROWS_MAX):
+    for method, count in rates.most_common(rows_max):
         if count:
             table.add_row(method, f"{count / (after.at - before.at):.1f}")
     return table

@@ -23,12 +23,12 @@ ESCAPED = rb"\x1b]0;T\a\u009b2J"
 KEY = f"t/{HOSTILE}\nfake"
 
 
-def on_terminal(program: str, *arguments: str, until: bytes = b"") -> bytes:
+def on_terminal(program: str, *arguments: str, until: bytes = b"", lines: int = 100) -> bytes:
     """Run a program on a pseudo-terminal and return its output. Interrupt it after `until`, if
     given. Asserts that the output doesn't contain `HOSTILE`."""
     primary, secondary = pty.openpty()
     command = [sys.executable, "-m", f"kvserver.tools.{program}", *arguments]
-    environment = os.environ | {"TERM": "xterm", "COLUMNS": "200", "LINES": "100"}
+    environment = os.environ | {"TERM": "xterm", "COLUMNS": "200", "LINES": str(lines)}
     shown = b""
     with subprocess.Popen(command, stdout=secondary, stderr=secondary, env=environment) as process:
         os.close(secondary)
@@ -71,6 +71,11 @@ def test_top_escapes_control_characters_and_restores_the_screen(endpoint: str) -
     assert ESCAPED[:10] in shown
     assert b"\x1b[?1049h" in shown
     assert b"\x1b[?1049l" in shown
+
+
+def test_top_fits_all_tables_on_a_small_terminal(endpoint: str) -> None:
+    shown = on_terminal("kvctl", endpoint, "top", "--interval=1", until=b"Requests", lines=14)
+    assert b"Most written" in shown
 
 
 def test_output_format_variable_applies_on_a_terminal(endpoint: str, monkeypatch) -> None:
