@@ -46,9 +46,7 @@ LATENCY_LIMITS = (
 )
 ALARM_TEXT = re.compile(r"(?:memberID:\s*(\d+)\s+)?alarm:\s*(\w+)")
 """etcd omits the ID 0, which means that it can't tell which member differs."""
-FREE_SPACE_COMMAND = (
-    "kvctl compaction --physical --command-timeout=1h REVISION && kvctl defrag --cluster"
-)
+COMPACT_COMMAND = "kvctl compaction --physical --command-timeout=1h REVISION"
 
 
 class Severity(IntEnum):
@@ -477,7 +475,8 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
             "Database full",
             f"NOSPACE on {', '.join(full)}: writes are refused. Reads and deletes still work.",
             "Compact up to the oldest revision that you need, defragment, and disarm the alarm.",
-            f"{FREE_SPACE_COMMAND} && kvctl alarm disarm",
+            # defrag fails if a member is down or a learner, but still frees the others' space.
+            f"{COMPACT_COMMAND} && (kvctl defrag --cluster; kvctl alarm disarm)",
         )
     if statuses and not alarms:
         yield Finding("alarms", Severity.OK, "No alarms", "No alarms.")
@@ -613,7 +612,7 @@ def check_database(
         summary = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota; {free}."
         if not is_fragmented:
             advice = "Compact and defragment, or raise --quota-backend-bytes."
-            command = FREE_SPACE_COMMAND
+            command = f"{COMPACT_COMMAND} && kvctl defrag --cluster"
         yield Finding("near-quota", Severity.WARN, "Database almost full", summary, advice, command)
     elif is_fragmented and free_bytes > FREE_BYTES_MIN:
         summary = f"The database of {name} is fragmented; {free}."
@@ -699,7 +698,10 @@ def _check_versions(members: Sequence[Member]) -> Iterator[Finding]:
     if len(set(versions.values())) > 1:
         listed = ", ".join(f"{name} {version}" for name, version in versions.items())
         summary = f"The members run different versions: {listed}."
-        advice = "Finish the upgrade. Replacing the last old member raises the cluster's version."
+        advice = (
+            "Finish the upgrade or downgrade. Upgrading the last old member raises the cluster's "
+            "version."
+        )
         yield Finding("versions-differ", Severity.WARN, "Versions differ", summary, advice)
     elif versions:
         summary = f"The members that respond run {min(versions.values())}."

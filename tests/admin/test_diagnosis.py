@@ -222,7 +222,7 @@ def test_failures_to_connect_or_sign_in_never_give_destructive_advice() -> None:
             responding(2, errors=("memberID:2 alarm:NOSPACE ",)),
             "database-full",
             State.NOSPACE,
-            "kvctl alarm disarm",
+            "kvctl defrag --cluster; kvctl alarm disarm",
         ),
         (
             responding(2, errors=("memberID:2 alarm:CORRUPT",)),
