@@ -274,9 +274,10 @@ def _essentials(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
 
 
 def _password(content: bytes) -> str:
-    """Return the password in a Secret; "" if it isn't text, or too long for bcrypt."""
+    """Return the password in a Secret; "" if it isn't text, is too long for bcrypt, or has a NUL,
+    which can't be passed to a backup's pod."""
     try:
-        return content.decode() if len(content) <= PASSWORD_BYTES_MAX else ""
+        return "" if len(content) > PASSWORD_BYTES_MAX or b"\0" in content else content.decode()
     except UnicodeDecodeError:
         return ""
 
@@ -310,8 +311,8 @@ def missing_password(spec: ClusterSpec, wanted: str) -> str:
         return ""
     label = f"{manifests.CLUSTER}={spec.name}"
     return (
-        f"Secret {spec.root_secret} needs UTF-8 text of up to {PASSWORD_BYTES_MAX} bytes under the"
-        f" key password, and the label {label}"
+        f"Secret {spec.root_secret} needs UTF-8 text of up to {PASSWORD_BYTES_MAX} bytes without"
+        f" NUL under the key password, and the label {label}"
     )
 
 

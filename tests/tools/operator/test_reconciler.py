@@ -69,6 +69,13 @@ def test_member_restarts_although_secrets_are_unreadable_and_the_image_check_fai
     assert "xff" not in json.dumps(api.status("EtcdCluster", "c"))
 
 
+def test_password_that_no_environment_variable_can_hold_is_refused() -> None:
+    api = FakeApi()
+    api.add("Secret", "root", {CLUSTER: "c"}, data={"password": "YWIAY2Q="})
+    restarted(api, auth={"rootSecret": "root"})
+    assert "without NUL" in api.status("EtcdCluster", "c")["reason"]
+
+
 @pytest.mark.parametrize(
     ("replicas", "voters", "needed"),
     [(3, 5, 4), (5, 3, 2), (3, 2, 2), (3, 1, 1), (2, 2, 1), (1, 1, 0)],
