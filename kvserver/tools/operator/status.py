@@ -166,7 +166,7 @@ def new_status(
         if report and not split
         else last.get("clusterID", ""),
         "version": report.version(version) if report else version,
-        "leader": health.leader.name if health.leader else "",
+        "leader": health.leader.name if health.leader and not split else "",
         "replicas": len(members),
         "readyReplicas": healthy,
         "ready": f"{healthy}/{spec.replicas}",

@@ -196,6 +196,7 @@ def test_split_cluster_keeps_its_last_member_list_and_says_what_to_do() -> None:
     status = status_of(stray, [pod(READY)] * 3, members=(Member(1, "c-a", leader=1),))
     assert [member["healthy"] for member in status["members"]] == [False, True, True]
     assert (status["Split"]["status"], status["Degraded"]["status"]) == ("True", "True")
+    assert status["leader"] == ""
     assert "lacks c-b" in status["reason"] and "keydeck.dev/retired=true" in status["reason"]
 
 
