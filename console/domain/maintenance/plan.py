@@ -108,6 +108,8 @@ def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
     answered = [result for result in hashes if result.hash is not None]
     if not answered:
         return "danger", "No member returned a hash."
+    if len(answered) == 1 < len(hashes):
+        return "danger", f"Only {answered[0].label} returned a hash, so nothing was compared."
     is_same_revision = len({result.lower_revision for result in answered}) == 1
     if is_same_revision and len({result.compacted for result in answered}) > 1:
         return (

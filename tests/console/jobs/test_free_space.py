@@ -327,7 +327,8 @@ def test_job_of_another_cluster_is_not_found(cluster, operator, fake) -> None:
         ([(1, 5), (1, 5)], "ok"),
         ([(1, 5), (2, 5)], "danger"),
         ([(1, 5), (2, 6)], "warn"),
-        ([(1, 5), (None, 0)], "warn"),
+        ([(1, 5), (None, 0)], "danger"),
+        ([(1, 5), (1, 5), (None, 0)], "warn"),
         ([(None, 0)], "danger"),
     ],
 )

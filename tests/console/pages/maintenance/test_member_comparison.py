@@ -205,6 +205,13 @@ def test_hash_comparison_names_a_member_only_if_a_majority_agrees(hashes, named)
     assert [result.label for result in results if result.label in sentence] == named
 
 
+def test_disarm_check_with_one_hash_of_three_fails() -> None:
+    hashes = [MemberHash("m1", 7, 0), MemberHash("m2", None, 0), MemberHash("m3", None, 0)]
+    [check] = data_checks(hashes)
+    assert check.description == "Only m1 returned a hash, so nothing was compared."
+    assert check.level == "danger"
+
+
 @pytest.mark.parametrize("kind", kinds("3.4"))
 def test_hashes_are_compared_after_compaction_at_the_newest_revision(db, kind, tmp_path) -> None:
     with running_cluster(kind, tmp_path) as [server], server.client() as client:
@@ -273,5 +280,5 @@ def test_write_during_a_key_comparison_is_not_reported_as_lag() -> None:
 def test_comparisons_reject_the_response_of_another_member(monkeypatch) -> None:
     fake_members(monkeypatch, (9, 9), (9, 9))
     members = [responding(1), replace(responding(2), reached_at=responding(1).reached_at)]
-    assert verdict(hashes_now(READER, health_of(members))[0])[0] == "warn"
+    assert verdict(hashes_now(READER, health_of(members))[0])[1].startswith("Only m1 ")
     assert not read_on_members(READER, members, b"key")[0][1].serializable.is_answer
