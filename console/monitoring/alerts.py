@@ -41,7 +41,7 @@ from kvserver.admin.diagnosis import Severity
 
 CHECK_SECONDS = 10.0
 PENDING_CHECKS = 5
-"""How many good checks a pending critical problem outlasts. Checks can miss a short outage."""
+"""How many good checks a pending problem outlasts. Checks can miss a short outage."""
 RETENTION = timedelta(days=90)
 
 
@@ -137,8 +137,8 @@ def _update(
     nothing: a problem that can't be seen may still exist."""
     for alert in alerts.filter(resolved_at=None).exclude(kind__in=[p.kind for p in problems]):
         if alert.fired_at is None:
-            # A critical problem stays pending for a while, so that a crash loop raises an alert.
-            if alert.severity == Alert.Severity.CRITICAL and alert.clear_checks < PENDING_CHECKS:
+            # A problem stays pending for a while, so that a crash loop raises an alert.
+            if alert.clear_checks < PENDING_CHECKS:
                 alerts.filter(pk=alert.pk).update(clear_checks=alert.clear_checks + 1)
             else:
                 alert.delete()

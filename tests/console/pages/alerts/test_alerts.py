@@ -121,7 +121,7 @@ def test_lasting_problem_fires_and_resolves_once_with_one_key(observe, recipient
     hook = recipient()
     for _ in range(2):
         observe(DOWN, CHECKS_MIN - 1)
-        observe(HEALTHY, 1)
+        observe(HEALTHY, alerts.PENDING_CHECKS + 1)
     assert not hook.received
     for _ in range(2):
         observe(FULL)
@@ -293,10 +293,13 @@ def test_connection_with_personal_users_alerts_through_its_stored_user(prod) -> 
 
 
 @pytest.mark.parametrize(("healthy_checks", "fires"), [(5, True), (6, False)])
-def test_short_outages_fire_if_they_follow_each_other(observe, healthy_checks, fires) -> None:
+@pytest.mark.parametrize("outage", [SILENT, DOWN], ids=["cluster", "member"])
+def test_short_outages_fire_if_they_follow_each_other(
+    observe, outage, healthy_checks, fires
+) -> None:
     for _ in range(CHECKS_MIN):
         observe(HEALTHY, healthy_checks)
-        observe(SILENT, 1)
+        observe(outage, 1)
     assert Alert.objects.firing().exists() == fires
 
 
