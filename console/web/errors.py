@@ -34,7 +34,7 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     Unreachable: (
         "The cluster isn't responding",
         503,
-        "No endpoint could be reached in time. See the overview for details.",
+        "No endpoint could be reached in time.",
     ),
     OtherCluster: (
         "Another cluster responds",

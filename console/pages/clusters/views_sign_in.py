@@ -42,7 +42,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         auth.try_sign_in(cluster)
     except Unreachable as error:
         attempt.withdraw()
-        return cluster_error(request, error, "Signing in to etcd")
+        return cluster_error(request, error, "Signing in to etcd", is_sign_in=True)
     except ClusterError as error:
         note(request, "sign in to etcd", name, outcome=Outcome.REFUSED, cluster=cluster)
         text = f"{cluster.name} rejected the sign-in: {error.message.removeprefix('etcdserver: ')}."

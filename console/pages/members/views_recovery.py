@@ -9,6 +9,7 @@ from django.http import HttpResponse
 from django.shortcuts import render
 from django.utils.timezone import now
 
+from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.roles import Role
 from console.models import Snapshot
 from console.monitoring.continuous_backup import Span, backup_state
@@ -23,17 +24,22 @@ PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
 REJECTIONS = ("certificate-rejected", "credentials-rejected")
 
 
-@allow(Role.VIEWER)
+@allow(Role.VIEWER, before_etcd_sign_in=True)  # signing in to etcd requires a quorum
 def recovery(request: ConsoleRequest) -> HttpResponse:
-    health, rows = health_now(request.cluster)
+    cluster = request.cluster
+    # The background polls use the stored user, so they know how long the leader has been missing.
+    health, rows = health_now(with_stored_user(cluster) if cluster.is_monitored else cluster)
+    if cluster.credentials and health.has_finding("credentials-rejected"):
+        health, rows = health_now(cluster)
+    hides_backups = cluster.asks_sign_in and not (cluster.credentials or request.user.is_admin)
     down_voters = [row for row in rows if not row.row.is_running and not row.row.member.is_learner]
     running = [row for row in health.rows if row.is_running and not row.member.is_learner]
     survivors = running if health.is_quorum_lost else []
     survivor = _newest(survivors) if health.has_member_list else None
-    verified = Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
-    snapshots = list(verified.order_by("-taken_at"))
+    verified = Snapshot.objects.filter(cluster=cluster, state=Snapshot.State.VERIFIED)
+    snapshots = [] if hides_backups else list(verified.order_by("-taken_at"))
     backup = snapshots[0] if snapshots else None
-    spans = backup_state(request.cluster).spans
+    spans = [] if hides_backups else backup_state(cluster).spans
     # The newest period of each history. The earlier ones may be from before a member started empty.
     histories: dict[tuple[str, int], Period] = {}
     for period in (span.period for span in spans if span.period):
@@ -59,6 +65,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "is_silent": health.has_finding("no-response") and not health.has_finding("other-cluster"),
         "survivor": survivor,
         "survivor_commands": _continue_from(survivor),
+        "hides_backups": hides_backups,
         "backup": backup,
         "continuous": spans[0] if continuous else None,
         "has_newer_backup": backup and not is_newer,

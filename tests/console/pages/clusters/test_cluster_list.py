@@ -20,6 +20,7 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import plain, select, states
 from tests.console.support.store import CALL_SECONDS_MAX
+from tests.support.observations import health_of, silent
 
 
 @pytest.fixture(autouse=True)
@@ -113,3 +114,28 @@ def test_cluster_is_not_checked_anonymously_before_the_etcd_sign_in(
     assert users == [stored_user] * bool(stored_user)
     assert bool(select(page, ".cluster-menu .dot.ok")) == bool(stored_user)
     assert bool(select(page, "#all-clusters a[href$='/sign-in']")) != bool(stored_user)
+
+
+@pytest.mark.parametrize("is_admin", [False, True])
+def test_recovery_opens_without_an_etcd_sign_in_and_shows_backups_only_to_admins(
+    dead: Cluster, monkeypatch, is_admin: bool
+) -> None:
+    dead.asks_sign_in, dead.etcd_user = True, "monitor"
+    dead.save()
+    Snapshot.objects.create(
+        cluster=dead, state=Snapshot.State.VERIFIED, revision=731, taken_at=now()
+    )
+    users: list[str] = []
+
+    def down(reader: Reader):
+        users.append(reader.cluster.user_name)
+        return health_of([silent(1)])
+
+    monkeypatch.setattr(Reader, "health", down)
+    account = make_account("root") if is_admin else make_account("olga", dead, Role.OPERATOR)
+    browser = browser_of(account)
+    page = browser.get(reverse("recovery", args=[dead.slug]), {"restore": "all"})
+    assert (page.status_code, users) == (200, ["monitor"])
+    assert ("backups-hidden" not in states(page)) == is_admin
+    assert ("newest verified backup" in page.text) == is_admin
+    assert browser.get(reverse("snapshots", args=[dead.slug])).status_code == 302
