@@ -107,11 +107,15 @@ class ClusterCalls(Calls):
             with suppress(AttributeError, UnsupportedOperation):  # only `close` completes an upload
                 file.flush()
 
+        def cancel(_: object) -> None:
+            if not started.exception():
+                started.result().cancel()
+
         try:
             await result_of(started)
             await result_of(in_thread(copy))
         finally:  # also if the stream begins only later: an open one blocks etcd's defragmentation
-            started.add_done_callback(lambda done: done.exception() or done.result().cancel())
+            started.add_done_callback(cancel)
 
 
 class AuthCalls(Calls):
