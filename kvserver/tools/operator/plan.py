@@ -224,23 +224,12 @@ def _recover(state: ClusterState) -> Step | None:
     if chosen is None:
         if state.recovery is None or recovery_refusal(state):
             return None
-        return BeginRecovery(state.recovery.member)
+        # Until all pods have ended, the quorum can return, so each step needs a valid request.
+        name = state.recovery.member
+        return _stop_for_recovery(state, name) or BeginRecovery(name)
     name, pod = chosen.name, chosen.pod
     if state.members is not None and not (pod and pod.forces_new_cluster):
         return CancelRecovery(name, "the cluster has a quorum again")
-    if pod is not None and not pod.forces_new_cluster:
-        if pod.is_overdue:
-            return CancelRecovery(name, "its pod doesn't end")
-        if state.recovery is None or state.recovery.member != name:
-            return CancelRecovery(name, "the request was withdrawn")
-    others = {found.name: found.pod for found in state.instances if found is not chosen}
-    for other, other_pod in others.items():
-        if other_pod is not None and not other_pod.is_terminating:
-            return StopPod(other, f"the cluster continues with the data of {name}")
-    if pod is not None and not (pod.forces_new_cluster or pod.is_terminating):
-        return StopPod(name, "it starts again as the only member")
-    if any(other_pod and not other_pod.is_overdue for other_pod in others.values()):
-        return Wait("Waiting for the pods of the other members to end")
     if pod is None:
         return _start(state, chosen, forces_new_cluster=True) or _wait_for_image(state)
     if pod.forces_new_cluster and [member.name for member in state.members or ()] == [name]:
@@ -253,6 +242,16 @@ def _recover(state: ClusterState) -> Step | None:
     if pod.is_ready:
         text = f"{name} has started as the only member. {state.problem}"
     return _restart(state, chosen) or Wait(text, pod.is_stuck or bool(pod.problem))
+
+
+def _stop_for_recovery(state: ClusterState, name: str) -> Step | None:
+    """Return the next step in ending all pods. That of the chosen member `name` is the last."""
+    pods = {found.name: found.pod for found in state.instances if found.pod}
+    for other in sorted(pods, key=lambda other: other == name):
+        if not pods[other].is_terminating:
+            return StopPod(other, f"the cluster continues with the data of {name}")
+    is_ending = not all(pod.is_overdue for pod in pods.values())
+    return Wait("Waiting for the pods to end") if is_ending else None
 
 
 def _hold(state: ClusterState) -> Step | None:
@@ -361,6 +360,7 @@ def _may_update(state: ClusterState, pod: Pod) -> bool:
     updated = [
         other
         for found, other in pods
+        if found.ready_revision  # without the status, a learner counts as a voter
         if other.revision == state.revision or (other.is_terminating and not found.settings)
     ]
     running = [other for _, other in pods if not (other.problem or other.is_terminating)]

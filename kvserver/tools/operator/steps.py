@@ -125,8 +125,8 @@ class NoteJoined(Step):
 
 @dataclass(frozen=True, slots=True)
 class BeginRecovery(Step):
-    """An operator step that labels the chosen member's volume. From then on, the recovery continues
-    whatever happens to the operator, unless `CancelRecovery` ends it."""
+    """An operator step that labels the chosen member's volume when all pods have ended, so that no
+    write can follow. From then on, the recovery continues whatever happens to the operator."""
 
     name: str
 
@@ -135,8 +135,8 @@ class BeginRecovery(Step):
 
 @dataclass(frozen=True, slots=True)
 class CancelRecovery(Step):
-    """An operator step that ends an unfinished recovery, because the quorum has returned, the
-    chosen member's node or volume is gone, or the request was withdrawn."""
+    """An operator step that ends an unfinished recovery, because the chosen member's volume is
+    retired or gone, or the other members have a quorum."""
 
     name: str
     reason: str

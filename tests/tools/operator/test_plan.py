@@ -338,22 +338,22 @@ def test_interrupted_recovery_is_canceled_if_the_quorum_has_returned() -> None:
         world.kill_container(name, inf)
     assert not actions(world)
     world.request_recovery(chosen)
-    assert world.tick() == steps.BeginRecovery(chosen)
+    assert isinstance(world.tick(), steps.StopPod)
     world.operator_down_until = world.now + 100
-    for name in others:
+    for name in (chosen, *others):
         world.kill_container(name, 0)
-    actions(world)
-    world.kill_container(chosen, 0)
     settle(world)
     assert world.cluster is cluster
 
 
-def test_recovery_can_be_withdrawn_while_the_chosen_member_has_its_old_pod() -> None:
+def test_recovery_can_be_withdrawn_until_all_pods_have_ended() -> None:
     world, kept = without_quorum()
+    cluster = world.cluster
     world.request_recovery(kept)
-    assert world.tick() == steps.BeginRecovery(kept)
+    assert isinstance(world.tick(), steps.StopPod)
     world.recovery = None
-    assert [type(step) for step in actions(world)] == [steps.CancelRecovery]
+    assert [type(step) for step in actions(world)] == [steps.StartPod]
+    assert world.cluster is cluster
 
 
 def test_recovery_does_not_wait_for_pods_on_failed_nodes() -> None:
@@ -514,6 +514,19 @@ def test_abandoned_recovery_is_cancelled_before_any_other_step(change: dict[str,
     abandoned = replace(first, is_recovering=True, **change)
     step = plan(replace(state, instances=(abandoned, *others), members=None))
     assert isinstance(step, steps.CancelRecovery) and step.name == first.name
+
+
+@pytest.mark.parametrize("steps_taken", [1, 2, 3])
+def test_interrupted_recovery_is_not_continued_in_a_later_outage(steps_taken: int) -> None:
+    world = settled()
+    for name in world.pods:
+        world.kill_container(name, inf)
+    actions(world, 20)
+    world.request_recovery(min(world.pods))
+    while steps_taken:
+        steps_taken -= len(actions(world, 1))
+    world.restart_operator()
+    assert not any(getattr(step, "forces_new_cluster", False) for step in actions(world))
 
 
 def test_old_recovery_label_does_not_stop_a_cluster_that_has_a_quorum() -> None:
