@@ -181,6 +181,10 @@ def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) 
     interrupted call can be repeated."""
     name, volumes = _first_member(restore), objects.volumes(spec)
     if name not in volumes:
+        if not spec.is_paused:  # its members may be running on the old volumes
+            raise Unfinished(
+                FAILED, f"EtcdCluster {spec.name} was started before the restore ended"
+            )
         if spec.has_tls:
             create_authorities(objects, spec, SystemClock().wall(), is_new=True)
         for old in volumes:

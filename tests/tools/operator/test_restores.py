@@ -69,6 +69,17 @@ def test_restore_under_the_old_name_replaces_the_volumes_although_any_write_fail
             break
 
 
+def test_restore_takes_no_volumes_from_a_cluster_that_the_user_has_started() -> None:
+    api = deleted_cluster()
+    api.add("EtcdRestore", "r", spec=RESTORE)
+    while ("EtcdCluster", "one") not in api.stored:
+        api.finish_pods()
+        api.reconcile_requests()
+    api.stored["EtcdCluster", "one"]["spec"]["paused"] = False
+    api.reconcile_requests()
+    assert (volumes(api), api.status("EtcdRestore", "r")["phase"]) == (OLD, "Failed")
+
+
 @pytest.mark.parametrize("phase", ["Completed", "Failed"])
 def test_restore_is_completed_only_if_the_cluster_has_the_restored_id(phase: str) -> None:
     api = deleted_cluster()
