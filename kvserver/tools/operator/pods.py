@@ -11,6 +11,7 @@ from typing import Any
 
 from kvserver.tools.operator.manifests import (
     FORCED,
+    FORMER,
     IMAGE,
     INITIAL_CLUSTER,
     INITIAL_STATE,
@@ -74,7 +75,7 @@ def instances(
                 ready_revision=annotations.get(READY_REVISION, ""),
                 has_joined=JOINED in labels,
                 is_leaving=LEAVING in labels,
-                is_retired=labels.get(RETIRED, "false") != "false",
+                is_retired=FORMER in labels or labels.get(RETIRED, "false") != "false",
                 is_removed=labels.get(RETIRED) == REMOVED,
                 is_recovering=RECOVERING in labels,
                 pod=pod,

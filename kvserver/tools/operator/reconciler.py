@@ -20,6 +20,7 @@ from kvserver.tools.operator.backups import backup_problem, scheduled_backups, t
 from kvserver.tools.operator.certificates import certify, create_authorities, identities
 from kvserver.tools.operator.continuous_backup import continuous_problem
 from kvserver.tools.operator.manifests import (
+    FORMER,
     JOINED,
     LAST_IMAGE,
     LAST_SETTINGS,
@@ -232,7 +233,7 @@ class Reconciler:
             case steps.RequireData(name):
                 objects.annotate(Pod, name, manifests.initial_annotations(spec, name, Start()))
             case steps.RetireVolume(name):
-                label(name, {RETIRED: "true"})
+                label(name, {RETIRED: "true", FORMER: "true"})
             case steps.DeleteVolume(name):
                 objects.delete(PersistentVolumeClaim, name)
             case steps.NoteFormed(name) | steps.NoteJoined(name):
@@ -244,7 +245,7 @@ class Reconciler:
             case steps.NoteRecovered(name):
                 for other in observed.volumes:
                     if other != name:
-                        label(other, {RETIRED: "true"})
+                        label(other, {RETIRED: "true", FORMER: "true"})
                 label(name, {RECOVERING: None, LEAVING: None})
             case steps.RemoveMember(name):
                 label(name, {LEAVING: "true"})
@@ -253,6 +254,7 @@ class Reconciler:
                     # A voter that wasn't compared may have data that the others have lost.
                     is_kept = name in observed.state.known_voters - observed.state.equal_members
                     label(name, {RETIRED: "true" if is_kept else REMOVED, LEAVING: None})
+                label(name, {FORMER: "true"})
             case _:
                 self._change_members(spec, observed, step)
 

@@ -364,6 +364,24 @@ def test_member_gets_new_settings_if_a_resource_quota_keeps_rejecting_its_own(
     assert bool(api.names("Pod")) is is_lasting
 
 
+@pytest.mark.parametrize(
+    "step",
+    [steps.NoteRecovered("c-a"), steps.RemoveMember("c-b", 2, ""), steps.RetireVolume("c-b")],
+)
+def test_former_member_does_not_start_after_its_label_retired_is_removed(
+    step: steps.Step, monkeypatch
+) -> None:
+    api = with_outdated_pods(replicas=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(reconciler, "plan", lambda _: step)
+        patch.setattr(reconciler.Reconciler, "_change_members", lambda *_: None)
+        api.reconcile_cluster("c")
+    del api.stored["PersistentVolumeClaim", "c-b"]["metadata"]["labels"][RETIRED]
+    del api.stored["Pod", "c-b"]
+    api.reconcile_cluster("c")
+    assert api.names("Pod") == ["c-a"]
+
+
 def test_no_cluster_is_founded_next_to_a_running_member_whose_claim_is_deleted() -> None:
     api = with_outdated_pods(replicas=1)
     claim = api.stored["PersistentVolumeClaim", "c-a"]
