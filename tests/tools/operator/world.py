@@ -428,7 +428,9 @@ class World:
                 self.volumes[name] = Volume(self.now)
             case steps.StartPod():
                 self.start_pod(step)
-            case steps.StopPod(name):
+            case steps.StopPod(name, reason):
+                if "continues with the data of" in reason:
+                    assert not self.has_quorum(), "recovery of a cluster that has a quorum"
                 self.delete_pod(name)
             case steps.UpdatePod(name):
                 self.volumes[name].settings = ""
@@ -442,7 +444,6 @@ class World:
             case steps.NoteFormed(name) | steps.NoteJoined(name):
                 self.volumes[name].has_joined, self.volumes[name].is_leaving = True, False
             case steps.BeginRecovery(name):
-                assert not self.has_quorum(), "recovery of a cluster that has a quorum"
                 assert self.requested_at == self.acknowledged, "recovery for another outage"
                 self.volumes[name].is_recovering = True
             case steps.CancelRecovery(name):
