@@ -414,6 +414,9 @@ def _clean_up(state: ClusterState) -> Step | None:
             is_due = instance.is_removed and instance.has_volume and instance.pod is None
             if is_due and state.deletes_volumes:
                 return DeleteVolume(instance.name)
+            has_left = instance.name not in members and not instance.is_removed
+            if has_left and instance.has_volume and not instance.is_former:
+                return RetireVolume(instance.name)
         elif instance.name in members:
             if not instance.has_joined:
                 return NoteJoined(instance.name)

@@ -77,6 +77,7 @@ def instances(
                 is_leaving=LEAVING in labels,
                 is_retired=FORMER in labels or labels.get(RETIRED, "false") != "false",
                 is_removed=labels.get(RETIRED) == REMOVED,
+                is_former=FORMER in labels,
                 is_recovering=RECOVERING in labels,
                 pod=pod,
             )

@@ -253,8 +253,8 @@ class Reconciler:
                 if (instance := observed.state.instance(name)) and not instance.is_retired:
                     # A voter that wasn't compared may have data that the others have lost.
                     is_kept = name in observed.state.known_voters - observed.state.equal_members
-                    label(name, {RETIRED: "true" if is_kept else REMOVED, LEAVING: None})
-                label(name, {FORMER: "true"})
+                    retired = "true" if is_kept else REMOVED
+                    label(name, {RETIRED: retired, FORMER: "true", LEAVING: None})
             case _:
                 self._change_members(spec, observed, step)
 

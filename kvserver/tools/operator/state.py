@@ -94,6 +94,8 @@ class Instance:
     is_removed: bool = False
     """Whether the volume is retired because the operator has removed its member. No other volume is
     ever deleted (spec/operator.md R5)."""
+    is_former: bool = False
+    """Whether the volume stays retired for good, because its member has left the cluster."""
     is_recovering: bool = False
     """Whether a recovery from this member's data has begun and isn't complete."""
     pod: Pod | None = None

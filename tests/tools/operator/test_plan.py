@@ -572,6 +572,14 @@ def test_alarm_alone_does_not_decide_between_two_members() -> None:
     assert not actions(world, 50) and "alarm disarm" in str(world.tick())
 
 
+def test_retired_volume_of_a_member_that_the_user_has_removed_stays_retired_for_good() -> None:
+    world = settled()
+    name = next(iter(world.cluster.members))
+    del world.cluster.members[name]
+    world.volumes[name].is_retired = True
+    assert actions(world).count(steps.RetireVolume(name)) == 1
+
+
 def test_member_that_stops_for_a_diverged_log_is_a_split() -> None:
     state = settled().observe()
     first, *others = state.instances

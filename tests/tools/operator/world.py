@@ -73,6 +73,7 @@ class Volume:
     is_leaving: bool = False
     is_retired: bool = False
     is_removed: bool = False
+    is_former: bool = False
     is_recovering: bool = False
     image: str = ""
     settings: str = ""
@@ -416,6 +417,7 @@ class World:
             is_leaving=volume.is_leaving,
             is_retired=volume.is_retired,
             is_removed=volume.is_removed,
+            is_former=volume.is_former,
             is_recovering=volume.is_recovering,
             pod=seen,
         )
@@ -438,7 +440,7 @@ class World:
             case steps.RequireData(name):
                 self.pods[name].may_start_empty = False
             case steps.RetireVolume(name):
-                self.volumes[name].is_retired = True
+                self.volumes[name].is_retired = self.volumes[name].is_former = True
             case steps.DeleteVolume(name):
                 self._delete_volume(name)
             case steps.NoteFormed(name) | steps.NoteJoined(name):
@@ -450,7 +452,7 @@ class World:
                 self.volumes[name].is_recovering = False
             case steps.NoteRecovered(name):
                 for other, volume in self.volumes.items():
-                    volume.is_retired = other != name
+                    volume.is_retired = volume.is_former = other != name
                     volume.is_removed = False
                 self.volumes[name].is_recovering = self.volumes[name].is_leaving = False
             case _:
@@ -475,6 +477,7 @@ class World:
             assert self.has_quorum(), f"removing {name} cost the quorum"
         if ends > 1 and not volume.is_retired:
             volume.is_leaving, volume.is_retired, volume.is_removed = False, True, True
+            volume.is_former = True
 
     def start_pod(self, step: steps.StartPod) -> None:
         assert step.name not in self.pods
