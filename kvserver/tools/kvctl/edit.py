@@ -9,7 +9,7 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import click
@@ -76,11 +76,20 @@ def draft(value: bytes, kind: str) -> Iterator[str]:
             shutil.rmtree(path.parent)
 
 
+def editor_command() -> list[str]:
+    """Return the user's editor and its arguments. Raises CommandFailed if they are invalid."""
+    text = os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
+    with suppress(ValueError):
+        if words := shlex.split(text):
+            return words
+    raise CommandFailed(f"the editor {text!r} is not a command. Check $VISUAL and $EDITOR")
+
+
 def edited(path: str, before: bytes, kind: str) -> bytes:
     """Open the file `path` in the user's editor and return the edited text. If the text has a
     syntax error, the user can edit it again. Raises CommandFailed if there is no new value to
     store."""
-    editor = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
+    editor = editor_command()
     while True:
         on_interrupt = signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C is for the editor
         try:

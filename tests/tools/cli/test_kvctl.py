@@ -80,6 +80,13 @@ def test_edit_drops_only_the_line_ending_that_editors_add(
     assert edited(str(path), before, "") == stored
 
 
+@pytest.mark.parametrize("command", [" ", "vi '"])
+def test_edit_refuses_an_editor_that_is_no_command(command: str, monkeypatch) -> None:
+    monkeypatch.setenv("VISUAL", command)
+    with pytest.raises(CommandFailed, match="is not a command"):
+        edited("/no/such/file", b"", "")
+
+
 def test_edit_command_creates_a_missing_key(done: Done, editor: Callable[[str], str]) -> None:
     assert done("edit", "edit/new", VISUAL=editor("true")) == "not changed\n"
     done("edit", "edit/new", VISUAL=editor("printf hello > $1"))
