@@ -31,15 +31,15 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     health, rows = health_now(with_stored_user(cluster) if cluster.is_monitored else cluster)
     if cluster.credentials and health.has_finding("credentials-rejected"):
         health, rows = health_now(cluster)
-    hides_backups = cluster.asks_sign_in and not (cluster.credentials or request.user.is_admin)
+    sees_path = request.user.is_admin or not cluster.asks_sign_in  # etcd roles need a quorum
     down_voters = [row for row in rows if not row.row.is_running and not row.row.member.is_learner]
     running = [row for row in health.rows if row.is_running and not row.member.is_learner]
     survivors = running if health.is_quorum_lost else []
     survivor = _newest(survivors) if health.has_member_list else None
     verified = Snapshot.objects.filter(cluster=cluster, state=Snapshot.State.VERIFIED)
-    snapshots = [] if hides_backups else list(verified.order_by("-taken_at"))
+    snapshots = list(verified.order_by("-taken_at"))
     backup = snapshots[0] if snapshots else None
-    spans = [] if hides_backups else backup_state(cluster).spans
+    spans = backup_state(cluster).spans
     # The newest period of each history. The earlier ones may be from before a member started empty.
     histories: dict[tuple[str, int], Period] = {}
     for period in (span.period for span in spans if span.period):
@@ -65,12 +65,11 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "is_silent": health.has_finding("no-response") and not health.has_finding("other-cluster"),
         "survivor": survivor,
         "survivor_commands": _continue_from(survivor),
-        "hides_backups": hides_backups,
         "backup": backup,
         "continuous": spans[0] if continuous else None,
         "has_newer_backup": backup and not is_newer,
         "earlier": next((span for span in spans if span.period in periods[1:]), None),
-        "download_commands": _download(continuous, periods[1:]) if continuous else [],
+        "download_commands": _download(continuous, periods[1:]) if continuous and sees_path else [],
         "restored": restored,
         "backup_commands": _restore(restored, "moment.db" if continuous else "BACKUP-FILE"),
         "changes_lost": max(0, status.revision - revision) if status and revision else None,

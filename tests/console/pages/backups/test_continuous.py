@@ -146,6 +146,18 @@ def test_page_reports_missing_changes(backups, cluster, as_admin, store, prefix)
     assert "Restorable" not in page.text
 
 
+def test_recovery_shows_the_directory_only_to_admins_if_people_sign_in_to_etcd(
+    backups, cluster, as_admin, as_viewer
+) -> None:
+    restorable_time(backups, cluster)
+    cluster.asks_sign_in = True
+    cluster.save()
+    url = reverse("recovery", args=["one"]) + "?restore"
+    assert str(directory_of(cluster)) in as_admin.get(url).text
+    page = as_viewer.get(url)
+    assert text_of(page, "[data-state=continuous]") and str(directory_of(cluster)) not in page.text
+
+
 def test_connection_to_another_cluster_keeps_the_earlier_period(
     backups, cluster, as_admin, store, prefix, tmp_path
 ) -> None:

@@ -117,14 +117,15 @@ def test_cluster_is_not_checked_anonymously_before_the_etcd_sign_in(
 
 
 @pytest.mark.parametrize("is_admin", [False, True])
-def test_recovery_opens_without_an_etcd_sign_in_and_shows_backups_only_to_admins(
+def test_recovery_opens_without_an_etcd_sign_in_and_warns_of_a_newer_backup(
     dead: Cluster, monkeypatch, is_admin: bool
 ) -> None:
     dead.asks_sign_in, dead.etcd_user = True, "monitor"
     dead.save()
-    Snapshot.objects.create(
-        cluster=dead, state=Snapshot.State.VERIFIED, revision=731, taken_at=now()
-    )
+    for revision in (731, 20):
+        Snapshot.objects.create(
+            cluster=dead, state=Snapshot.State.VERIFIED, revision=revision, taken_at=now()
+        )
     users: list[str] = []
 
     def down(reader: Reader):
@@ -136,6 +137,5 @@ def test_recovery_opens_without_an_etcd_sign_in_and_shows_backups_only_to_admins
     browser = browser_of(account)
     page = browser.get(reverse("recovery", args=[dead.slug]), {"restore": "all"})
     assert (page.status_code, users) == (200, ["monitor"])
-    assert ("backups-hidden" not in states(page)) == is_admin
-    assert ("newest verified backup" in page.text) == is_admin
+    assert "higher-backup" in states(page) and "newest verified backup" in page.text
     assert browser.get(reverse("snapshots", args=[dead.slug])).status_code == 302
