@@ -7,7 +7,7 @@ says nothing about the backup, so applying it again can't repeat the restore.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from lightkube import ApiError
@@ -77,11 +77,14 @@ def _admit(
     if cluster is not None or any(pod.metadata.deletionTimestamp is None for pod in pods):
         raise Unfinished(PENDING, f"Waiting for the old cluster {name} and its pods to be deleted")
     try:
-        spec = ClusterSpec.parse(objects.dry_run(_paused_cluster(restore)), tools_image)
+        created = objects.dry_run(_paused_cluster(restore))
     except ApiError as error:
         if error.status.code in INVALID:
             raise Unfinished(FAILED, str(error)) from None
         raise
+    if unknown := [*_dropped_fields(restore["spec"]["cluster"], created["spec"], "spec.cluster")]:
+        raise Unfinished(FAILED, f"An EtcdCluster has no such fields: {', '.join(unknown)}")
+    spec = ClusterSpec.parse(created, tools_image)
     if is_repeated and (volumes := objects.volumes(spec)):
         raise Unfinished(
             FAILED,
@@ -92,6 +95,15 @@ def _admit(
     if text := missing_password(spec, wanted_password(objects, spec)):
         raise Unfinished(PENDING, text)  # the backup may have no authentication
     return spec
+
+
+def _dropped_fields(given: Mapping[str, Any], kept: Mapping[str, Any], path: str) -> Iterator[str]:
+    """Yield the paths of unknown fields, which the API server drops without an error."""
+    for name, value in sorted(given.items()):
+        if value is not None and name not in kept:
+            yield f"{path}.{name}"
+        elif isinstance(value, Mapping):
+            yield from _dropped_fields(value, kept[name], f"{path}.{name}")
 
 
 def _is_repeated(objects: Objects, restore: Mapping[str, Any]) -> bool:

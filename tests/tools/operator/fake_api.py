@@ -147,6 +147,8 @@ class FakeApi:
             if f'"cpu": "{self.rejected_cpu}"' in json.dumps(new):
                 raise _error(403, self.cpu_rejection)
             new.setdefault("status", {"phase": "Pending"})
+        if key[0] == "EtcdCluster":
+            new["spec"].get("storage", {}).pop("unknown", None)  # as the API server prunes it
         if not dry_run:
             self.stored[key] = new
         return from_dict(deepcopy(new))

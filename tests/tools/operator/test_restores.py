@@ -152,6 +152,15 @@ def test_restore_with_an_invalid_cluster_fails_without_affecting_another() -> No
     assert (status["phase"], status["message"]) == ("Failed", "invalid is rejected")
 
 
+def test_restore_fails_if_its_cluster_has_an_unknown_field() -> None:
+    api = deleted_cluster()
+    cluster = {"image": "i", "storage": {"size": "1Gi", "unknown": "fast"}}
+    api.add("EtcdRestore", "r", spec={**RESTORE, "cluster": cluster})
+    status = advance(api)
+    assert status["phase"] == "Failed" and "spec.cluster.storage.unknown" in status["message"]
+    assert volumes(api) == OLD
+
+
 def test_restore_with_authentication_waits_for_the_password() -> None:
     api = deleted_cluster()
     cluster = {"image": "i", "auth": {"rootSecret": "root"}}
