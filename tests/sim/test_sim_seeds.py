@@ -31,6 +31,8 @@ FOUND = {
     # A put was forwarded by a member that then received a database. It was applied by a fast path
     # that skipped the authentication enabled meanwhile.
     400101: 60.0,
+    # The simulator expected progress although only a damaged member knew of the third voter.
+    1798680943000: 60.0,
 }
 """Seeds that once found a bug, with their simulated seconds."""
 

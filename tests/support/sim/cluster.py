@@ -112,7 +112,6 @@ class Cluster:
         ]
         self.nemesis = Nemesis(self, self.profile)
         self.damage = Damage(self)
-        self.is_dead_end = False
         self._healed = self._repaired = 0.0
 
     def _restore(self, bump: int) -> Start:
@@ -186,7 +185,6 @@ class Cluster:
             with thresholds.applied(self.profile.thresholds):
                 self._run()
         except DeadEnd:
-            self.is_dead_end = True
             self._wait_until_idle()
             self._check_history(self.invariants.truth())
         finally:
@@ -261,11 +259,22 @@ class Cluster:
                 operator.is_stopped = True
             self.world.run_until(self.world.now + LIVENESS_SECONDS)
         if not all_done():
+            if self._all_need_damaged_members():
+                raise DeadEnd
             raise Violation(
                 f"{sorted(waiting)} made no progress in {LIVENESS_SECONDS:.0f} s without faults"
             )
         if self.leader() is None:
             raise Violation("there is no leader although no fault is left")
+
+    def _all_need_damaged_members(self) -> bool:
+        """Whether no running member has a quorum of intact voters in its own member list. That
+        happens if only a damaged member knew that the change from two voters to three was
+        committed."""
+        damaged = {name for name, machine in self.machines.items() if machine.needs_majority}
+        lists = (process.core.member.membership.members() for process in self.processes())
+        voters = [{name_of(m.peer_urls) for m in found if not m.is_learner} for found in lists]
+        return bool(voters) and all(2 * len(names & damaged) >= len(names) > 0 for names in voters)
 
     def _is_repaired(self) -> bool:
         return not any(m.is_damaged and not m.is_removed for m in self.machines.values())
