@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
-import pytest
 
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import auth_pb2
@@ -16,7 +15,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.support.auth import FAST_HASHES
 from tests.support.auth_session import AuthSession, Caller
 from tests.support.certificates import Authority, Identity
-from tests.support.servers import ServerProcess, keydeck_server, running
+from tests.support.servers import ServerProcess, keydeck_server, running, wait_until
 
 OLD, BAD_TOKEN = "revision of auth store is old", "invalid auth token"
 SECRET = b"0123456789abcdef" * 4
@@ -33,6 +32,11 @@ def enabled(server: ServerProcess) -> Iterator[tuple[AuthSession, Caller, Caller
         session.close()
 
 
+def wait_for_answer(session: AuthSession) -> None:
+    """A failed call proves nothing, because it may have used the old process's connection."""
+    wait_until(lambda: session.anonymous.outcome("Auth/AuthStatus") == "ok", 120, "the restart")
+
+
 def test_auth_state_except_tokens_survives_a_restart(tmp_path: Path) -> None:
     """Users and roles are restored from the tables after a clean stop, and from the log after a
     crash (case 27)."""
@@ -44,12 +48,8 @@ def test_auth_state_except_tokens_survives_a_restart(tmp_path: Path) -> None:
         root("Maintenance/Defragment")
         server.terminate()
         server.spawn()
-        read = rpc.RangeRequest(key=b"a1")
-        wait = {"timeout": 120, "wait_for_ready": True}
-        refused = session.anonymous.channel.unary_unary("/etcdserverpb.KV/Range")
-        with pytest.raises(grpc.RpcError) as error:
-            refused(read.SerializeToString(), metadata=tuple(u.metadata.items()), **wait)
-        assert error.value.details() == f"etcdserver: {BAD_TOKEN}"
+        wait_for_answer(session)
+        assert u.outcome("KV/Range", key=b"a1") == BAD_TOKEN
         status = session.anonymous("Auth/AuthStatus")
         assert (status.enabled, status.authRevision) == (True, revision)
         root, u = session.log_in("root", "rp"), session.log_in("u", "up")
@@ -58,8 +58,7 @@ def test_auth_state_except_tokens_survives_a_restart(tmp_path: Path) -> None:
         root("Auth/UserRevokeRole", name="u", role="r")
         server.kill()
         server.spawn()
-        with pytest.raises(grpc.RpcError):
-            refused(read.SerializeToString(), **wait)
+        wait_for_answer(session)
         again = session.log_in("u", "up")
         assert again.outcome("KV/Put", key=b"a1") == "permission denied"
         assert session.anonymous("Auth/AuthStatus").authRevision == revision + 1
