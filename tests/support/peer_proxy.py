@@ -14,6 +14,8 @@ Owner: the proxy's own thread with an event loop. Its methods can be called from
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import socket
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -59,7 +61,7 @@ class PeerProxy:
         self._pids = pids
         self._paths: dict[Direction, _Path] = {}
         self._links: set[_Link] = set()
-        self._servers: dict[str, asyncio.Server] = {}
+        self._listeners: dict[str, socket.socket] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="peer-proxy")
@@ -68,16 +70,22 @@ class PeerProxy:
     def open(self, name: str, port: int, target_port: int) -> None:
         """Listen on `port` for connections to the member `name`, which listens on `target_port`."""
 
-        async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            # Use a separate task: the server logs an error if the task that it created is
-            # cancelled.
-            task = asyncio.create_task(self._serve(name, target_port, reader, writer))
+        # Not asyncio.start_server: closing it leaks the connections that it is just accepting.
+        def accept(listener: socket.socket) -> None:
+            try:
+                connection, _ = listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            task = asyncio.create_task(self._serve(name, target_port, connection))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+            task.add_done_callback(lambda _: connection.close())
 
         async def start() -> None:
             await self._stop_listening(name)
-            self._servers[name] = await asyncio.start_server(accept, "127.0.0.1", port)
+            listener = self._listeners[name] = socket.create_server(("127.0.0.1", port))
+            listener.setblocking(False)
+            self._loop.add_reader(listener, accept, listener)
 
         self._run(start())
 
@@ -136,7 +144,7 @@ class PeerProxy:
 
     def close(self) -> None:
         async def end() -> None:
-            for name in list(self._servers):
+            for name in list(self._listeners):
                 await self._stop_listening(name)
             for task in list(self._tasks):
                 task.cancel()
@@ -162,21 +170,22 @@ class PeerProxy:
         return all(way.is_open.is_set() for way in self._paths.values())
 
     async def _stop_listening(self, name: str) -> None:
-        server = self._servers.pop(name, None)
-        if server is not None:
-            server.close()
+        listener = self._listeners.pop(name, None)
+        if listener is not None:
+            self._loop.remove_reader(listener)
+            listener.close()
         for link in list(self._links):
             if name in (link.dialler, link.listener):
                 link.abort()
 
-    async def _serve(
-        self, name: str, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def _serve(self, name: str, port: int, connection: socket.socket) -> None:
+        # asyncio sets this only on sockets that were created with an explicit protocol.
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        reader, writer = await asyncio.open_connection(sock=connection)
+        answers, requests = None, None
         try:
-            answers, requests = await asyncio.open_connection("127.0.0.1", port)
-        except OSError:
-            answers, requests = None, None
-        try:
+            with contextlib.suppress(OSError):
+                answers, requests = await asyncio.open_connection("127.0.0.1", port)
             await self._connect(name, (reader, writer), (answers, requests))
         finally:
             for stream in (writer, requests):

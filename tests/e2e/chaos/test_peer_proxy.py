@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import socket
 import subprocess
@@ -149,6 +150,19 @@ def test_connection_reset_by_the_peer_proxy_is_seen_by_the_client(
     with contextlib.suppress(ConnectionResetError):
         assert connection.recv(1) == b""
     wait_until(lambda: proxy.links() == [], ANSWER_SECONDS_MAX, "the link is gone")
+
+
+def test_closed_peer_proxy_leaves_no_connection_open_that_was_just_arriving(
+    echo: Echo, port: int
+) -> None:
+    """A leaked socket fails whichever test is running when it is collected."""
+    for _ in range(50):
+        with contextlib.closing(PeerProxy(lambda: {"a": os.getpid()})) as proxy:
+            proxy.open("b", port, echo.port)
+            arriving = socket.create_connection(("127.0.0.1", port), ANSWER_SECONDS_MAX)
+        with arriving, contextlib.suppress(ConnectionResetError):
+            assert arriving.recv(1) == b""
+    gc.collect()
 
 
 def test_peer_proxy_delivers_data_on_a_delayed_network_path(
