@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import gc
+from collections.abc import Iterable
 from typing import Any
 
+from kvserver.membership import Member
 from kvserver.platform import failpoints
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
@@ -259,7 +261,7 @@ class Cluster:
                 operator.is_stopped = True
             self.world.run_until(self.world.now + LIVENESS_SECONDS)
         if not all_done():
-            if self._all_need_damaged_members():
+            if self._only_damaged_member_knows_third_voter():
                 raise DeadEnd
             raise Violation(
                 f"{sorted(waiting)} made no progress in {LIVENESS_SECONDS:.0f} s without faults"
@@ -267,14 +269,19 @@ class Cluster:
         if self.leader() is None:
             raise Violation("there is no leader although no fault is left")
 
-    def _all_need_damaged_members(self) -> bool:
-        """Whether no running member has a quorum of intact voters in its own member list. That
-        happens if only a damaged member knew that the change from two voters to three was
-        committed."""
-        damaged = {name for name, machine in self.machines.items() if machine.needs_majority}
-        lists = (process.core.member.membership.members() for process in self.processes())
-        voters = [{name_of(m.peer_urls) for m in found if not m.is_learner} for found in lists]
-        return bool(voters) and all(2 * len(names & damaged) >= len(names) > 0 for names in voters)
+    def _only_damaged_member_knows_third_voter(self) -> bool:
+        """Whether the cluster has three voters, but every running member still counts two, one of
+        which can't be repaired without a majority."""
+
+        def voters(members: Iterable[Member]) -> list[Machine]:
+            return [self.machines[name_of(m.peer_urls)] for m in members if not m.is_learner]
+
+        known = [voters(process.core.member.membership.members()) for process in self.processes()]
+        return (
+            len(voters(self.invariants.members)) == 3
+            and bool(known)
+            and all(len(own) == 2 and any(m.needs_majority for m in own) for own in known)
+        )
 
     def _is_repaired(self) -> bool:
         return not any(m.is_damaged and not m.is_removed for m in self.machines.values())
