@@ -153,7 +153,6 @@ PRESENCE_SECONDS_MAX: Final = 1.0
 VERSION_POLL_SECONDS: Final = 4.0
 LEADER_ASK_SECONDS: Final = 0.05
 """Interval between two attempts to send an HTTP request to the leader."""
-PROMOTE_ANSWER_SECONDS: Final = 7.0
 SNAPSHOT_ENVELOPE_BYTES_MAX: Final = 64 * 1024 * 1024
 PEER_SNAPSHOTS_MAX: Final = 16
 """Maximum number of concurrent database transfers to members that lag."""
@@ -176,8 +175,9 @@ PEER_IDLE_PER_URL_MAX: Final = LEASE_FORWARDS_MAX
 PEER_PROBE_SECONDS: Final = 4.0
 PEER_PROBE_REPORT_SECONDS: Final = 30.0
 CLOCK_DRIFT_SECONDS_WARN: Final = 1.0
-PEER_READY_SECONDS: Final = 2.0
-"""The time in which a member must make a linearizable read to count in a change of the members."""
+PEER_READY_SECONDS_MIN: Final = 2.0
+"""To count in a change of the members, a member must make a linearizable read within an election
+timeout, or within this time if that is longer."""
 PEER_HASH_SECONDS: Final = 60.0
 """Timeout for a HashKV request to another member, which has to scan its whole database."""
 LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024

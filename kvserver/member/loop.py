@@ -104,7 +104,7 @@ class MemberLoop:
         self.scheduler = runtime.scheduler
         self._wakeup = runtime.wakeup
         self._log = runtime.log
-        self._election_seconds = runtime.election_seconds
+        self.election_seconds = runtime.election_seconds
         self._stall_seconds = MISSED_TICKS_MAX * runtime.config.heartbeat_seconds
 
     def _init_status(self, node: RawNode) -> None:
@@ -426,7 +426,7 @@ class MemberLoop:
         term = self.apply_loop.applied_term
         if self.is_leader and self._started_term < term == self.node.term:
             self._started_term = term
-            self.lessor.promote(self.clock.monotonic(), self._election_seconds)
+            self.lessor.promote(self.clock.monotonic(), self.election_seconds)
             self._notify_leadership()
 
     def _notify_leadership(self) -> None:
@@ -496,7 +496,7 @@ class MemberLoop:
             self._has_stalled = False
 
     def _note_running(self, now: float) -> None:
-        if now - self.proposals.now > self._election_seconds:
+        if now - self.proposals.now > self.election_seconds:
             self._long_pauses += 1
         self.proposals.now = now
 
@@ -554,7 +554,7 @@ class MemberLoop:
         """Advance raft and the timeouts by one heartbeat interval."""
         before = now - self.request_timeout_seconds
         timeout_error = partial(self._timeouts.choose, self.leader)
-        self.proposals.expire(before, now - self._election_seconds, timeout_error)
+        self.proposals.expire(before, now - self.election_seconds, timeout_error)
         self.messages.expire(before)
         self.reads.expire(now)
         if self._ready_delay.is_active:

@@ -419,3 +419,18 @@ def test_only_voter_with_an_unapplied_promotion_reads_what_the_new_voter_acknowl
     assert first.core.member.node.conf_state.voters == (first.member_id,)
     scripted.client.timeout_seconds = 5.0
     assert scripted.ask(first.name, READ).kvs[0].value == b"new"
+
+
+def test_distant_members_with_a_long_election_timeout_can_be_changed(make: Make) -> None:
+    """A member needs three round trips to show that it is ready."""
+    scripted = make(election_ms=5000)
+    scripted.client.timeout_seconds = 15.0
+    scripted.run(6.0)
+    learner = scripted.add_learner()
+    scripted.fabric.distance_seconds = 0.4
+    scripted.run(6.0)
+    for request, expected in (
+        (rpc.MemberPromoteRequest(ID=learner.member_id), rpc.MemberPromoteResponse),
+        (rpc.MemberRemoveRequest(ID=learner.member_id), rpc.MemberRemoveResponse),
+    ):
+        assert isinstance(scripted.ask(scripted.leader.name, request), expected)

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from kvserver import errors
 from kvserver.errors import KeydeckError
-from kvserver.limits import LEADER_ASK_SECONDS, PEER_READY_SECONDS, PROMOTE_ANSWER_SECONDS
+from kvserver.limits import LEADER_ASK_SECONDS, PEER_READY_SECONDS_MIN
 from kvserver.member.loop import TRANSFER_TIMED_OUT, MemberLoop
 from kvserver.membership import Member, Membership, member_id
 from kvserver.membership.codec import encode_conf_context
@@ -172,7 +172,7 @@ class MemberChanges:
                     "POST",
                     f"/members/promote/{number}",
                     headers,
-                    timeout_seconds=PROMOTE_ANSWER_SECONDS,
+                    timeout_seconds=self._member.request_timeout_seconds,
                     is_repeatable=False,
                 )
             except KeydeckError:
@@ -223,10 +223,11 @@ class MemberChanges:
         """Whether `peer` makes a linearizable read in time, and so has all committed entries. One
         that repairs itself or receives a snapshot is connected, but can't acknowledge writes."""
         committed = self._member.node.committed
+        seconds = max(PEER_READY_SECONDS_MIN, self._member.election_seconds)
         for url in peer.peer_urls:
             with suppress(KeydeckError):
                 answer = await self._network.client.request(
-                    url, "GET", READ_PATH, timeout_seconds=PEER_READY_SECONDS
+                    url, "GET", READ_PATH, timeout_seconds=seconds
                 )
                 if answer.status == 404:  # etcd 3.4 lacks this request
                     progress = self._member.node.status().progress.get(peer.id)

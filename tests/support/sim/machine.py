@@ -88,6 +88,7 @@ class Settings:
     auto_compaction_revisions: int = 0
     max_wals: int = 5
     is_strict: bool = True
+    election_ms: int = 1000
     corruption_check_seconds: float = 0.0
     stutter_seconds: float = 0.0
     quota_bytes: int = 0
@@ -372,6 +373,7 @@ class Process:
                 "max-wals": settings.max_wals,
                 "quota-backend-bytes": settings.quota_bytes,
                 "strict-reconfig-check": settings.is_strict,
+                "election-timeout": settings.election_ms,
             }
         )
 
