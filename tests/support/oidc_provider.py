@@ -100,7 +100,8 @@ class _Handler(BaseHTTPRequestHandler):
             **self.server.people[authorization["sub"]],
         }
         token = jwt.encode({"alg": "RS256", "kid": "one"}, claims, self.server.key)
-        self._answer({"access_token": claims["sub"], "token_type": "Bearer", "id_token": token})
+        access = {"access_token": claims["sub"], "token_type": "Bearer", "expires_in": 60}
+        self._answer({**access, "id_token": token})
 
     def _answer(self, content: Mapping[str, Any], status: int = 200) -> None:
         body = json.dumps(content).encode()

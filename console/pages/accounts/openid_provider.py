@@ -54,7 +54,8 @@ def claims_of(request: HttpRequest) -> dict[str, Any]:
         needs_groups = any(rule.group != EVERYBODY for rule in settings.OIDC_ROLES)
         has_endpoint = "userinfo_endpoint" in client.load_server_metadata()
         if needs_groups and has_endpoint and settings.OIDC_GROUPS_CLAIM not in claims:
-            user_info = client.userinfo(token=token)
+            # Without its lifetime: authlib regards a token as expired a minute early.
+            user_info = client.userinfo(token={"access_token": token["access_token"]})
             if user_info["sub"] != claims["sub"]:
                 raise ProviderError("the UserInfo response is for another user")
             return {**user_info, **claims}
