@@ -42,6 +42,7 @@ START_SECONDS_MAX = 600.0
 """How long a new member may take to respond before that counts as a problem."""
 RESTART_SECONDS_MAX = 30.0
 """How long a member may be unhealthy for no known reason before that counts as a problem."""
+VOLUME_GONE = "its volume is gone"
 CORRUPT = "a CORRUPT alarm names it"
 LEADER_LACKS = "The leader lacks entries that were committed on "
 UNLISTED = -1
@@ -431,7 +432,7 @@ def loss(state: ClusterState, member: Member) -> str:
     """Return why a member must be replaced if it stays as it is, or "" (spec/operator.md R6)."""
     instance = state.instance(member.name)
     if instance is None or not instance.has_data:
-        return "its volume is gone"
+        return VOLUME_GONE
     if instance.is_retired:
         return "its volume is retired"
     if member.is_corrupt:

@@ -12,6 +12,7 @@ from kvserver.platform.clock import utc
 from kvserver.tools.operator.manifests import CLUSTER, RETIRED, Manifest
 from kvserver.tools.operator.members import Report, name_of
 from kvserver.tools.operator.plan import (
+    VOLUME_GONE,
     disagreement,
     is_failing,
     loss,
@@ -305,7 +306,8 @@ def _member(
     if not (is_healthy and row.has_caught_up):
         diagnosis = f"{row.state} ({member.failure})" if member.failure else str(row.state)
         diagnosis = "not ready" if responds and not is_ready else diagnosis
-        shown["reason"] = (pod.problem or diagnosis) if pod else "no pod"
+        absence = "no pod" if instance and instance.has_data else VOLUME_GONE
+        shown["reason"] = (pod.problem or diagnosis) if pod else absence
     return shown
 
 

@@ -227,6 +227,17 @@ def test_status_without_a_quorum_shows_no_healthy_member_and_how_to_recover() ->
     assert "spec.recovery.outage to outage-1" in status["QuorumLost"]["message"]
 
 
+def test_status_without_a_quorum_says_which_volumes_are_gone() -> None:
+    """That decides between waiting and recovering."""
+    state = observed([pod(UNREADY)] * 3)
+    kept, lost, _ = (replace(found, pod=None) for found in state.instances)
+    state = replace(state, instances=(kept, replace(lost, has_data=False)))
+    health = diagnose_pods(SPEC, SILENT, ())
+    status = new_status(SPEC, 1, LISTED, state, health, None, {}, plan(state), None)
+    reasons = [member["reason"] for member in status["members"]]
+    assert reasons == ["no pod", "its volume is gone", "its volume is gone"]
+
+
 def test_only_a_ready_pod_or_a_confirmed_read_is_evidence_against_a_lost_quorum() -> None:
     """After the rollback of its followers' volumes, a leader may be unable to commit."""
     led = Observation(tuple(replace(member, status=LEADING) for member in SILENT.members))
