@@ -12,7 +12,7 @@ from django.test import Client as Browser
 from django.urls import reverse
 from django.utils.timezone import now
 
-from console.cluster_api import ClusterError, Reader, auth
+from console.cluster_api import ClusterError, Reader, Unreachable, auth
 from console.cluster_api.continuous_backup import directory_of
 from console.cluster_api.limited_reader import within_own_ranges
 from console.domain.paging import EVERYTHING
@@ -32,6 +32,8 @@ from console.models import (
     SnapshotSchedule,
 )
 from console.monitoring.recorder import record_all
+from console.web import visibility
+from kvserver.errors import Code
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors, hidden, select, states, text_of, texts
 from tests.console.support.previews import apply
@@ -316,6 +318,19 @@ def test_stored_user_takes_samples_and_backups_that_only_root_can_open(
     assert 'value="continuous"' in operator.get(url("copy_keys")).text
     assert operator.get(url("snapshots")).status_code == 200
     assert source in operator.get(url("copy_keys")).text
+
+
+def test_without_a_quorum_only_admins_see_backups_and_others_learn_why(
+    bea: Browser, cluster: Cluster, monkeypatch
+) -> None:
+    def down(reader: Reader) -> None:
+        raise Unreachable(Code.UNAVAILABLE, "no member responds", "")
+
+    monkeypatch.setattr(visibility, "recent_access", down)
+    refused = bea.get(url("snapshots"))
+    assert refused.status_code == 403 and "Without a quorum" in refused.text
+    Account.objects.update(is_admin=True)
+    assert bea.get(url("snapshots")).status_code == 200
 
 
 def test_every_backup_page_requires_access_to_all_keys() -> None:
