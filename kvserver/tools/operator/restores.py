@@ -97,13 +97,17 @@ def _admit(
     return spec
 
 
-def _dropped_fields(given: Mapping[str, Any], kept: Mapping[str, Any], path: str) -> Iterator[str]:
+def _dropped_fields(given: object, kept: Any, path: str) -> Iterator[str]:
     """Yield the paths of unknown fields, which the API server drops without an error."""
-    for name, value in sorted(given.items()):
-        if value is not None and name not in kept:
-            yield f"{path}.{name}"
-        elif isinstance(value, Mapping):
-            yield from _dropped_fields(value, kept[name], f"{path}.{name}")
+    if isinstance(given, list):
+        for index, (item, kept_item) in enumerate(zip(given, kept, strict=False)):
+            yield from _dropped_fields(item, kept_item, f"{path}[{index}]")
+    elif isinstance(given, Mapping):
+        for name, value in sorted(given.items()):
+            if name in kept:
+                yield from _dropped_fields(value, kept[name], f"{path}.{name}")
+            elif value is not None:
+                yield f"{path}.{name}"
 
 
 def _is_repeated(objects: Objects, restore: Mapping[str, Any]) -> bool:

@@ -26,8 +26,8 @@ from kvserver.tools.operator.state import ClusterState
 from kvserver.tools.operator.steps import NoteFormed, NoteRecovered, Promote, Step, Wait
 
 PASSWORD_ADVICE = (
-    "The members reject the operator's password for user root. Put the current one into the Secret"
-    " that spec.auth.rootSecret names."
+    "The members reject the operator's password for user root. Put the current one into a Secret,"
+    " and name that in the EtcdCluster's spec.auth.rootSecret."
 )
 FULL_ADVICE = (
     "Delete keys and compact the history, or raise the option quota-backend-bytes. Keydeck then"

@@ -148,7 +148,9 @@ class FakeApi:
                 raise _error(403, self.cpu_rejection)
             new.setdefault("status", {"phase": "Pending"})
         if key[0] == "EtcdCluster":
-            new["spec"].get("storage", {}).pop("unknown", None)  # as the API server prunes it
+            tolerations = new["spec"].get("podTemplate", {}).get("tolerations", [])
+            for fields in (new["spec"].get("storage", {}), *tolerations):
+                fields.pop("unknown", None)  # as the API server prunes it
         if not dry_run:
             self.stored[key] = new
         return from_dict(deepcopy(new))

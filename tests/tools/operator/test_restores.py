@@ -155,9 +155,11 @@ def test_restore_with_an_invalid_cluster_fails_without_affecting_another() -> No
 def test_restore_fails_if_its_cluster_has_an_unknown_field() -> None:
     api = deleted_cluster()
     cluster = {"image": "i", "storage": {"size": "1Gi", "unknown": "fast"}}
+    cluster["podTemplate"] = {"tolerations": [{"key": "a"}, {"unknown": "b"}]}
     api.add("EtcdRestore", "r", spec={**RESTORE, "cluster": cluster})
     status = advance(api)
     assert status["phase"] == "Failed" and "spec.cluster.storage.unknown" in status["message"]
+    assert "spec.cluster.podTemplate.tolerations[1].unknown" in status["message"]
     assert volumes(api) == OLD
 
 
