@@ -12,6 +12,7 @@ from base64 import b64encode, urlsafe_b64encode
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from ssl import SSLContext
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
@@ -25,17 +26,16 @@ class Provider(ThreadingHTTPServer):
     """The provider's HTTP server. `people` maps each subject to its ID token's claims, of which
     `user_info` is the response of the UserInfo endpoint."""
 
-    def __init__(self, people: Mapping[str, Mapping[str, Any]]) -> None:
+    def __init__(self, people: Mapping[str, Mapping[str, Any]], tls: SSLContext | None) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
+        self.issuer = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
         self.people = people
         self.expected_secret = PASSWORD
         self.key = RSAKey.generate_key(2048, parameters={"kid": "one", "use": "sig"})
         self.codes: dict[str, dict[str, str]] = {}
         """The authorization requests, by the code that was issued for them."""
-
-    @property
-    def issuer(self) -> str:
-        return f"http://127.0.0.1:{self.server_port}"
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -113,8 +113,10 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def running_provider(people: Mapping[str, Mapping[str, Any]]) -> Iterator[Provider]:
-    provider = Provider(people)
+def running_provider(
+    people: Mapping[str, Mapping[str, Any]], tls: SSLContext | None = None
+) -> Iterator[Provider]:
+    provider = Provider(people, tls)
     thread = threading.Thread(target=provider.serve_forever, daemon=True)
     thread.start()
     try:

@@ -5,6 +5,7 @@ This module is imported at the first sign-in, because importing authlib takes 0.
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -99,6 +100,7 @@ def _registered_client(issuer: str, client_id: str, client_secret: str) -> Any:
             "scope": settings.OIDC_SCOPE,
             "code_challenge_method": "S256",
             "default_timeout": REQUEST_SECONDS,
+            "verify": ssl.get_default_verify_paths().cafile or True,  # requests has its own list
         },
     )
 

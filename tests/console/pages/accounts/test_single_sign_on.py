@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Iterator
 from copy import deepcopy
 from typing import Any
@@ -17,6 +18,7 @@ from console.domain.roles import Role
 from console.models import Account, AuditRow, Cluster
 from console.pages.accounts.single_sign_on import NotAllowed, account_of
 from tests.console.support.pages import text_of
+from tests.support.certificates import Authority
 from tests.support.oidc_provider import CLIENT, PASSWORD, running_provider
 
 pytestmark = pytest.mark.django_db
@@ -76,6 +78,26 @@ def test_sso_groups_determine_the_roles_at_each_sign_in(settings: Any) -> None:
 
 def test_sso_member_of_the_admin_group_becomes_a_console_admin() -> None:
     assert sign_in("ada").wsgi_request.user.is_admin
+
+
+@pytest.mark.parametrize(("is_trusted", "status"), [(True, 302), (False, 502)])
+def test_sso_trusts_the_certificate_authorities_of_the_system(
+    settings: Any, tmp_path, monkeypatch, is_trusted: bool, status: int
+) -> None:
+    authority, tls = Authority(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*authority.issue("provider", "127.0.0.1").write(tmp_path, "provider"))
+    (tmp_path / "ca.crt").write_bytes((authority if is_trusted else Authority()).certificate)
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
+    for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
+        monkeypatch.delenv(name, raising=False)
+    with running_provider({}, tls) as server:
+        settings.OIDC_ISSUER = server.issuer
+        assert Browser().get(reverse("sso_start")).status_code == status
+
+
+def test_form_of_an_sso_account_says_that_the_provider_sets_its_roles() -> None:
+    account = sign_in("ada", browser := Browser()).wsgi_request.user
+    assert "single sign-on" in browser.get(reverse("account", args=[account.pk])).text
 
 
 def test_sso_user_without_a_role_is_rejected_and_audited() -> None:
