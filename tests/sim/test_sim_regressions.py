@@ -434,3 +434,14 @@ def test_distant_members_with_a_long_election_timeout_can_be_changed(make: Make)
         (rpc.MemberRemoveRequest(ID=learner.member_id), rpc.MemberRemoveResponse),
     ):
         assert isinstance(scripted.ask(scripted.leader.name, request), expected)
+
+
+def test_change_of_members_does_not_wait_for_a_member_that_it_does_not_need(make: Make) -> None:
+    """The caller would give up, and the change would be made afterwards."""
+    scripted = make(election_ms=5000)
+    scripted.run(6.0)
+    leader, (stalled, _) = scripted.leader, scripted.followers
+    learner = scripted.add_learner()
+    stalled.core.member.reads.readable = stalled.loop.create_future
+    removed = scripted.ask(leader.name, rpc.MemberRemoveRequest(ID=learner.member_id))
+    assert isinstance(removed, rpc.MemberRemoveResponse)

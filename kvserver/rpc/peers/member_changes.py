@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from kvserver import errors
@@ -54,25 +54,23 @@ class MemberChanges:
         kind = ConfChangeType.ADD_LEARNER_NODE if is_learner else ConfChangeType.ADD_NODE
         async with self._lock:
             if self._is_strict:
-                ready = await self._ready()
-                check_add(self._membership.members(), is_learner, ready)
+                await self._check_quorum(
+                    lambda ready: check_add(self._membership.members(), is_learner, ready)
+                )
             limit = self._membership.learners_max if is_learner else None
             await self._propose(kind, number, encode_conf_context(added, learners_max=limit))
         return added
 
     async def remove(self, number: int) -> None:
+        def check(ready: set[int]) -> None:
+            is_up = self._network.active_since(number) is not None
+            check_remove(self._membership.members(), number, self._member.member_id, ready, is_up)
+
         async with self._lock:
             if self._membership.get(number) is None:
                 raise errors.MemberNotFound
             if self._is_strict:
-                ready = await self._ready(leaving=number)
-                check_remove(
-                    self._membership.members(),
-                    number,
-                    self._member.member_id,
-                    ready,
-                    self._network.active_since(number) is not None,
-                )
+                await self._check_quorum(check, leaving=number)
             self._membership.check_change(REMOVE, Member(number))
             await self._propose(ConfChangeType.REMOVE_NODE, number, b"")
 
@@ -191,14 +189,26 @@ class MemberChanges:
 
     # -- helpers
 
-    async def _ready(self, leaving: int = 0) -> set[int]:
-        """Return the IDs of this member, and of the voters that have been connected for a while and
+    async def _check_quorum(self, check: Callable[[set[int]], None], leaving: int = 0) -> None:
+        """Return as soon as enough voters are ready for `check` to pass, or raise its error.
+
+        It gets the IDs of this member, and of the voters that have been connected for a while and
         are ready. The member with the ID `leaving` doesn't have to be ready."""
         stable = [voter for voter in self._membership.voters() if self._network.is_stable(voter.id)]
-        asked = [voter for voter in stable if voter.id != leaving]
-        answers = await asyncio.gather(*map(self._is_ready, asked))
-        behind = {voter.id for voter, is_ready in zip(asked, answers, strict=True) if not is_ready}
-        return {voter.id for voter in stable} - behind | {self._member.member_id}
+        ready = {self._member.member_id} | {voter.id for voter in stable if voter.id == leaving}
+        start = self._member.loop.create_task
+        asked = {one.id: start(self._is_ready(one)) for one in stable if one.id != leaving}
+        try:
+            while asked:
+                with suppress(errors.Unhealthy):
+                    return check(ready)
+                await asyncio.wait(asked.values(), return_when=asyncio.FIRST_COMPLETED)
+                answered = [number for number, answer in asked.items() if answer.done()]
+                ready.update(number for number in answered if asked.pop(number).result())
+            return check(ready)
+        finally:
+            for answer in asked.values():
+                answer.cancel()
 
     async def _first_ready(self, peers: Sequence[Member]) -> int:
         """Return the ID of the peer that is ready first. Raises `RequestError` if none is."""
