@@ -179,6 +179,7 @@ def test_chart_page_needs_a_fixed_number_of_queries(
     as_viewer, cluster: Cluster, django_assert_max_num_queries
 ) -> None:
     record(cluster, health(member(1)), int(time()) // 10 * 10)
+    as_viewer.get(reverse("over_time", args=["one"]))  # the first visit also saves the session
     with django_assert_max_num_queries(20):
         as_viewer.get(reverse("over_time", args=["one"]), {"span": "90d"})
 
