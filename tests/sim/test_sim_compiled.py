@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from kvserver.platform.compiled import SWITCH
+from kvserver.platform.compiled import SWITCH, compiled_directory
 from tests.support.installation import installed_programs
 
 pytestmark = pytest.mark.integration
@@ -45,7 +45,9 @@ def replay_all(*, compiled: bool) -> list[str]:
 
 
 def test_compiled_modules_give_the_same_simulation_traces_as_the_sources() -> None:
-    installed_programs()  # leaves the compiled modules in the checkout's cache, too
+    installed_programs()  # compiles into the checkout's cache too, unless a wheel is given
+    if compiled_directory() is None:
+        subprocess.run([sys.executable, "-m", "kvserver.tools.compile", "--quick"], check=True)
     traces = replay_all(compiled=True)
     assert traces == replay_all(compiled=False)
     assert [len(trace.split()) for trace in traces] == [2] * len(SEEDS), "a run has a violation"
