@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -32,11 +33,12 @@ from kvserver.admin.metrics import LATENCIES, QUOTA, Metrics, read_metrics
 from kvserver.admin.observation import Member
 from kvserver.admin.revision_check import check_revisions
 from kvserver.client import Client, ClientConfig, Endpoint
-from kvserver.client.key_ranges import KeyRange, one_key
+from kvserver.client.key_ranges import KeyRange, after, one_key
 from kvserver.proto import rpc_pb2
 
 READ_SECONDS = 6.0
 STATUS_SECONDS = 2.0
+NAMES_PER_CALL = 5000
 
 T = TypeVar("T")
 Response = TypeVar("Response", rpc_pb2.RangeResponse, rpc_pb2.TxnResponse)
@@ -81,6 +83,22 @@ class Reader:
             has_more=part.has_more,
             has_values=has_values,
         )
+
+    def page_before(self, page: Page) -> Page:
+        """Return the page that ends where `page` starts. The names before it are read forwards,
+        because etcd loads a whole range with its values to return it in descending order."""
+        names: deque[bytes] = deque(maxlen=PAGE_KEYS + 1)
+        start, count = page.range.start, 0
+        while start < page.start:
+            part = self.part(KeyRange(start, page.start), NAMES_PER_CALL, page.revision)
+            names.extend(key.key for key in part.keys)
+            count += len(part.keys)
+            if not part.has_more:
+                break
+            start = after(names[-1])
+        if count <= PAGE_KEYS:
+            return Page(page.range, revision=page.revision)
+        return Page(page.range, names[0], page.revision, count - PAGE_KEYS)
 
     def part(
         self, keys: KeyRange, limit: int, revision: int = 0, *, has_values: bool = False

@@ -96,17 +96,18 @@ AREAS: dict[str, tuple[str, ...]] = {
 
 PAGES: dict[str, tuple[str, ...]] = {
     "keys": (
-        'Folders are on the left, the keys of the selected one on the right. Under "Latest '
-        'revision" you can choose the folder separator; without one, the list is flat.',
+        "Folders are on the left, the keys of the selected one on the right. Under View you can "
+        "choose the folder separator; without one, the list is flat.",
         "There you can also choose a revision to display, and whether the quorum or a single "
         "member answers. The address contains these settings, so you can share or bookmark it.",
-        "The tree, the first page of the list and an open key update as other clients write. Later "
-        "pages stay at one revision, so that no key is skipped or repeated.",
+        "A folder with several pages is in byte order, so dev-10 comes before dev-2. The arrow "
+        "keys step through the tree or the list, and show each value.",
     ),
     "key_search": (
         "etcd has no index for searching, so the console reads the keys in steps, all at the same "
         "revision, until it has read all of them or you stop it. A prefix makes it faster.",
-        "A star matches any characters, including the separator: /config/*/db.json.",
+        "A star matches any characters, including the separator: /config/*/db.json. Enter a "
+        "literal star as \\x2a, and any other byte as \\xNN.",
     ),
     "upload_value": (
         "Stores a file as a value, byte for byte. An existing key is replaced only if it hasn't "

@@ -16,11 +16,20 @@ from django.utils.text import capfirst
 
 from console.domain.byte_size import bytesize
 from console.domain.byte_text import show
+from console.domain.keys.search import Excerpt
 from console.domain.keys.tree import Node
 from console.domain.records import Key
 from console.domain.values.value_summary import summary_of
 from console.monitoring.authors import Change
-from console.web.template_tags import age, key_name, key_url, num, path_id, prefix_url, summary_html
+from console.web.template_tags import (
+    age,
+    highlight,
+    key_url,
+    num,
+    path_id,
+    prefix_url,
+    summary_html,
+)
 
 register = template.Library()
 
@@ -42,16 +51,17 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
 
 
 @register.simple_tag(takes_context=True)
-def key_row(context: Context, item: Key) -> SafeString:
-    """A row of the list. If the key was read without its value, value and size are left out."""
+def key_row(context: Context, item: Key, match: Excerpt | None = None) -> SafeString:
+    """A row of the list. If the key was read without its value, value and size are left out.
+    A search passes its `match`, which is in the value if that was read, and else in the name."""
     name, url = escape(show(item.key)), escape(key_url(context, context["cluster"], item.key))
     lease = f' <span class="chip info" title="Lease {item.lease_hex}">Lease</span>'
     value = size = ""
+    label = _relative_name(item.key, context["folder"])
+    if match and item.value is None:
+        label = highlight(match)
     if item.value is not None:
-        about = summary_of(item.value, item.key)
-        text = summary_html(about) if item.value else '<span class="none">Empty</span>'
-        label = f' data-type="{about.label}"' if item.value and about.label else ""
-        value = f'<td class="value"{label}>{text}</td>'
+        value = _value_cell(item.key, item.value, match)
         size = f'<td class="n muted">{bytesize(len(item.value))}</td>'
     return mark_safe(
         f'<tr id="{path_id(item.key)}-row" data-revision="{item.mod_revision}"><td class="pick">'
@@ -59,9 +69,28 @@ def key_row(context: Context, item: Key) -> SafeString:
         'autocomplete="off" '  # or the Back button restores the selection by position
         f'aria-label="Select {name}"></td>\n'
         f'<th scope="row"><a class="mono" href="{url}" title="{name}" aria-label="{name}">'
-        f"{key_name(item.key, context['folder'])}</a>{lease if item.lease else ''}</th>\n{value}\n"
+        f'<span class="name"><bdi dir="ltr">{label}</bdi></span></a>'
+        f"{lease if item.lease else ''}</th>\n{value}\n"
+        f'<td class="n muted revision">{num(item.mod_revision)}</td>\n'
         f'<td class="when">{changed(context["changes"], item.mod_revision)}</td>\n{size}</tr>'
     )
+
+
+def _relative_name(key: bytes, folder: bytes) -> str:
+    """The HTML of a key's name within `folder`, with its subfolders dimmed."""
+    name = key.removeprefix(folder) or key
+    cut = 0 if name.endswith(b"/") else name.rfind(b"/") + 1
+    return f'<span class="dir">{escape(show(name[:cut]))}</span>{escape(show(name[cut:]))}'
+
+
+def _value_cell(key: bytes, value: bytes, match: Excerpt | None) -> str:
+    if not value:
+        return '<td class="value"><span class="none">Empty</span></td>'
+    if match:
+        return f'<td class="value">{highlight(match, is_value=True)}</td>'
+    about = summary_of(value, key)
+    label = f' data-type="{about.label}"' if about.label else ""
+    return f'<td class="value"{label}>{summary_html(about)}</td>'
 
 
 @register.simple_tag(takes_context=True)

@@ -49,8 +49,6 @@ register.filter(show)
 register.filter("shell_word", stringfilter(shlex.quote))
 register.simple_tag(describe_range, name="range_words")
 
-NAME_END_CHARACTERS = 8
-
 
 @register.inclusion_tag("_field.html")
 def field(bound: BoundField, **options: Any) -> dict[str, Any]:
@@ -150,23 +148,6 @@ def known_of(changes: Mapping[int, Change], revision: int) -> Change | None:
 def within(key: bytes, folder: bytes) -> str:
     """A key relative to a folder."""
     return show(key.removeprefix(folder) or key)
-
-
-@register.simple_tag
-def key_name(key: bytes, folder: bytes = b"") -> SafeString:
-    """Render a key's name relative to `folder`. The markup lets CSS shorten a long name while
-    keeping its end visible."""
-    shown = key.removeprefix(folder) or key
-    head, slash, last = shown.rpartition(b"/")
-    if slash and not last:  # a name that ends in a slash
-        head, slash, last = b"", b"", shown
-    text = show(last)
-    cut = max(0, len(text) - NAME_END_CHARACTERS)
-    return mark_safe(
-        f'<span class="name"><span class="dir">{escape(show(head + slash))}</span>'
-        f'<span class="stem">{escape(text[:cut])}</span>'
-        f'<span class="end">{escape(text[cut:])}</span></span>'
-    )
 
 
 @register.simple_tag

@@ -258,14 +258,31 @@
       ),
     );
   }
+  const STEP_DELAY_MS = 120; // a held arrow key doesn't read the keys that it passes
+  let stepTimer = null;
+  /** Show the key of a focused link in `target`. It doesn't become a recently opened key. */
+  function showFocused(link, source, target) {
+    clearTimeout(stepTimer);
+    stepTimer = setTimeout(() => {
+      if (link !== document.activeElement || link === opener) return;
+      const headers = { "X-Refresh": "1" };
+      htmx.ajax("GET", link.getAttribute("href"), { source, target, headers });
+    }, STEP_DELAY_MS);
+  }
+  function stepTo(item) {
+    focus(item);
+    const isKey = item?.matches("[data-path] > :not([aria-expanded])");
+    const isEditing = document.querySelector("#pane textarea");
+    if (isKey && !isEditing) showFocused(item, tree(), "#pane");
+  }
   const KEYS = {
-    ArrowDown: (item, all) => focus(all[all.indexOf(item) + 1]),
-    ArrowUp: (item, all) => focus(all[all.indexOf(item) - 1]),
+    ArrowDown: (item, all) => stepTo(all[all.indexOf(item) + 1]),
+    ArrowUp: (item, all) => stepTo(all[all.indexOf(item) - 1]),
     Home: (item, all) => focus(all[0]),
     End: (item, all) => focus(all.at(-1)),
     ArrowRight: (item, all) => {
       if (item.ariaExpanded === "false") expand(item);
-      else if (item.ariaExpanded === "true") focus(group(item)?.querySelector("[role=treeitem]"));
+      else if (item.ariaExpanded === "true") stepTo(group(item)?.querySelector("[role=treeitem]"));
     },
     ArrowLeft: (item) => {
       if (item.ariaExpanded === "true") close(item);
@@ -295,6 +312,31 @@
     true,
   );
 
+  // --- the arrow keys step through a list, and continue in the tree from an open key -------------
+  const searchBox = () => document.getElementById("search-text");
+  const closePeek = () => document.getElementById("peek")?.replaceChildren();
+  document.addEventListener("keydown", (event) => {
+    if (event.key === "Escape") closePeek();
+    const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+    if (!step || event.ctrlKey || event.metaKey || event.altKey || event.shiftKey) return;
+    const current = tree()?.querySelector("[aria-current]");
+    if (event.target.matches("#pane[data-key] h1") && current?.offsetParent) {
+      event.preventDefault();
+      KEYS[event.key](current, items());
+    } else if (event.target.matches("body, #pane h1, #search-text, #listing .scroll, .keys *")) {
+      const rows = [...document.querySelectorAll("#listing .keys tbody tr")];
+      const link = rows[rows.indexOf(event.target.closest("tr")) + step]?.querySelector("th a");
+      if (!link) return;
+      event.preventDefault();
+      link.focus();
+      link.scrollIntoView({ block: "nearest" });
+      showFocused(link, "#peek", "#peek");
+    }
+  });
+  document.addEventListener("click", (event) => {
+    if (event.target.closest("[data-close-peek]")) closePeek();
+  });
+
   // --- after a part of the page was replaced -----------------------------------------------------
   let restored = tree();
   document.addEventListener("htmx:afterSettle", (event) => {
@@ -302,11 +344,18 @@
       restored = tree();
       restoreTree();
     }
-    if (event.target.id !== "pane" || !opener) return;
+    if (event.target.id !== "pane") return;
+    closePeek();
+    markCurrent();
+    if (event.target.querySelector(".search-form")) {
+      document.querySelector(".browser").dataset.show = "list";
+      opener = null;
+      startScan();
+    } else if (document.activeElement !== searchBox()) searchBox().value = "";
+    if (!opener) return;
     const isKey = "key" in event.target.dataset;
     const hadFocus = document.activeElement === opener || !opener.isConnected;
     document.querySelector(".browser").dataset.show = isKey ? "pane" : "tree";
-    if (!isKey) document.getElementById("prefix").value = event.target.dataset.folder;
     if (isKey || !opener.isConnected) scrollTo(0, 0);
     // Move the focus to the opened key, so that its keyboard shortcuts work.
     if (hadFocus && (isKey || !opener.isConnected)) {
@@ -343,44 +392,39 @@
   addEventListener("pageshow", countSelected);
 
   // --- continue a search until it ends or the user stops it --------------------------------------
-  const MATCHES_PER_RUN = 2000; // more rows at once would slow down the page
-  let scan = null;
   async function runScan(area, button) {
-    scan = new AbortController();
+    const scan = new AbortController();
     area.dataset.state = "running";
     button.textContent = "Stop";
-    const rows = document.getElementById("scan-rows");
-    const rowsMax = rows.children.length + MATCHES_PER_RUN;
-    while (area.isConnected && area.dataset.next && rows.children.length < rowsMax) {
+    button.onclick = () => scan.abort();
+    while (area.dataset.next) {
       const html = await fetch(area.dataset.next, { signal: scan.signal })
         .then((response) => response.text())
         .catch(() => null);
-      if (html === null) break; // stopped, or offline
+      if (html === null || !area.isConnected) break; // stopped, offline, or replaced
       const page = new DOMParser().parseFromString(html, "text/html");
       const nextArea = page.getElementById("scan");
       if (!nextArea) return location.assign(area.dataset.next); // shows the error
-      const found = page.querySelectorAll("#scan-rows tr:not(.none)");
-      if (found.length) rows.querySelector(".none")?.remove();
-      rows.append(...found);
+      document.getElementById("scan-rows").append(...page.querySelectorAll("#scan-rows tr"));
+      for (const part of [".scan-line", "#scan progress", "#listing .pager"])
+        Idiomorph.morph(document.querySelector(part), page.querySelector(part).outerHTML);
       area.dataset.next = nextArea.dataset.next;
-      area.querySelector(".scan-line").replaceWith(nextArea.querySelector(".scan-line"));
-      area.querySelector("progress").value = nextArea.querySelector("progress").value;
+      countSelected();
     }
-    scan = null;
     area.dataset.state = area.dataset.next ? "stopped" : "complete";
     button.textContent = "Continue";
-    if (area.dataset.next) return;
-    button.remove();
-    if (!rows.querySelector("tr:not(.none)")) rows.querySelector("td").textContent = "No matches.";
+    button.onclick = () => runScan(area, button);
+    if (!area.dataset.next) button.remove();
   }
-  const scanButton = document.getElementById("scan-run");
-  if (scanButton) {
-    const area = document.getElementById("scan");
-    area.querySelector("a[rel=next]").remove();
-    scanButton.hidden = false;
-    scanButton.addEventListener("click", () => (scan ? scan.abort() : runScan(area, scanButton)));
-    runScan(area, scanButton);
+  function startScan() {
+    const link = document.getElementById("scan-continue");
+    if (!link) return;
+    link.remove();
+    const button = document.getElementById("scan-run");
+    button.hidden = false;
+    runScan(document.getElementById("scan"), button);
   }
 
+  startScan();
   restoreTree();
 })();

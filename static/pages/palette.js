@@ -22,6 +22,11 @@
     htmx.trigger(input, "palette");
   }
 
+  // Removing the results ends a search that is still running.
+  palette.addEventListener("close", () => {
+    if (!palette.open) list.replaceChildren();
+  });
+
   function select(option) {
     options().forEach((node, number) => {
       node.id = `go-${number}`;

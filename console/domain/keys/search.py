@@ -12,7 +12,10 @@ from console.domain.records import Key, ReadPart
 from console.domain.values.masking import MASK, masked
 from kvserver.client.key_ranges import KeyRange, after
 
-KEYS_PER_CALL, CALLS_PER_STEP = 1000, 20
+KEYS_PER_CALL, CALLS_PER_STEP = 5000, 4
+"""etcd counts all remaining keys in each call, so a few large calls cost it less than many."""
+
+VALUES_PER_CALL_MAX = 1000
 VALUES_PER_CALL, VALUE_CALLS_PER_STEP = 100, 40
 BYTES_PER_CALL = 2 * 1024 * 1024
 """After the first call, small values are read in larger pages of about this size."""
@@ -20,7 +23,6 @@ BYTES_PER_CALL = 2 * 1024 * 1024
 BYTES_PER_STEP = 64 * 1024 * 1024
 """The total size of values that one step of a key search may read."""
 
-MATCHES_PER_STEP = 200
 MATCHED_BYTES_PER_STEP = 4 * 1024 * 1024
 """Masking a matched value is slow, and other pages may be waiting for the step's read slot."""
 
@@ -97,16 +99,27 @@ class Match:
 
 
 @dataclass(frozen=True, slots=True)
+class Progress:
+    """How far a search is. It has read `scanned` keys up to `last_key`, and `found` of them
+    match. `revision` 0 means the newest."""
+
+    revision: int = 0
+    last_key: bytes | None = None
+    scanned: int = 0
+    found: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class SearchStep:
-    """The result of one step of a text search through keys. `left` keys remained before the step,
-    and it read `scanned` of them. The next step starts after `last_key`; None means done."""
+    """The matches to show from one step, the progress after it, and the number of all keys."""
 
     matches: tuple[Match, ...]
-    scanned: int
-    left: int
-    last_key: bytes | None
-    revision: int
-    calls: int
+    progress: Progress
+    total: int
+
+    @property
+    def is_complete(self) -> bool:
+        return self.progress.scanned >= self.total
 
 
 def _without_secrets(excerpt: Excerpt, needle: Needle, key: Key) -> Excerpt:
@@ -120,36 +133,40 @@ def scan(
     read: ReadPart,
     keys: KeyRange,
     needle: Needle,
-    *,
-    last_key: bytes | None = None,
-    revision: int = 0,
+    before: Progress,
+    shown: range,
     is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> SearchStep:
-    """Search the next batch of keys after `last_key` for `needle`, up to a size or time limit."""
+    """Continue a search, up to a size or time limit. All matches are counted, from 0, and those
+    whose numbers are in `shown` are returned."""
     limit = VALUES_PER_CALL if needle.in_values else KEYS_PER_CALL
     calls_max = VALUE_CALLS_PER_STEP if needle.in_values else CALLS_PER_STEP
+    revision, last_key = before.revision, before.last_key
+    scanned, found = before.scanned, before.found
     matches: list[Match] = []
-    scanned = left = size = matched_bytes = 0
-    is_full = False
-    for calls in range(1, calls_max + 1):
+    total = read_bytes = matched_bytes = 0
+    for _ in range(calls_max):
         start = keys.start if last_key is None else after(last_key)
         part = read(KeyRange(start, keys.end), limit, revision)
-        if calls == 1:
-            left, revision = part.count, revision or part.newest
+        revision = revision or part.newest
+        total = scanned + part.count
         for key in part.keys:
             scanned += 1
-            size += key.size_bytes or 0
+            read_bytes += key.size_bytes or 0
             last_key = key.key
             excerpt = needle.find(key)
-            if excerpt:
+            if excerpt is None:
+                continue
+            if found in shown:
                 matches.append(Match(key, _without_secrets(excerpt, needle, key)))
-                matched_bytes += len(key.value or b"")
-                if len(matches) == MATCHES_PER_STEP or matched_bytes >= MATCHED_BYTES_PER_STEP:
-                    is_full = True
-                    break
-        if scanned >= left or not part.keys:
-            return SearchStep(tuple(matches), scanned, left, None, revision, calls)
-        if is_full or size > BYTES_PER_STEP or is_out_of_time():
+                matched_bytes += key.size_bytes or 0
+            found += 1
+            if matched_bytes >= MATCHED_BYTES_PER_STEP:
+                break
+        is_full = matched_bytes >= MATCHED_BYTES_PER_STEP or read_bytes > BYTES_PER_STEP
+        if scanned >= total or is_full or is_out_of_time():
             break
-        limit = max(1, min(KEYS_PER_CALL, BYTES_PER_CALL * scanned // max(1, size)))
-    return SearchStep(tuple(matches), scanned, left, last_key, revision, calls)
+        if needle.in_values:
+            fitting = BYTES_PER_CALL * (scanned - before.scanned) // max(1, read_bytes)
+            limit = max(1, min(VALUES_PER_CALL_MAX, fitting))
+    return SearchStep(tuple(matches), Progress(revision, last_key, scanned, found), total)

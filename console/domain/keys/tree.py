@@ -146,7 +146,8 @@ class _Level:
 
 
 def natural_order(name: bytes) -> tuple[bytes, bytes]:
-    """A sort key with which `n2` comes before `n10`. Pages are still cut in byte order."""
+    """A sort key with which `n2` comes before `n10`. Pages are cut in byte order, so it is
+    only for lists that fit on one page."""
     return re.sub(rb"0*([0-9]+)", lambda found: b"%09d" % len(found[1]) + found[1], name), name
 
 

@@ -99,7 +99,9 @@ def read_tree(
             view_options=view_options,
             start=show(branch.rest),
         )
-    nodes = tuple(sorted(branch.nodes, key=lambda node: natural_order(node.path)))
+    nodes = branch.nodes
+    if start is None and branch.rest is None:
+        nodes = tuple(sorted(nodes, key=lambda node: natural_order(node.path)))
     return Tree(above, len(parents) - len(shown), replace(branch, nodes=nodes), rest_url)
 
 

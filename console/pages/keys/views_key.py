@@ -41,6 +41,9 @@ def key(request: ConsoleRequest) -> HttpResponse:
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
         found, newest = reader.key(name, view_options.revision)
+    if request.htmx.target == "peek":
+        value = _value_context(request, found) if found else {}
+        return render(request, "keys/_peek.html", page | value)
     page |= {
         "revision": view_options.revision,
         "newest": newest,

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from django.http import HttpResponse
-from django.shortcuts import render
+from django.shortcuts import redirect, render
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, Reader
@@ -38,7 +38,6 @@ def keys(request: ConsoleRequest) -> HttpResponse:
     common: dict[str, Any] = {
         **page_context("keys"),
         "prefix_text": request.GET.get("prefix", ""),
-        "page_keys": PAGE_KEYS,
         "shows": "list" if request.GET.get("show") == "list" else "tree",
     }
     try:
@@ -85,6 +84,11 @@ def keys(request: ConsoleRequest) -> HttpResponse:
     try:
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
+        if "back" in request.GET:
+            before = reader.page_before(page)
+            return redirect(
+                list_url(request.cluster, prefix, before, page.revision, view_options, show="list")
+            )
         listing = reader.keys(page)
         if common["is_by_change"]:
             listing = _changed_last(reader, page, listing)
@@ -105,8 +109,9 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         error_context = {k: common[k] for k in ("section", "crumbs", "newest_url")}
         return cluster_error(request, error, operation, **error_context)
     common |= _listing_context(request, view_options, prefix, listing, page)
-    by_name = sorted(listing.keys, key=lambda key: natural_order(key.key))
-    common["rows"] = listing.keys if common["is_by_change"] else by_name
+    common["rows"] = listing.keys
+    if page.is_first and not listing.has_more and not common["is_by_change"]:
+        common["rows"] = sorted(listing.keys, key=lambda key: natural_order(key.key))
     if prefix:
         common["is_favourite"] = is_favourite(request.user, request.cluster, prefix, is_prefix=True)
     if not listing.total:
@@ -133,7 +138,7 @@ def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
 
 def _status(request: ConsoleRequest, status: int) -> int:
     """Return the HTTP error `status`, but 200 for htmx requests. The browser then shows the error
-    as a hint while the user is still typing."""
+    next to the tree."""
     return 200 if request.htmx else status
 
 
@@ -142,7 +147,9 @@ def _listing_context(
 ) -> dict[str, Any]:
     next_page = listing.next_page and replace(listing.next_page, revision=page.revision)
     cluster = request.cluster
+    back_url = list_url(cluster, prefix, page, view_options=view_options, back=1)
     return {
+        "previous_url": None if page.is_first else back_url,
         "listing": listing,
         "changes": changes_of(cluster, listing.keys),
         "folder": prefix[: prefix.rfind(b"/") + 1],

@@ -3,94 +3,98 @@
 from __future__ import annotations
 
 import hashlib
-import time
-from functools import partial
+from contextlib import suppress
 from typing import Any
 
 from django.http import HttpResponse
 from django.shortcuts import render
-from django.urls import reverse
+from django_htmx.http import push_url
 
 from console.audit_log import etcdctl_for, note_read
+from console.cluster_api import Denied
 from console.domain.byte_text import describe_range, show
-from console.domain.keys.search import Needle, SearchStep, scan
+from console.domain.keys.search import Needle, SearchStep
 from console.domain.keys.tree import base_of
-from console.domain.keys.view_options import PLAIN, ViewOptions
+from console.domain.keys.view_options import PLAIN
+from console.domain.paging import PAGE_KEYS
 from console.domain.roles import Role
+from console.monitoring.authors import changes_of
 from console.pages.keys.context import view_options_context
 from console.pages.keys.tree_pane import tree_url
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt
-from console.web.key_urls import BadAddress, bytes_of, list_url, number_of, query_url
+from console.web.key_search import Search, next_step_url
+from console.web.key_urls import BadAddress, list_url, number_of, query_url
 from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange, prefix_range
-
-STEP_SECONDS_MAX = 1.0
 
 
 @allow(Role.VIEWER, own_ranges=True)
 def search(request: ConsoleRequest) -> HttpResponse:
+    """Show one step of a search. The box above the tree requests this page as the user types."""
+    is_typing = request.htmx.trigger == "search-text"
+    response = _search(request, is_typing)
+    if is_typing and request.path not in (request.htmx.current_url or ""):
+        push_url(response, request.get_full_path())  # Back leads to the page before the search
+    return response
+
+
+def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
     query = request.GET
+    in_values = query.get("in") == "values"
     page: dict[str, Any] = {
         **page_context("keys", "Search keys", "Search"),
+        "is_search": True,
         "prefix_text": query.get("prefix", ""),
         "needle_text": query.get("q", ""),
-        "in_values": query.get("in") == "values",
-        "ignores_case": bool(query.get("case")),
+        "in_values": in_values,
+        "matches_case": query.get("case") == "match",
     }
     try:
-        view_options = ViewOptions.from_query(query)
-        prefix = bytes_of(page["prefix_text"])
-        needle = Needle.parse(page["needle_text"], page["ignores_case"], page["in_values"])
-        last_key = bytes_of(query["after"]) if query.get("after") else None
-        pin, scanned_before, found_before = (
-            number_of(query.get(n, "")) for n in ("pin", "scanned", "found")
-        )
+        wanted = Search.from_query(query, in_values=in_values)
+        skip = number_of(query.get("skip", ""))
     except BadAddress as error:
         context = {**page, **view_options_context(PLAIN), "bad_search": str(error)}
-        return render(request, "keys/search.html", context, status=400)
-    keys = prefix_range(prefix)
+        return render(request, "keys/search.html", context, status=200 if is_typing else 400)
+    prefix, view_options = wanted.prefix, wanted.view_options
     folder = base_of(prefix, view_options.separator)
     page |= view_options_context(view_options) | {
         "prefix": prefix,
-        "range": keys,
-        "found_before": found_before,
+        "range": prefix_range(prefix),
         "folder": folder,
         "tree_url": tree_url(request.cluster, view_options, folder),
     }
-    if not page["needle_text"]:
+    # Reading all values is costly and audited, so it waits for Enter.
+    if not page["needle_text"] or (in_values and is_typing):
         return render(request, "keys/search.html", page)
-    operation = f"Searching the keys {show(prefix)} after {scanned_before} of them"
-    error_context = {
-        "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),
-        **{name: page[name] for name in ("section", "crumbs")},
+    if in_values:
+        _audit(request, page["range"], wanted.needle)
+    operation = f"Searching the keys {show(prefix)} after {wanted.progress.scanned} of them"
+    newest_url = list_url(request.cluster, prefix, view_options=view_options.at(0))
+    with attempt(operation, newest_url=newest_url, section=page["section"], crumbs=page["crumbs"]):
+        step = wanted.step(request.reader, range(skip, skip + PAGE_KEYS))
+        page["typed_prefix"] = _typed_prefix(request, wanted)
+    page |= _pages(request, step, skip) | {
+        "step": step,
+        "next_step_url": next_step_url(request, step),
+        "changes": changes_of(request.cluster, [match.key for match in step.matches]),
+        "command": etcdctl_for(request.cluster).list(
+            prefix, 0, step.progress.revision, consistency=view_options.consistency
+        ),
     }
-    with attempt(operation, **error_context):
-        step = _step(request, view_options, keys, needle, last_key, view_options.revision or pin)
-    context = page | _context(request, view_options, step, scanned_before, found_before)
-    return render(request, "keys/search.html", context)
+    return render(request, "keys/search.html", page)
 
 
-def _step(
-    request: ConsoleRequest,
-    view_options: ViewOptions,
-    keys: KeyRange,
-    needle: Needle,
-    last_key: bytes | None,
-    revision: int,
-) -> SearchStep:
-    reader = request.reader.reading(is_serializable=view_options.is_serializable)
-    if needle.in_values:
-        _audit(request, keys, needle)
-    deadline = time.monotonic() + STEP_SECONDS_MAX
-    return scan(
-        partial(reader.part, has_values=needle.in_values),
-        keys,
-        needle,
-        last_key=last_key,
-        revision=revision,
-        is_out_of_time=lambda: time.monotonic() > deadline,
-    )
+def _typed_prefix(request: ConsoleRequest, wanted: Search) -> bytes:
+    """The search text if keys start with it, or else b"". Their list needs no scan."""
+    needle = wanted.needle
+    if wanted.progress.scanned or wanted.prefix or needle.in_values or needle.following:
+        return b""
+    reader = request.reader.reading(is_serializable=wanted.view_options.is_serializable)
+    with suppress(Denied):
+        if reader.count(prefix_range(needle.data), wanted.view_options.revision):
+            return needle.data
+    return b""
 
 
 def _audit(request: ConsoleRequest, keys: KeyRange, needle: Needle) -> None:
@@ -102,41 +106,14 @@ def _audit(request: ConsoleRequest, keys: KeyRange, needle: Needle) -> None:
         request.session["searched"] = digest
 
 
-def _context(
-    request: ConsoleRequest,
-    view_options: ViewOptions,
-    step: SearchStep,
-    scanned_before: int,
-    found_before: int,
-) -> dict[str, Any]:
-    cluster = request.cluster
-    scanned, total = scanned_before + step.scanned, scanned_before + step.left
-    params = {n: request.GET[n] for n in ("prefix", "q", "in", "case") if request.GET.get(n)}
-    base_url = reverse("key_search", args=[cluster.slug])
-    next_url = None
-    if step.last_key is not None:
-        pin = {} if view_options.revision else {"pin": step.revision}
-        next_url = query_url(
-            base_url,
-            **params,
-            **view_options.params(),
-            **pin,
-            after=show(step.last_key),
-            scanned=scanned,
-            found=found_before + len(step.matches),
-        )
-    return {
-        "step": step,
-        "scanned": scanned,
-        "total": total,
-        "found": found_before + len(step.matches),
-        "is_continued": scanned_before > 0,
-        "start_url": query_url(base_url, **params, **view_options.params()),
-        "next_url": next_url,
-        "command": etcdctl_for(cluster).list(
-            bytes_of(params.get("prefix", "")),
-            0,
-            step.revision,
-            consistency=view_options.consistency,
-        ),
-    }
+def _pages(request: ConsoleRequest, step: SearchStep, skip: int) -> dict[str, Any]:
+    """The numbers of the matches on this page, and the URLs of the pages around it."""
+    names = ("q", "prefix", "in", "case", "sep", "rev", "read")
+    params = {name: request.GET[name] for name in names if request.GET.get(name)}
+    found = step.progress.found
+    pages: dict[str, Any] = {"first_number": skip + 1, "last_number": min(found, skip + PAGE_KEYS)}
+    if skip:
+        pages["previous_url"] = query_url(request.path, **params, skip=max(0, skip - PAGE_KEYS))
+    if found > skip + PAGE_KEYS:
+        pages["next_url"] = query_url(request.path, **params, skip=skip + PAGE_KEYS)
+    return pages

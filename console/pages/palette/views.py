@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -13,12 +12,11 @@ from console.cluster_api import ClusterError, Denied, Reader, auth
 from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.personal_credentials import recall
 from console.domain.byte_text import show
-from console.domain.keys.search import Needle, scan
-from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
 from console.models import Account, Cluster
-from console.pages.palette.targets import Group, Target, groups, visited_targets
+from console.pages.palette.targets import Group, Target, groups
 from console.web.access import ConsoleRequest, Who, allow
+from console.web.key_search import Search, next_step_url
 from console.web.key_urls import BadAddress, bytes_of, key_url, list_url, page_url
 from console.web.layout import remembered
 from kvserver.client.key_ranges import prefix_range
@@ -26,7 +24,6 @@ from kvserver.client.key_ranges import prefix_range
 QUERY_CHARS_MAX = 2000
 KEYS_SHOWN = 8
 NAMES_SHOWN = 4
-CONTAINING_SECONDS_MAX = 0.5
 
 
 @allow(Who.SIGNED_IN)
@@ -63,50 +60,47 @@ def palette(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def keys(request: ConsoleRequest) -> HttpResponse:
-    """List the keys that start with the query, followed by keys that contain it."""
+    """List the keys that start with the query. That takes one call, so they come first."""
     query = request.GET.get("q", "")[:QUERY_CHARS_MAX]
     return render(request, "palette/_keys.html", _key_results(request.user, request.cluster, query))
+
+
+@allow(Role.VIEWER, own_ranges=True)
+def search(request: ConsoleRequest) -> HttpResponse:
+    """List the matches of one step of the key search. The fragment requests the next step."""
+    cluster, query = request.cluster, request.GET.get("q", "")
+    try:
+        text = bytes_of(query)
+        step = Search.from_query(request.GET).step(request.reader, range(KEYS_SHOWN))
+    except BadAddress as error:
+        return render(request, "palette/_search.html", {"trouble": str(error)})
+    except ClusterError as error:
+        return render(request, "palette/_search.html", {"trouble": error.message})
+    context = {
+        "step": step,
+        # `keys` has listed those that start with the text.
+        "matches": [match for match in step.matches if not match.key.key.startswith(text)],
+        "next_step_url": next_step_url(request, step),
+        "search_url": page_url(cluster, "key_search", q=query),
+    }
+    return render(request, "palette/_search.html", context)
 
 
 def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, object]:
     """Return the template context with the matching keys, or with an error message."""
     try:
         prefix = bytes_of(query)
-        part = within_own_ranges(Reader(cluster)).part(prefix_range(prefix), KEYS_SHOWN)
+        targets = _starting_with(cluster, prefix)
     except BadAddress as error:
         return {"trouble": f"Keys weren't searched: {error}."}
-    except Denied:
-        return {
-            "trouble": f"You don't have permission to read keys that start with {show(prefix)}."
-        }
     except ClusterError as error:
         return {"trouble": f"Key search failed: {error.code} {error.message}", "retry": query}
-    targets = [
-        Target(show(key.key), key_url(cluster, key.key), "keys", _note(key.key, prefix), True)
-        for key in part.keys
-    ]
-    if part.count > 1:
-        label = f"All {part.count} keys that start with {show(prefix)}"
-        targets.append(Target(label, list_url(cluster, prefix), "search"))
-    if part.count < KEYS_SHOWN:
-        # Add matching visited keys, which a short scan of a large cluster could miss.
-        targets += [
-            visited
-            for visited in visited_targets(account, cluster)
-            if query.lower() in visited.label.lower()
-            and visited.url not in {p.url for p in targets}
-        ]
-        targets += [
-            match
-            for match in _containing(cluster, query, KEYS_SHOWN - part.count)
-            if match.url not in {target.url for target in targets}
-        ]
-    search = page_url(cluster, "key_search", q=query, case="1")
     return {
         "keys": Group("Keys", tuple(targets)),
         "names": Group("Users and roles", tuple(_users_and_roles(account, cluster, query))),
         "query": query,
-        "search_url": search,
+        "search_url": page_url(cluster, "key_search", q=query),
+        "next_step_url": page_url(cluster, "palette_search", q=query),
     }
 
 
@@ -122,18 +116,20 @@ def _users_and_roles(account: Account, cluster: Cluster, query: str) -> Iterator
                 yield Target(show(name.encode()), url, "accounts", noun, True)
 
 
-def _containing(cluster: Cluster, query: str, limit: int) -> list[Target]:
-    """Return keys that contain `query` but don't start with it, from a time-limited scan."""
-    text = bytes_of(query)
-    deadline = time.monotonic() + CONTAINING_SECONDS_MAX
-    step = scan(
-        within_own_ranges(Reader(cluster)).part,
-        EVERYTHING,
-        Needle.parse(query, ignores_case=True),
-        is_out_of_time=lambda: time.monotonic() > deadline,
-    )
-    matches = [match.key.key for match in step.matches if not match.key.key.startswith(text)]
-    return [Target(show(key), key_url(cluster, key), "keys", "", True) for key in matches[:limit]]
+def _starting_with(cluster: Cluster, prefix: bytes) -> list[Target]:
+    """The first readable keys with this prefix, and their list. Raises ClusterError."""
+    try:
+        part = within_own_ranges(Reader(cluster)).part(prefix_range(prefix), KEYS_SHOWN)
+    except Denied:
+        return []
+    targets = [
+        Target(show(key.key), key_url(cluster, key.key), "keys", _note(key.key, prefix), True)
+        for key in part.keys
+    ]
+    if part.count > 1:
+        label = f"All {part.count} keys that start with {show(prefix)}"
+        targets.append(Target(label, list_url(cluster, prefix), "search"))
+    return targets
 
 
 def _note(key: bytes, prefix: bytes) -> str:

@@ -21,9 +21,10 @@ def test_user_can_filter_the_key_list_and_open_a_key(tab: Visit) -> None:
     page = tab.page
     tab.press("/")
     page.keyboard.type("/app/")
-    expect(page).to_have_url(re.compile(r"prefix=%2Fapp%2F"))
+    expect(page).to_have_url(re.compile(r"search\?q=%2Fapp%2F"))
     rows = page.locator("table.keys tbody tr")
     expect(rows).to_have_count(3)
+    page.get_by_role("link", name="Open the prefix").click()
     expect(page.locator(".facts")).to_contain_text("under /app/")
     page.get_by_role("link", name="/app/config").click()
     expect(page.locator("h1")).to_have_text("/app/config")
@@ -33,7 +34,7 @@ def test_user_can_filter_the_key_list_and_open_a_key(tab: Visit) -> None:
     page.go_back()
     expect(page.locator("pre.value")).to_contain_text('"currency": "EUR"')
     page.locator("h1").get_by_role("link", name="app/").click()
-    expect(page.locator("#prefix")).to_have_value("/app/")
+    expect(page.locator("h1")).to_have_text("/app/")
 
 
 def test_user_can_create_edit_and_delete_a_key_and_undo_with_the_mouse(
@@ -120,8 +121,8 @@ def test_editing_keys_and_changing_the_theme_work_without_javascript(
     with visit(chromium, served.base, storage_state=signed_in, java_script_enabled=False) as tab:
         page = tab.page
         tab.open("/c/local/keys")
-        page.get_by_label("Prefix").fill("/app/")
-        page.get_by_role("button", name="Show").click()
+        page.get_by_role("searchbox").fill("/app/")
+        page.keyboard.press("Enter")
         page.get_by_role("link", name="/app/flags").click()
         page.get_by_role("link", name="Edit").click()
         page.get_by_label("Value").fill("refunds: true\n")
@@ -161,12 +162,12 @@ def test_theme_changes_without_a_reload(tab: Visit) -> None:
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
 
 
-def test_prefix_field_shows_a_hint_while_an_escape_sequence_is_incomplete(tab: Visit) -> None:
+def test_search_box_shows_a_hint_while_an_escape_sequence_is_incomplete(tab: Visit) -> None:
     page = tab.page
     tab.open("/c/local/keys")
-    box = page.get_by_label("Prefix")
+    box = page.get_by_role("searchbox")
     box.press_sequentially("/hostile/\\")
-    expect(page.locator("#prefix-error")).to_be_visible()
+    expect(page.locator("#search-error")).to_be_visible()
     expect(box).to_be_focused()
     box.press_sequentially("xff")
     expect(page.locator("table.keys tbody tr")).to_have_count(1)
@@ -193,6 +194,6 @@ def test_expired_session_redirects_to_the_sign_in_page(tab: Visit) -> None:
     page = tab.page
     tab.open("/c/local/keys")
     page.context.clear_cookies()
-    page.get_by_label("Prefix").fill("/app/")
+    page.get_by_role("searchbox").fill("/app/")
     expect(page.get_by_role("button", name="Sign in")).to_be_visible()
     tab.ignore_errors("401 .Unauthorized")

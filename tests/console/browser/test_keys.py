@@ -61,7 +61,7 @@ def test_tree_works_with_the_mouse(tab: Visit, keys: Store) -> None:
     page.reload()
     expect(row(page, "x")).to_have_attribute("aria-current", "true")
     page.go_back()
-    expect(page.locator("#prefix")).to_have_value("/tree/a/deep/")
+    expect(page.locator("h1")).to_have_text("/tree/a/deep/")
 
 
 def wait_for_tree(page: Page) -> None:
@@ -308,19 +308,43 @@ def test_search_runs_to_the_end_and_can_be_stopped(tab: Visit, keys: Store) -> N
     tab.open("/c/local/keys?prefix=/many/")
     tab.press("s")
     page.route(re.compile("after="), lambda route: None)  # the second step never ends
-    page.get_by_label("Text").fill("/m*/*0999")
-    page.keyboard.press("Enter")
+    expect_state(page, "not-started")
+    tab.settle()
+    page.get_by_role("searchbox").fill("/m*/*0999")
     page.get_by_role("button", name="Stop").click()
     expect_state(page, "stopped")
     # Steps also have a time limit, so a busy machine scans fewer keys.
-    expect(page.locator(".scan-line")).to_contain_text(re.compile(r"Scanned (?!21000)\d+ of 21000"))
+    expect(page.locator(".scan-line")).to_contain_text(re.compile(r"in \d+ of 21000"))
     tab.assert_accessible()
     page.unroute_all()
     page.get_by_role("button", name="Continue").click()
-    expect(page.locator(".scan-line")).to_contain_text("21000 of 21000")
+    expect(page.locator(".scan-line")).to_contain_text("in 21000 keys")
     expect(page.locator(".scan-line")).to_contain_text("13 matches")
     expect(page.locator("#scan-rows tr")).to_have_count(13)
     expect(page.locator("#scan-run")).to_have_count(0)
+
+
+def test_arrow_keys_step_through_matches_and_the_tree_and_show_values(
+    tab: Visit, keys: Store
+) -> None:
+    page = tab.page
+    keys.put_all({b"/steps/a": b"first", b"/steps/b": b"second", b"/steps/password": b"hunter2"})
+    tab.open("/c/local/keys")
+    page.get_by_role("searchbox").fill("STEPS/")
+    expect(page.locator("#scan-rows tr")).to_have_count(3)
+    tab.press("ArrowDown", "ArrowDown")
+    expect(page.locator("#peek pre")).to_have_text("second")
+    tab.press("ArrowDown")
+    expect(page.locator("#peek h2")).to_have_text("/steps/password")
+    expect(page.locator("#peek")).not_to_contain_text("hunter2")
+    tab.assert_accessible()
+    tab.press("Enter")
+    expect(row(page, "password")).to_have_attribute("aria-current", "true")
+    for value in ("second", "first"):
+        tab.press("ArrowUp")
+        expect(page.locator("pre.value")).to_have_text(value)
+    page.go_back()  # steps add nothing to the browser's history
+    expect(page.locator("#scan-rows tr")).to_have_count(3)
 
 
 def test_user_can_rename_and_duplicate_a_key(tab: Visit, keys: Store) -> None:
@@ -334,7 +358,7 @@ def test_user_can_rename_and_duplicate_a_key(tab: Visit, keys: Store) -> None:
     expect(page.locator("h1")).to_have_text("/named/two")
     page.get_by_role("button", name="Undo").click()
     expect(page.locator(".toast").last).to_contain_text("Undone")
-    expect(page.locator("#prefix")).to_have_value("/named/")
+    expect(page.locator("h1")).to_have_text("/named/")
     assert keys.get(b"/named/two") is None
     tab.open("/c/local/key/rename?key=/named/one")
     page.get_by_label("New name").fill("/named/three")

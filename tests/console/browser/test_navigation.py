@@ -55,7 +55,7 @@ def test_key_is_opened_by_keyboard_alone(tab: Visit) -> None:
     assert active(page) == "/app/flags"
     tab.press("ArrowUp")
     tab.press("ArrowUp")
-    assert page.locator(ACTIVE).get_attribute("href") == "/c/local/keys?prefix=/app/"
+    assert page.locator(ACTIVE).get_attribute("href") == "/c/local/keys/search?q=/app/"
     assert active(page) == page.locator(f"{ACTIVE} .grow").inner_text()
     tab.press("ArrowDown")
     assert active(page) == "/app/config"
@@ -240,7 +240,7 @@ def test_sign_in_after_an_expired_session_returns_to_the_previous_page(
         expect(page.locator("nav.sidebar")).to_be_visible()
         tab.open("/c/local/keys")
         page.context.clear_cookies(name="keydeck_session")
-        page.get_by_label("Prefix").fill("/app/")
+        page.get_by_role("searchbox").fill("/app/")
         expect(page.get_by_role("button", name="Sign in")).to_be_visible()
         page.get_by_label("Name").fill("admin")
         page.get_by_label("Password").fill(served.password or "")

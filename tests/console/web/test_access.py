@@ -74,6 +74,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "guide": (Who.SIGNED_IN, False),
     "palette": (Who.SIGNED_IN, False),
     "palette_keys": (Role.VIEWER, False),
+    "palette_search": (Role.VIEWER, False),
     "watch": (Role.VIEWER, False),
     "watch_export": (Role.VIEWER, False),
     "leases": (Role.VIEWER, False),

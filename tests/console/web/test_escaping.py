@@ -68,6 +68,7 @@ def test_keys_are_escaped_on_every_page(
     check_page(as_editor, "key_history", key=show(name), a=first, b=last)
     check_page(as_editor, "restore_key", key=show(name), rev=first)
     check_page(as_editor, "palette_keys", q=show(name[:200]))
+    check_page(as_editor, "palette_search", q=show(name[1:200]))
 
 
 def test_lists_of_keys_are_escaped(as_editor: Browser, store: Store, prefix) -> None:

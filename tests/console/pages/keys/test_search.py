@@ -13,13 +13,14 @@ from hypothesis import strategies as st
 
 from console.domain.byte_text import show
 from console.domain.keys import search
-from console.domain.keys.search import Needle, scan
+from console.domain.keys.search import Needle, Progress, scan
 from console.domain.records import Key, Part
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
-from tests.console.support.pages import compact, fact, plain, states
+from tests.console.support.pages import compact, fact, plain, select, states, text_of, texts
 from tests.console.support.store import Store
 
 EVERYTHING = KeyRange(FROM_NUL, FROM_NUL)
+ALL = range(10**9)
 
 
 def fake_reader(pairs: dict[bytes, bytes]):
@@ -33,17 +34,14 @@ def fake_reader(pairs: dict[bytes, bytes]):
 
 def search_all(pairs: dict[bytes, bytes], needle: Needle) -> list[bytes]:
     found: list[bytes] = []
-    scanned, last, steps = 0, None, 0
+    progress = Progress()
     while True:
-        step = scan(
-            fake_reader(pairs), EVERYTHING, needle, last_key=last, revision=9 if last else 0
-        )
-        assert scanned + step.left == len(pairs)
-        scanned += step.scanned
+        step = scan(fake_reader(pairs), EVERYTHING, needle, progress, ALL)
+        assert step.total == len(pairs)
         found += [match.key.key for match in step.matches]
-        last, steps = step.last_key, steps + 1
-        if last is None:
-            assert scanned == len(pairs)
+        progress = step.progress
+        if step.is_complete:
+            assert (progress.scanned, progress.found) == (len(pairs), len(found))
             return found
 
 
@@ -66,18 +64,17 @@ def test_search_finds_every_match_once(pairs, data, case, values) -> None:
     assert search_all(pairs, needle) == expected
 
 
-def test_each_search_step_stops_at_its_call_match_byte_or_time_limit(monkeypatch) -> None:
+def test_each_search_step_stops_at_its_call_byte_or_time_limit(monkeypatch) -> None:
     pairs = {b"%06d" % n: b"x" * 1000 for n in range(30_000)}
-    step = scan(fake_reader(pairs), EVERYTHING, Needle(b"nothing"))
-    assert (step.scanned, step.calls) == (20_000, search.CALLS_PER_STEP)
-    few = {key: pairs[key] for key in list(pairs)[:5000]}
-    assert len(scan(fake_reader(few), EVERYTHING, Needle(b"0")).matches) == search.MATCHES_PER_STEP
-    assert (
-        scan(fake_reader(few), EVERYTHING, Needle(b"nope"), is_out_of_time=lambda: True).calls == 1
-    )
+
+    def scanned(needle: Needle, **limits) -> int:
+        step = scan(fake_reader(pairs), EVERYTHING, needle, Progress(), ALL, **limits)
+        return step.progress.scanned
+
+    assert scanned(Needle(b"nothing")) == 20_000
+    assert scanned(Needle(b"nothing"), is_out_of_time=lambda: True) == search.KEYS_PER_CALL
     monkeypatch.setattr(search, "BYTES_PER_STEP", 150_000)
-    assert scan(fake_reader(few), EVERYTHING, Needle(b"nope", in_values=True)).scanned == 1100
-    assert search_all(few, Needle(b"0")) == sorted(few)  # the limit per step loses no match
+    assert scanned(Needle(b"nothing", in_values=True)) == 1100
 
 
 @given(st.text("ab*", max_size=6), st.text("ab/", min_size=1, max_size=8))
@@ -115,6 +112,8 @@ def small_steps(monkeypatch) -> None:
     monkeypatch.setattr(search, "KEYS_PER_CALL", 5)
     monkeypatch.setattr(search, "CALLS_PER_STEP", 2)
     monkeypatch.setattr(search, "VALUES_PER_CALL", 5)
+    monkeypatch.setattr("console.web.key_search.STEP_SECONDS_MAX", 600)
+    monkeypatch.setattr(search, "VALUES_PER_CALL_MAX", 5)
     monkeypatch.setattr(search, "VALUE_CALLS_PER_STEP", 2)
 
 
@@ -133,16 +132,52 @@ def test_search_shows_its_progress_and_continues_at_the_same_revision(
         calls.clear()
         page = as_viewer.get(url).text
         assert len(calls) <= 2
-        progress.append(re.search(r"Scanned (\d+) of (\d+)", plain(page)).groups())
+        progress.append(re.search(r"in ([\d of]+) keys", text_of(page, ".scan-line"))[1])
         found += re.findall(r'<th scope="row"><a class="mono" href="([^"]*)"', compact(page))
         assert f"at revision {pinned}" in plain(page)
         store.put(prefix + b"00-late-needle", b"needle")  # newer than the pinned revision
-        link = re.search(r'href="([^"]*)" rel="next"', page)
+        link = re.search(r'id="scan-continue" href="([^"]*)"', page)
         url = html.unescape(link[1]) if link else ""
-    assert progress == [("10", "25"), ("20", "25"), ("25", "25")]
+    assert progress == ["10 of 25", "20 of 25", "25"]
     assert len(found) == 3
     assert "3 matches" in plain(page)
-    assert "Complete" in plain(page)
+
+
+def test_palette_denies_no_key_before_it_has_seen_all(
+    as_viewer, store, prefix, small_steps
+) -> None:
+    store.put_all({prefix + b"dev-%d" % number: b"v" for number in range(24)})
+    store.put(prefix + b"service/PG-main", b"v")
+    url = reverse("palette_search", args=["one"])
+    page = as_viewer.get(url, {"q": "pg-main", "prefix": show(prefix)})
+    for scanned in (10, 20):
+        assert plain(page.text) == f"Searching… 0 matches so far in {scanned} of 25 keys"
+        page = as_viewer.get(select(page, "[hx-get]")[0]["hx-get"])
+    assert texts(page, ".grow") == [f"{show(prefix)}service/PG-main", "1 match in 25 keys"]
+
+
+@pytest.mark.parametrize("route", ["keys", "key_search"])
+def test_pages_have_one_order_forwards_and_backwards(
+    as_viewer, store, prefix, route, monkeypatch
+) -> None:
+    monkeypatch.setattr("console.cluster_api.reader.NAMES_PER_CALL", 70)
+    keys = sorted(prefix + b"dev-%d" % number for number in range(250))
+    for start in (0, 125):
+        store.put_all(dict.fromkeys(keys[start : start + 125], b"v"))
+    page = as_viewer.get(reverse(route, args=["one"]), {"prefix": show(prefix), "q": "dev"})
+    for link, start in (("next", 100), ("next", 200), ("prev", 100), ("prev", 0)):
+        page = as_viewer.get(select(page, f"[rel={link}]")[0]["href"], follow=True)
+        listed = [box["value"].encode() for box in select(page, "tbody [form=selection]")]
+        assert listed == keys[start : start + 100]
+        assert f"{start + 1}–{start + len(listed)}" in text_of(page, ".pager")
+    assert not select(page, "[rel=prev]")
+
+
+def test_typing_does_not_start_a_search_in_values(as_viewer, calls) -> None:
+    typing = {"HX-Request": "true", "HX-Trigger": "search-text"}
+    page = as_viewer.get(reverse("key_search", args=["one"]) + "?q=a&in=values", headers=typing)
+    assert "not-started" in states(page)
+    assert calls == []
 
 
 def test_search_finds_and_escapes_hostile_text(as_viewer, store, prefix) -> None:
@@ -181,5 +216,5 @@ def test_search_shows_an_explanation_when_its_revision_is_compacted(
 
 def test_search_step_ends_after_few_large_matches() -> None:
     pairs, needle = {b"%d" % n: b"x" * 2**20 for n in range(5)}, Needle(b"x", in_values=True)
-    assert len(scan(fake_reader(pairs), EVERYTHING, needle).matches) == 4
+    assert len(scan(fake_reader(pairs), EVERYTHING, needle, Progress(), ALL).matches) == 4
     assert search_all(pairs, needle) == list(pairs)

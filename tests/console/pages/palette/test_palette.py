@@ -15,7 +15,7 @@ from console.pages.palette.targets import groups
 from console.web.visits import RECENT_MAX, remember, visited_keys
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.hostile import HOSTILE
-from tests.console.support.pages import compact, links, numbers, text_of
+from tests.console.support.pages import compact, links, numbers, select, text_of, texts
 from tests.console.support.routes import ROUTES, rule_of
 from tests.console.support.store import Store
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.django_db
 
 def options(browser: Browser, query: str = "", name: str = "palette") -> dict[str, str]:
     """Return the URL of each palette option by its label, in order."""
-    args = ["one"] if name == "palette_keys" else []
+    args = [] if name == "palette" else ["one"]
     response = browser.get(reverse(name, args=args), {"q": query}, headers={"HX-Request": "true"})
     assert response.status_code == 200
     found = re.findall(
@@ -51,7 +51,7 @@ def test_palette_offers_what_the_role_allows(as_editor, as_admin) -> None:
 NOT_IN_PALETTE = {
     # Sign-in, redirects and parts of other pages
     *("home", "login", "sso_start", "sso_end", "etcd_sign_in", "palette", "palette_keys"),
-    *("cluster_alerts", "key_tree", "key_revisions", "watch_export"),
+    *("cluster_alerts", "key_tree", "key_revisions", "palette_search", "watch_export"),
     # Pages about one object, which its own page links to
     *("key", "key_raw", "key_history", "key_access", "edit_key", "delete_key", "rename_key"),
     *("duplicate_key", "restore_key", "delete_keys", "restore_previous", "free_space", "disarm"),
@@ -135,7 +135,7 @@ def test_palette_finds_keys_by_exact_name_and_by_prefix(
     assert found[everything] == reverse("keys", args=["one"]) + f"?prefix={text}a"
     assert 3 in numbers(everything)
     assert found[text + "a"].startswith(reverse("key", args=["one"]))
-    assert options(as_viewer, text + "zzz", "palette_keys").keys() == {"Search values"}
+    assert options(as_viewer, text + "zzz", "palette_keys") == {}
 
 
 def test_palette_finds_keys_by_any_part_of_their_name(
@@ -143,7 +143,12 @@ def test_palette_finds_keys_by_any_part_of_their_name(
 ) -> None:
     store.put(prefix + b"pool/Max-Conn", b"v")
     part = f"{prefix.decode()[3:]}pool/max-conn"
-    assert list(options(as_viewer, part, "palette_keys")) == [f"{prefix.decode()}pool/Max-Conn"]
+    page = as_viewer.get(reverse("palette_keys", args=["one"]), {"q": part})
+    found = []
+    while steps := select(page, "[hx-get]"):
+        page = as_viewer.get(steps[0]["hx-get"])
+        found += texts(page, ".mono")
+    assert found == [f"{prefix.decode()}pool/Max-Conn"]
 
 
 @pytest.mark.parametrize(("key", "value"), HOSTILE.items())
@@ -178,7 +183,7 @@ def test_palette_is_a_full_page_without_scripts(as_viewer, store: Store, prefix:
     assert "<h1>Go to</h1>" in text
     assert f"{prefix.decode()}a</a>" in text
     assert "No matches" not in text
-    assert "No matches" in as_viewer.get(reverse("palette"), {"q": prefix.decode() + "zz"}).text
+    assert f"/c/one/keys/search?q={prefix.decode()}" in links(text)
 
 
 def test_palette_without_a_cluster_offers_only_the_pages_that_need_none(db) -> None:

@@ -262,6 +262,7 @@ def test_pages_show_the_ranges_of_a_limited_user(bea: Browser, root: Store) -> N
         reverse("revision", args=["one", revision]): both,
         url("watch"): both,
         url("palette_keys", q="/"): both,
+        url("palette_search", q="s"): both,
         url("leases"): (f"{own:x}",),
         url("locks"): ("own-lock",),
     }.items():

@@ -1,0 +1,72 @@
+"""The search for keys that the key browser and the command palette share.
+
+Each request makes one step. Its response has the URL of the next step, which holds the progress,
+so a search ends as soon as the browser stops asking."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from django.http import HttpRequest
+
+from console.cluster_api import Reader
+from console.domain.byte_text import show
+from console.domain.keys.search import Needle, Progress, SearchStep, scan
+from console.domain.keys.view_options import ViewOptions, bytes_of, number_of
+from console.web.key_urls import query_url
+from kvserver.client.key_ranges import prefix_range
+
+STEP_SECONDS_MAX = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class Search:
+    """A search below `prefix`, and its progress so far."""
+
+    prefix: bytes
+    needle: Needle
+    view_options: ViewOptions
+    progress: Progress
+
+    @classmethod
+    def from_query(cls, query: Mapping[str, str], *, in_values: bool = False) -> Search:
+        """Read a search from URL parameters. Raises BadAddress."""
+        view_options = ViewOptions.from_query(query)
+        needle = Needle.parse(query.get("q", ""), query.get("case") != "match", in_values)
+        progress = Progress(
+            revision=view_options.revision or number_of(query.get("pin", "")),
+            last_key=bytes_of(query.get("after", "")) or None,
+            scanned=number_of(query.get("scanned", "")),
+            found=number_of(query.get("found", "")),
+        )
+        return cls(bytes_of(query.get("prefix", "")), needle, view_options, progress)
+
+    def step(self, reader: Reader, shown: range) -> SearchStep:
+        """Search the next keys. `shown` has the numbers of the matches to return. Raises
+        ClusterError."""
+        reader = reader.reading(is_serializable=self.view_options.is_serializable)
+        deadline = time.monotonic() + STEP_SECONDS_MAX
+        return scan(
+            partial(reader.part, has_values=self.needle.in_values),
+            prefix_range(self.prefix),
+            self.needle,
+            self.progress,
+            shown,
+            is_out_of_time=lambda: time.monotonic() > deadline,
+        )
+
+
+def next_step_url(request: HttpRequest, step: SearchStep) -> str:
+    """The URL that continues the request's search, or "" if it has seen every key."""
+    if step.is_complete:
+        return ""
+    progress = {
+        "pin": step.progress.revision,
+        "after": show(step.progress.last_key or b""),
+        "scanned": step.progress.scanned,
+        "found": step.progress.found,
+    }
+    return query_url(request.path, **{**request.GET.dict(), **progress})
