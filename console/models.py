@@ -409,6 +409,12 @@ class Sample(models.Model):
     """The 99th percentile of the member's fsync latency since the previous sample."""
     commit_ms = models.FloatField(null=True)
     apply_ms = models.FloatField(null=True)
+    peer_ms = models.FloatField(null=True)
+    requests_per_second = models.FloatField(null=True)
+    errors_per_second = models.FloatField(null=True)
+    cpu_percent = models.FloatField(null=True)
+    memory_bytes = models.FloatField(null=True)
+    watchers = models.FloatField(null=True)
 
     class Meta:
         constraints: ClassVar = [
@@ -550,7 +556,7 @@ class Silence(models.Model):
 
     def covers(self, alert: Alert) -> bool:
         # Alerts about different members share a kind, and differ in their titles.
-        if self.kind.startswith(("member-", "slow-")) and self.title != alert.title:
+        if self.kind.startswith("member-") and self.title != alert.title:
             return False
         return self.cluster_id == alert.cluster_id and self.kind in ("", alert.kind)
 

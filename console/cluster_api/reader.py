@@ -22,14 +22,14 @@ from console.cluster_api.errors import (
 )
 from console.cluster_api.events import Scan, compact_revision
 from console.cluster_api.feed import Feed, feed_of
-from console.cluster_api.member_facts import member_facts
+from console.cluster_api.member_metrics import member_metrics
 from console.cluster_api.read_slots import SMALL_BYTES, read_slot
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
 from kvserver.admin.diagnosis import Finding, Health, diagnose
 from kvserver.admin.locks import HeldLock, find_locks
-from kvserver.admin.metrics import LATENCIES, QUOTA, Metrics, read_metrics
+from kvserver.admin.metrics import QUOTA, read_metrics
 from kvserver.admin.observation import Member
 from kvserver.admin.revision_check import check_revisions
 from kvserver.client import Client, ClientConfig, Endpoint
@@ -264,7 +264,7 @@ class Reader:
         observation = connection.observer.observe(STATUS_SECONDS)
         stuck = connection.log_progress.stuck_ids(observation.members, time.monotonic())
         ends = certificates.ends(observation.members, self._config)
-        members = tuple(member_facts.added_to(m, self._config) for m in observation.members)
+        members = member_metrics.added_to(observation.members, self._config)
         return diagnose(
             replace(observation, members=members, certificate_ends=ends, stuck_ids=stuck)
         )
@@ -273,11 +273,6 @@ class Reader:
         """Return a finding if linearizable reads prove that the members' data differs."""
         client = self._client.with_options(timeout_seconds=STATUS_SECONDS)
         return next(check_revisions(client, health), None)
-
-    def latency_metrics(self, member: Member) -> Metrics:
-        """The latency histograms of a member that has responded. Raises OSError."""
-        endpoint = Endpoint.parse(member.reached_at)
-        return read_metrics(self._config, endpoint, STATUS_SECONDS, *LATENCIES.values())
 
     def quota_bytes(self, member: Member) -> int:
         """The quota of a member that has responded; 0 if it has none or it is unknown. Before 3.6,

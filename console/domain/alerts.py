@@ -61,6 +61,8 @@ def cluster_problems(health: Health) -> list[Problem]:
         is_outage = health.quorum_finding.severity is Severity.DANGER
         if kind == BEHIND_TUNNEL or (is_outage and kind in PART_OF_OUTAGE):
             continue
+        if kind.startswith("slow-"):  # many working clusters exceed etcd's recommended latencies
+            continue
         findings = [finding for finding in health.problems if finding.id == kind]
         worst = findings[0]
         text = " ".join([*(finding.summary for finding in findings), worst.advice]).strip()

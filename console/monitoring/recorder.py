@@ -17,7 +17,7 @@ from django.core.management import call_command
 from django.db import IntegrityError, connections
 from django.utils.timezone import localtime
 
-from console.cluster_api import Reader
+from console.cluster_api.member_metrics import Reading, member_metrics
 from console.cluster_api.personal_credentials import monitored_clusters
 from console.models import Cluster, LeaderChange, Sample
 from console.monitoring.background import exclusive, lease
@@ -25,7 +25,6 @@ from console.monitoring.sampler import sampler
 from console.monitoring.thinning import thin
 from console.monitoring.ticker import Ticker
 from kvserver.admin.diagnosis import Health
-from kvserver.admin.metrics import Metrics
 
 SAMPLE_SECONDS = 10
 THIN_EVERY_SECONDS = 300.0
@@ -78,9 +77,7 @@ def record_all(pool: ThreadPoolExecutor) -> None:
 
 def _read_health(cluster: Cluster) -> Health | None:
     try:
-        health = sampler.poll(cluster).health
-        disk_times.update(cluster, health)
-        return health
+        return sampler.poll(cluster).health
     except Exception:
         # For example, a secret can't be decrypted. The connection's pages report that.
         return None
@@ -104,36 +101,6 @@ def record(cluster: Cluster, health: Health, second: int) -> None:
         )
 
 
-class DiskTimes:
-    """Computes the members' disk latencies from the difference between consecutive histograms."""
-
-    def __init__(self) -> None:
-        self._before: dict[tuple[int, str], Metrics] = {}
-        self._slowest: dict[tuple[int, str], dict[str, float]] = {}
-
-    def update(self, cluster: Cluster, health: Health) -> None:
-        for row in health.rows:
-            member = row.member
-            key = cluster.pk, member.hex_id
-            self._slowest.pop(key, None)
-            if member.status is None or not member.reached_at:
-                continue
-            try:
-                now = Reader(cluster).latency_metrics(member)
-            except OSError:
-                continue  # a chart has a gap
-            if key in self._before:
-                p99 = now.p99_seconds(since=self._before[key])
-                self._slowest[key] = {name: 1000 * seconds for name, seconds in p99.items()}
-            self._before[key] = now
-
-    def slowest_ms(self, cluster: Cluster, member: str) -> dict[str, float]:
-        return self._slowest.get((cluster.pk, member), {})
-
-
-disk_times = DiskTimes()
-
-
 def _rows(cluster: Cluster, health: Health, second: int) -> Iterable[Sample]:
     for row in health.rows:
         member, status = row.member, row.member.status
@@ -154,11 +121,28 @@ def _rows(cluster: Cluster, health: Health, second: int) -> Iterable[Sample]:
             sample.applied_index = status.applied_index
             sample.applied_lag = status.applied_lag
             sample.round_trip_ms = 1000 * (member.round_trip_seconds or 0)
-            slowest = disk_times.slowest_ms(cluster, member.hex_id)
-            sample.fsync_ms = slowest.get("fsync")
-            sample.commit_ms = slowest.get("commit")
-            sample.apply_ms = slowest.get("apply")
+            _add_activity(sample, member_metrics.of(member))
         yield sample
+
+
+def _add_activity(sample: Sample, reading: Reading) -> None:
+    if not reading.intervals:
+        return
+    activity = reading.intervals[-1]
+    sample.requests_per_second = activity.requests_per_second
+    sample.errors_per_second = activity.errors_per_second
+    sample.cpu_percent = activity.cpu_percent
+    sample.memory_bytes = activity.memory_bytes
+    sample.watchers = activity.watchers
+    sample.fsync_ms = _milliseconds(activity.p99_seconds.get("fsync"))
+    sample.commit_ms = _milliseconds(activity.p99_seconds.get("commit"))
+    sample.apply_ms = _milliseconds(activity.p99_seconds.get("apply"))
+    # etcd probes its peers only every 30 seconds.
+    sample.peer_ms = _milliseconds(reading.latest_seconds("network"))
+
+
+def _milliseconds(seconds: float | None) -> float | None:
+    return None if seconds is None else 1000 * seconds
 
 
 def leader_tenure(cluster: Cluster, health: Health, now: float | None = None) -> str:

@@ -117,6 +117,12 @@ PAGES: dict[str, tuple[str, ...]] = {
         "The search field (Ctrl K) lists your favorites and recently opened keys. Other "
         "accounts don't see them.",
     ),
+    "member": (
+        "The console reads the member's /metrics every ten seconds. Each point of a chart is the "
+        "highest value in its period.",
+        "Slow disk syncs or round trips delay every write. If the processor is busy, look at the "
+        "requests and watchers.",
+    ),
     "clients": (
         "All gRPC connections to the members, those with the most traffic first. Totals are "
         "counted from the start of each connection. kvctl top shows them per second.",
@@ -240,6 +246,7 @@ GUIDES = {
     "overview": "monitoring#what-to-do-for-each-alert",
     "charts": "monitoring",
     "members": "clusters",
+    "member": "monitoring#find-out-why-it-is-slow",
     "add_member": "clusters#add-a-member",
     "remove_member": "clusters#remove-a-member",
     "replace_member": "clusters#replace-a-member",

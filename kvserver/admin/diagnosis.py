@@ -661,15 +661,21 @@ def _check_raft(
 
 
 def _check_latencies(members: Sequence[Member]) -> list[Finding]:
+    """Report slow disks and networks, beginning with the member that is furthest over a limit."""
+
+    def excess(member: Member) -> float:
+        return max(member.p99_seconds.get(name, 0.0) / limit for name, limit, *_ in LATENCY_LIMITS)
+
     findings = [
         Finding(
             f"slow-{name}",
             Severity.WARN,
-            f"{member.label} is slow",
+            f"{member.label} has a slow {'network' if name == 'network' else 'disk'}",
             f"{action} takes {member.label} up to {seconds * 1000:.0f} ms (p99).",
             advice,
+            member_id=member.id,
         )
-        for member in members
+        for member in sorted(members, key=excess, reverse=True)
         for name, limit, action, advice in LATENCY_LIMITS
         if (seconds := member.p99_seconds.get(name, 0.0)) > limit
     ]

@@ -26,6 +26,11 @@ QUOTA = "etcd_server_quota_backend_bytes"
 DEFRAGMENTED = "keydeck_defrag_progress_ratio"
 VERSION = "keydeck_version"
 LAST_REPAIR = "keydeck_last_repair_timestamp_seconds"
+REQUESTS = "grpc_server_handled_total"
+CPU = "process_cpu_seconds_total"
+MEMORY = "process_resident_memory_bytes"
+STARTED = "process_start_time_seconds"
+WATCHERS = "etcd_debugging_mvcc_watcher_total"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +51,10 @@ class Metrics:
 
     def total(self, name: str) -> float:
         return sum(value for _, value in self.values(name))
+
+    def single(self, name: str) -> float | None:
+        """The value of a metric without labels; None if the member doesn't report it."""
+        return next((value for _, value in self.values(name)), None)
 
     def last_repair(self) -> tuple[str, float] | None:
         """Return the value for `Member.last_repair`."""

@@ -5,7 +5,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
+
+
+class Server(StrEnum):
+    """The program that a member runs. The values are display texts."""
+
+    KEYDECK = "Keydeck"
+    ETCD = "etcd"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +34,8 @@ class MemberStatus:
     downgrade_target: str = ""
     keydeck_version: str = ""
     """Empty for etcd, and unless it was read from the metrics."""
+    server: Server | None = None
+    """None unless it was read from the metrics."""
 
     @property
     def applied_lag(self) -> int:
@@ -85,6 +94,11 @@ class Member:
     @property
     def label(self) -> str:
         return self.name or self.hex_id or ", ".join(self.endpoints)
+
+    @property
+    def runs_keydeck(self) -> bool:
+        """Whether the member is known to run Keydeck."""
+        return self.status is not None and self.status.server is Server.KEYDECK
 
     @property
     def is_started(self) -> bool:

@@ -84,7 +84,7 @@
     const { left, width } = plot.select;
     if (!width || !plot.cursor.event) return;
     const [first, until] = [left, left + width].map((x) => Math.round(plot.posToVal(x, "x")));
-    location.assign(`${plot.root.closest(".charts").dataset.url}?first=${first}&until=${until}`);
+    location.assign(`${plot.root.closest(".charts").dataset.url}&first=${first}&until=${until}`);
   }
 
   function create(element, { unit, lines, limits }, data) {

@@ -305,3 +305,9 @@ def test_certificate_is_reported_shortly_before_it_expires(
 def test_stalled_disk_is_critical_and_leaves_no_spare_member() -> None:
     health = diagnose(confirmed(M1, M2, responding(3, errors=("the disk has stalled",))))
     assert (health.severity, health.survives) == (Severity.DANGER, 0)
+
+
+def test_slowest_member_is_named_first() -> None:
+    slightly = replace(responding(1), p99_seconds={"commit": 0.08})
+    very = replace(responding(2), p99_seconds={"fsync": 0.06})
+    assert health_of([slightly, very]).findings[0].title == "m2 has a slow disk"

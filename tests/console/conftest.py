@@ -102,6 +102,12 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"console.{bound}", CALL_SECONDS_MAX)
 
 
+@pytest.fixture(autouse=True)
+def tolerate_slow_disks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the latencies of a busy test machine out of the console's diagnosis."""
+    monkeypatch.setattr("kvserver.admin.activity.LIMIT_FACTOR", float("inf"))
+
+
 @pytest.fixture
 def prefix() -> bytes:
     """A key prefix that no other test uses."""

@@ -45,6 +45,12 @@ class SlotSample:
     commit_ms: float | None = None
     apply_ms: float | None = None
     was_down: bool = False
+    peer_ms: float | None = None
+    requests_per_second: float | None = None
+    errors_per_second: float | None = None
+    cpu_percent: float | None = None
+    memory_bytes: float | None = None
+    watchers: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

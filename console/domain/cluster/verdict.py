@@ -38,6 +38,8 @@ class Verdict:
     is_known: bool = True
     """False until the members have been polled once."""
     finding_id: str = ""
+    member: str = ""
+    """The hexadecimal ID of the member that has the problem, if it is about one."""
 
     @property
     def dot(self) -> str:
@@ -59,4 +61,7 @@ def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Ver
         texts.insert(1, f"The last response was {age} ago.")
     text = " ".join(filter(None, texts))
     repair, page = LINKS.get(finding.id, MEMBERS)
-    return Verdict(finding.severity, finding.title, text, repair, page, finding_id=finding.id)
+    member = f"{finding.member_id:x}" if finding.member_id else ""
+    return Verdict(
+        finding.severity, finding.title, text, repair, page, finding_id=finding.id, member=member
+    )

@@ -31,6 +31,7 @@ from console.monitoring.thinning import (
 from console.pages.charts.events import alert_events, change_events, sample_events
 from console.web.access import ConsoleRequest, allow
 from console.web.forms import Form
+from console.web.key_urls import page_url
 from console.web.layout import page_context
 from kvserver.admin.diagnosis import FREE_SHARE_MAX, LATENCY_LIMITS, QUOTA_SHARE_MAX
 
@@ -45,6 +46,9 @@ SPANS = {
 DEFAULT_SPAN = "1h"
 TABLE_ROWS = 12
 UNIX_SECONDS_MAX = 2**33
+OVERVIEW_CHARTS = 3
+"""The overview has room for one row of charts."""
+SLOW = {name: (("Slow", 1000 * limit),) for name, limit, *_ in LATENCY_LIMITS}
 
 
 class PeriodForm(Form):
@@ -104,10 +108,13 @@ def over_time(request: ConsoleRequest) -> HttpResponse:
 def over_time_live(request: ConsoleRequest) -> HttpResponse:
     """Render only the charts, for polling. The overview embeds them below its own diagnosis."""
     context = chart_context(request) | {"is_embedded": "embedded" in request.GET}
+    if context["is_embedded"]:
+        context["charts"] = context["charts"][:OVERVIEW_CHARTS]
     return render(request, "charts/_charts.html", context)
 
 
-def chart_context(request: ConsoleRequest) -> dict[str, Any]:
+def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
+    """The charts of the cluster, or of the member with this hexadecimal ID."""
     cluster, form, now = request.cluster, PeriodForm(request, request.GET), int(time())
     chosen = form.cleaned_data if form.is_valid() else {}
     name = chosen.get("span") or DEFAULT_SPAN
@@ -132,12 +139,19 @@ def chart_context(request: ConsoleRequest) -> dict[str, Any]:
         *(latest.health.problems if latest else ()),
         *series.trend_findings(size, quota, change_ages),
     ]
+    if member:
+        charts = member_charts([each for each in slot_samples if each.member == member], span)
+        url = page_url(cluster, "member", member=member, span=name)
+    else:
+        charts = charts_of(slot_samples, span, size, quota)
+        url = page_url(cluster, "over_time", span=name)
     return {
+        "charts_url": url,
         "span": name,
         "is_zoomed": is_zoomed,
         "period": span,
         "spans": [(key, label) for key, (label, _) in SPANS.items()],
-        "charts": [c for c in charts_of(slot_samples, span, size, quota) if not c.is_empty],
+        "charts": [chart for chart in charts if not chart.is_empty],
         "timeline": json.dumps({"span": asdict(span), "events": [asdict(e) for e in events]}),
         "events": events,
         "problems": list(dict.fromkeys(event.name for event in events if event.is_problem)),
@@ -172,19 +186,39 @@ def charts_of(found: list[SlotSample], span: Span, size: Line, quota: int) -> li
     def by_member(field: str) -> list[Line]:
         return series.by_member(found, span, lambda sample: getattr(sample, field))
 
-    slow = {name: (("Slow", 1000 * limit),) for name, limit, *_ in LATENCY_LIMITS}
     in_use = series.over_members("In use", found, span, lambda sample: sample.db_in_use_bytes)
     revisions = series.over_members("Revisions", found, span, lambda sample: sample.revision)
     full = ("Almost full", QUOTA_SHARE_MAX * quota), ("Quota", quota)
     free = series.by_member(found, span, series.free_percent)
     return [
+        Chart("Requests per second", "", by_member("requests_per_second")),
+        Chart("Log writes (fsync, 99th percentile)", "ms", by_member("fsync_ms"), SLOW["fsync"]),
         Chart("Largest database", "bytes", [size, in_use], full),
         Chart("Reachable members", "", [series.answering("Members", found, span)]),
         Chart("Revisions per second", "", [series.rate(revisions, span.slot_seconds)]),
         Chart("Apply lag (entries)", "", by_member("applied_lag")),
-        Chart("Round trip from the console", "ms", by_member("round_trip_ms"), slow["network"]),
-        Chart("Log writes (fsync, 99th percentile)", "ms", by_member("fsync_ms"), slow["fsync"]),
-        Chart("Database commits (99th percentile)", "ms", by_member("commit_ms"), slow["commit"]),
+        Chart("Round trip from the console", "ms", by_member("round_trip_ms"), SLOW["network"]),
+        Chart("Database commits (99th percentile)", "ms", by_member("commit_ms"), SLOW["commit"]),
         Chart("Request apply time (99th percentile)", "ms", by_member("apply_ms")),
         Chart("Free pages in the file", "%", free, (("Fragmented", 100 * FREE_SHARE_MAX),)),
+    ]
+
+
+def member_charts(found: list[SlotSample], span: Span) -> list[Chart]:
+    """The charts of one member, from its samples."""
+
+    def line(name: str, field: str) -> Line:
+        values = {sample.second: getattr(sample, field) for sample in found}
+        return Line(name, tuple((slot, values.get(slot)) for slot in span.slots))
+
+    requests = [line("Requests", "requests_per_second"), line("Errors", "errors_per_second")]
+    syncs = [line("Log", "fsync_ms"), line("Database", "commit_ms")]
+    peers = [line("All peers", "peer_ms")]
+    return [
+        Chart("Requests and errors per second", "", requests),
+        Chart("Disk syncs (99th percentile)", "ms", syncs),
+        Chart("Round trips to peers (99th percentile)", "ms", peers, SLOW["network"]),
+        Chart("Processor", "%", [line("Share of one core", "cpu_percent")]),
+        Chart("Memory", "bytes", [line("Resident", "memory_bytes")]),
+        Chart("Watchers", "", [line("Watchers", "watchers")]),
     ]

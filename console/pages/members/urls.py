@@ -2,9 +2,10 @@
 
 from django.urls import path
 
-from console.pages.members import views, views_change, views_clients, views_recovery
+from console.pages.members import views, views_change, views_clients, views_member, views_recovery
 
 pages = [
+    path("/member", views_member.member, name="member"),
     path("/members/recovery", views_recovery.recovery, name="recovery"),
     path("/members/clients", views_clients.clients, name="clients"),
     path("/members/clients/keys", views_clients.busiest_keys, name="busiest_keys"),

@@ -6,11 +6,12 @@ from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
 
+from console.cluster_api.member_metrics import member_metrics
 from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.summary import verdict_of
-from kvserver.admin.diagnosis import Health, MemberHealth, State
+from kvserver.admin.diagnosis import Finding, Health, MemberHealth, State
 
 INCIDENTS_SHOWN = 5
 
@@ -23,10 +24,25 @@ class MemberRow:
     shown: Any
     seen_seconds: float | None
     is_behind_tunnel: bool
+    problems: list[Finding]
+
+    @property
+    def slow_part(self) -> str:
+        """Either "disk" or "network" if the diagnosis finds it slow, or else ""."""
+        found = {finding.id for finding in self.problems}
+        if found & {"slow-fsync", "slow-commit"}:
+            return "disk"
+        return "network" if "slow-network" in found else ""
+
+    @property
+    def fsync_seconds(self) -> float | None:
+        return member_metrics.of(self.row.member).latest_seconds("fsync")
 
     @property
     def level(self) -> str:
         """The CSS class of the member's state."""
+        if self.slow_part and self.row.state is State.HEALTHY:
+            return "warn"
         return "muted" if self.is_behind_tunnel else self.row.severity.label
 
     @property
@@ -105,4 +121,5 @@ def member_row(row: MemberHealth, poll: Poll) -> MemberRow:
     last = poll.last_status.get(row.member.id)
     shown = row.member.status or (last.status if last else None)
     is_behind_tunnel = poll.is_tunnel and row.state is State.UNREACHABLE
-    return MemberRow(row, shown, poll.seen_seconds.get(row.member.id), is_behind_tunnel)
+    problems = [each for each in poll.health.problems if each.member_id == row.member.id]
+    return MemberRow(row, shown, poll.seen_seconds.get(row.member.id), is_behind_tunnel, problems)

@@ -18,7 +18,7 @@ from rich.text import Text
 
 from kvserver.admin.clients_service import busy_keys, list_clients, traffic_bytes
 from kvserver.admin.endpoint_guard import EndpointGuard
-from kvserver.admin.metrics import Metrics, read_metrics
+from kvserver.admin.metrics import CPU, MEMORY, REQUESTS, Metrics, read_metrics
 from kvserver.admin.observation import Member
 from kvserver.admin.observer import Observer
 from kvserver.client import CallFailed, Endpoint
@@ -31,9 +31,7 @@ from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.clients import client_cells, range_text
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_all_members
 
-REQUESTS = "grpc_server_handled_total"
 STREAMED = "grpc_server_msg_received_total"
-CPU, MEMORY = "process_cpu_seconds_total", "process_resident_memory_bytes"
 ROWS_MAX = 10
 TABLES = 5
 """Each has a line for its title and one for its header. All but the members' can be shortened."""

@@ -86,6 +86,7 @@ OBJECTS: dict[str, list[str]] = {
     "end_client": [
         "/c/local/members/clients/end?address=127.0.0.1:1" + watch for watch in ("", "&watch=3/0")
     ],
+    "member": ["/c/local/member?member={member}"],
     "start_member": ["/c/local/members/start?member={member}"],
     "promote_member": ["/c/local/members/promote?member={member}"],
     "update_member": ["/c/local/members/update?member={member}"],

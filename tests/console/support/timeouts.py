@@ -4,6 +4,7 @@ TIMEOUTS = (
     "cluster_api.authors.CALL_SECONDS",
     "cluster_api.events.HISTORY_SECONDS",
     "cluster_api.maintenance.COMPARISON_SECONDS_MAX",
+    "cluster_api.member_metrics.WAIT_SECONDS",
     "cluster_api.reader.READ_SECONDS",
     "cluster_api.reader.STATUS_SECONDS",
     "cluster_api.timeline.SEARCH_SECONDS",

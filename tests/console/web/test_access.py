@@ -89,6 +89,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "busiest_keys": (Role.OPERATOR, False),
     "clients": (Role.OPERATOR, False),
     "end_client": (Role.OPERATOR, True),
+    "member": (Role.VIEWER, False),
     "start_member": (Role.VIEWER, False),
     "replace_member": (Role.OPERATOR, False),
     "replace_live": (Role.OPERATOR, False),

@@ -13,7 +13,7 @@ from django.urls import reverse
 
 from console.cluster_api import Writer, maintenance
 from console.cluster_api.client_pool import clients
-from console.cluster_api.member_facts import member_facts
+from console.cluster_api.member_metrics import member_metrics
 from console.domain.maintenance.reclaim import Reclaim
 from console.domain.roles import Role
 from console.jobs import runner as work
@@ -171,7 +171,7 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
             assert select(browser.get(PAGE, {"revision": ""}), "form.remedies")
         with monkeypatch.context() as patch:
             patch.setattr("console.cluster_api.reader.QUOTA", "missing")
-            patch.setattr(member_facts, "added_to", lambda member, _: member)
+            patch.setattr(member_metrics, "added_to", lambda members, _: members)
             clear_sampler_cache()
             page = browser.get(PAGE)
         assert "quota-unknown" in states(page) and not select(page, "[data-fact=compacted]")

@@ -154,21 +154,26 @@ def test_member_list_shows_roles(as_operator, three) -> None:
     text = as_operator.get(page("overview")).text
     assert (fact(text, "voters"), fact(text, "survives")) == ("3", "1")
     for server in three:
-        assert server.peer_url in text and server.client_url in text
+        link = page("member", member=ids(three)[server.name])
+        assert text_of(text, f'#member-rows a[href="{link}"]') == server.name
+        facts = text_of(as_operator.get(link), ".member-facts")
+        assert server.peer_url in facts and server.client_url in facts
 
 
 def test_member_list_tells_keydeck_from_etcd(as_operator, three, kind: str) -> None:
     def versions() -> list[str]:
         return texts(as_operator.get(page("overview_live")), "td[data-label=Version]")
 
-    start = "Keydeck " if kind == KEYDECK else "3."
+    start = "Keydeck " if kind == KEYDECK else "etcd 3."
     wait_until(lambda: all(v.startswith(start) for v in versions()), SECONDS_MAX, "the versions")
 
 
 def test_viewer_can_see_members_but_not_change_them(cluster, three) -> None:
     viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
     text = viewer.get(page("overview")).text
-    assert page("remove_member") not in text and select(text, "button[disabled][title*=operator]")
+    assert select(text, "button[disabled][title*=operator]")
+    shown = viewer.get(page("member", member=ids(three)["m0"]))
+    assert text_of(shown, "h1") == "m0" and page("remove_member") not in shown.text
     assert viewer.get(page("add_member")).status_code == 403
 
 

@@ -31,7 +31,7 @@ from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
-from tests.console.support.pages import cell, fact, plain, select, text_of, texts
+from tests.console.support.pages import cell, plain, select, text_of, texts
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.clusters import ClusterMember, running_cluster
 from tests.support.observations import health_of, responding
@@ -82,7 +82,7 @@ def test_overview_shows_the_full_member_id_in_hexadecimal(as_viewer, store) -> N
         lambda s: s.cluster.MemberList, rpc_pb2.MemberListRequest(), CALL_SECONDS_MAX
     )
     text = as_viewer.get(reverse("overview", args=["one"])).text
-    assert fact(text, "id") == f"{response.members[0].ID:x}"
+    assert select(text, f"#member-{response.members[0].ID:x}")
 
 
 def test_overview_poll_returns_only_the_updating_part_of_the_page(as_viewer) -> None:

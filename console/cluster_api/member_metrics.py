@@ -1,0 +1,128 @@
+"""Reads the members' metrics for all pages, the diagnosis and the charts."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass, replace
+
+from kvserver.admin.activity import (
+    ACTIVITY_METRICS,
+    Activity,
+    activity_between,
+    observed_seconds,
+    sustained_p99_seconds,
+)
+from kvserver.admin.metrics import LAST_REPAIR, QUOTA, VERSION, Metrics, read_metrics
+from kvserver.admin.observation import Member, Server
+from kvserver.client import ClientConfig, Endpoint
+
+INTERVAL_SECONDS = 10.0
+INTERVALS_KEPT = 12
+READ_SECONDS_MAX = 3.0
+WAIT_SECONDS = 0.3
+"""How long a poll waits for new metrics. A slower reading is used by the next poll."""
+ETCD_VERSION = "etcd_server_version"
+NAMES = (LAST_REPAIR, QUOTA, VERSION, ETCD_VERSION, *ACTIVITY_METRICS)
+NO_METRICS = Metrics(())
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """A member's last metrics, and its activity in the intervals before, oldest first.
+    `failure` is the reason if the latest attempt to read them failed."""
+
+    metrics: Metrics = NO_METRICS
+    monotonic_seconds: float = 0.0
+    intervals: tuple[Activity, ...] = ()
+    failure: str = ""
+
+    def followed_by(self, metrics: Metrics, monotonic_seconds: float) -> Reading:
+        seconds = monotonic_seconds - self.monotonic_seconds
+        activity = (
+            activity_between(self.metrics, metrics, seconds) if self.metrics.samples else None
+        )
+        intervals = (*self.intervals, activity) if activity else ()
+        return Reading(metrics, monotonic_seconds, intervals[-INTERVALS_KEPT:])
+
+    def latest_seconds(self, name: str) -> float | None:
+        """The most recent 99th percentile of a latency, which not every interval observes."""
+        observed = observed_seconds(self.intervals, name)
+        return observed[-1] if observed else None
+
+
+class MemberMetrics:
+    """A thread-safe cache of readings, which polls renew once per interval. A new raft term renews
+    them too, because the member may have restarted with another program or quota."""
+
+    def __init__(self) -> None:
+        self._pool = ThreadPoolExecutor(8, thread_name_prefix="metrics")
+        self._lock = threading.Lock()
+        self._attempts: dict[tuple[int, str], tuple[tuple[int, float], Future[None]]] = {}
+        self._readings: dict[tuple[int, str], Reading] = {}
+
+    def of(self, member: Member) -> Reading:
+        """The cached reading. It is empty for a member that doesn't respond."""
+        return self._readings.get((member.id, member.reached_at), Reading())
+
+    def added_to(self, members: Sequence[Member], config: ClientConfig) -> tuple[Member, ...]:
+        """Return the members with their server, quota, last repair and sustained latencies."""
+        started = [self._start_if_due(member, config) for member in members]
+        wait([future for future in started if future], WAIT_SECONDS)
+        return tuple(_with_reading(member, self.of(member)) for member in members)
+
+    def _start_if_due(self, member: Member, config: ClientConfig) -> Future[None] | None:
+        if member.status is None or not member.reached_at:
+            return None
+        key = member.id, member.reached_at
+        period = member.status.raft_term, time.time() // INTERVAL_SECONDS
+        with self._lock:
+            if key in self._attempts:
+                last_period, future = self._attempts[key]
+                if last_period == period or not future.done():
+                    return None
+            future = self._pool.submit(self._read, member, config)
+            self._attempts[key] = period, future
+            return future
+
+    def _read(self, member: Member, config: ClientConfig) -> None:
+        before = self.of(member)
+        try:
+            reading = before.followed_by(_fetch(member.reached_at, config), time.monotonic())
+        except OSError as error:
+            reading = replace(before, intervals=(), failure=error.strerror or str(error))
+        self._readings[member.id, member.reached_at] = reading
+
+
+def _fetch(url: str, config: ClientConfig) -> Metrics:
+    if not url.startswith("http"):
+        raise OSError("metrics aren't read through a Unix socket")
+    metrics = read_metrics(config, Endpoint.parse(url), READ_SECONDS_MAX, *NAMES)
+    if not metrics.total(ETCD_VERSION):
+        raise OSError("the response doesn't have the metrics of a member")
+    return metrics
+
+
+def _with_reading(member: Member, reading: Reading) -> Member:
+    metrics = reading.metrics
+    if member.status is None or not metrics.samples:
+        return member
+    version = "".join(labels["version"] for labels, _ in metrics.values(VERSION))
+    status = replace(
+        member.status,
+        # Before 3.6, etcd has its quota only in the metrics.
+        db_quota_bytes=member.status.db_quota_bytes or int(metrics.total(QUOTA)),
+        keydeck_version=version,
+        server=Server.KEYDECK if version else Server.ETCD,
+    )
+    return replace(
+        member,
+        status=status,
+        last_repair=metrics.last_repair(),
+        p99_seconds=sustained_p99_seconds(reading.intervals),
+    )
+
+
+member_metrics = MemberMetrics()

@@ -1,0 +1,76 @@
+"""Computes a member's load and latencies from consecutive readings of its metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from kvserver.admin.diagnosis import LATENCY_LIMITS
+from kvserver.admin.metrics import CPU, LATENCIES, MEMORY, REQUESTS, STARTED, WATCHERS, Metrics
+
+ACTIVITY_METRICS = (REQUESTS, CPU, MEMORY, STARTED, WATCHERS, *LATENCIES.values())
+SUSTAINED_INTERVALS = 3
+LIMIT_FACTOR = 3
+"""A short interval has few observations, so its 99th percentile is their maximum, rounded up to a
+power of two. It must exceed a limit by this factor to count."""
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """A member's work in one interval. A value is None if the member doesn't report it."""
+
+    requests_per_second: float
+    """Unary calls. Streams are left out, because they normally end with an error code."""
+    errors_per_second: float
+    cpu_percent: float | None
+    """100 is one processor core."""
+    memory_bytes: float | None
+    watchers: float | None
+    p99_seconds: Mapping[str, float]
+    """By the names in `LATENCIES`; only those that were observed in the interval."""
+
+
+def activity_between(before: Metrics, after: Metrics, seconds: float) -> Activity | None:
+    """Compare two readings that are `seconds` apart. Returns None if the member has restarted."""
+    requests_before, errors_before = _requests(before)
+    requests, errors = _requests(after)
+    if before.single(STARTED) != after.single(STARTED) or requests < requests_before:
+        return None
+    cpu_percent = None
+    if after.single(CPU) is not None:
+        cpu_percent = 100 * (after.total(CPU) - before.total(CPU)) / seconds
+    return Activity(
+        requests_per_second=(requests - requests_before) / seconds,
+        errors_per_second=(errors - errors_before) / seconds,
+        cpu_percent=cpu_percent,
+        memory_bytes=after.single(MEMORY),
+        watchers=after.single(WATCHERS),
+        p99_seconds=after.p99_seconds(since=before),
+    )
+
+
+def _requests(metrics: Metrics) -> tuple[float, float]:
+    """The numbers of all and of failed unary calls since the member started."""
+    requests = errors = 0.0
+    for labels, count in metrics.values(REQUESTS):
+        if labels.get("grpc_type") == "unary":
+            requests += count
+            if labels.get("grpc_code") != "OK":
+                errors += count
+    return requests, errors
+
+
+def observed_seconds(intervals: Sequence[Activity], name: str) -> list[float]:
+    """The 99th percentiles of the latency `name`, from the intervals that have observed it."""
+    return [each.p99_seconds[name] for each in intervals if name in each.p99_seconds]
+
+
+def sustained_p99_seconds(intervals: Sequence[Activity]) -> dict[str, float]:
+    """The latencies that were far above their limits in each of the last three observations, so
+    that a single slow sync doesn't count as a slow disk. `intervals` has the oldest first."""
+    sustained = {}
+    for name, limit, *_ in LATENCY_LIMITS:
+        recent = observed_seconds(intervals, name)[-SUSTAINED_INTERVALS:]
+        if len(recent) == SUSTAINED_INTERVALS and min(recent) > LIMIT_FACTOR * limit:
+            sustained[name] = min(recent)
+    return sustained

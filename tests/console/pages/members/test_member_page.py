@@ -1,0 +1,75 @@
+"""A member's page, and what the console makes of its metrics."""
+
+from __future__ import annotations
+
+from time import time
+
+import pytest
+from django.urls import reverse
+
+from console.cluster_api import Reader, member_metrics
+from console.cluster_api.client_pool import clients
+from console.domain.alerts import cluster_problems
+from console.monitoring.recorder import record
+from tests.console.support.health import clear_sampler_cache
+from tests.console.support.pages import select, states, text_of, texts
+from tests.support.clusters import cluster_of
+from tests.support.servers import KEYDECK_COMMAND
+
+
+@pytest.fixture(autouse=True)
+def every_poll_reads_metrics(monkeypatch) -> None:
+    monkeypatch.setattr(member_metrics, "INTERVAL_SECONDS", 1e-6)
+    monkeypatch.setattr(member_metrics.member_metrics, "_readings", {})
+    monkeypatch.setattr(member_metrics.member_metrics, "_attempts", {})
+    clear_sampler_cache()
+
+
+@pytest.fixture
+def tolerate_slow_disks() -> None:
+    """Replaces the fixture of conftest.py, so that the real limits apply."""
+
+
+def member_page(browser):
+    [link] = select(browser.get(reverse("overview", args=["one"])), "#member-rows a")
+    return browser.get(link["href"])
+
+
+@pytest.mark.also_on_etcd
+def test_member_page_charts_the_recorded_metrics(as_viewer, cluster, store, prefix) -> None:
+    for age_seconds in (60, 30, 0):
+        store.put(prefix, b"v")
+        record(cluster, Reader(cluster).health(), int(time()) - age_seconds)
+    titles = [title.split()[0] for title in texts(member_page(as_viewer), "figcaption")]
+    assert titles == ["Requests", "Disk", "Processor", "Memory", "Watchers"]  # it has no peers
+    sample = cluster.samples.latest("second")
+    assert sample.requests_per_second > 0 and sample.memory_bytes > 2**20
+
+
+def test_member_page_says_why_metrics_are_missing(as_viewer, monkeypatch) -> None:
+    def forbidden(*_) -> None:
+        raise OSError("HTTP status 403")
+
+    monkeypatch.setattr(member_metrics, "read_metrics", forbidden)
+    page = member_page(as_viewer)
+    assert "/metrics: HTTP status 403" in text_of(page, "[data-state=no-metrics]")
+    assert "collecting" not in states(page)
+
+
+def test_overview_names_the_member_with_a_slow_disk(as_viewer, cluster, tmp_path) -> None:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, starts=False) as members:
+        server = members[0].process
+        server.environment = {"GOFAIL_FAILPOINTS": "walBeforeSync=sleep(40)"}
+        members.start()
+        cluster.endpoints = server.client_url
+        cluster.save()
+        with server.client() as client:
+            for _ in range(4):
+                client.put("key", "value")
+                health = Reader(cluster).health()
+        page = as_viewer.get(reverse("overview", args=["one"]))
+        assert f"{server.name} has a slow disk" in text_of(page, "#verdict")
+        assert text_of(page, "[data-label=State]") == "Slow disk"
+        assert "slow-fsync" in states(as_viewer.get(select(page, "#verdict .btn")[0]["href"]))
+        assert cluster_problems(health) == []
+        clients.close()
