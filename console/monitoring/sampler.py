@@ -13,7 +13,7 @@ from console.cluster_api import NoLeader, Reader, check_endpoint
 from console.models import Cluster
 from console.monitoring.revision_drop import RevisionDrop
 from kvserver.admin.diagnosis import Finding, Health, Severity, State
-from kvserver.admin.observation import Member
+from kvserver.admin.observation import Member, Server
 from kvserver.admin.revision_check import has_revision_gap
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
@@ -41,6 +41,15 @@ class Poll:
     """Whether the connection leads to only some of the running members, and always has."""
     endpoints_to_add: Sequence[str] = ()
     """The addresses of the other voters, if the connection depends on one member."""
+
+    def servers(self, member: Member | None = None) -> list[Server]:
+        """The server that `member` ran when it last responded. If that is unknown, the servers of
+        the other members, or else both."""
+        seen = [*self.last_status.values(), *(row.member for row in self.health.rows)]
+        known = {each.id: each.status.server for each in seen if each.status and each.status.server}
+        if member and member.id in known:
+            return [known[member.id]]
+        return sorted(set(known.values()) or Server)
 
 
 @dataclass(slots=True)

@@ -41,6 +41,7 @@ from console.web.help import guide_url
 from console.web.icons import PATHS
 from kvserver import guides
 from kvserver.admin.diagnosis import Health
+from kvserver.admin.observation import Server
 from kvserver.client.key_ranges import KeyRange
 
 register = template.Library()
@@ -218,6 +219,13 @@ def cluster_state(cluster: Cluster) -> Verdict:
 
 
 register.simple_tag(console_verdict)
+
+
+@register.filter
+def may_run_etcd(cluster: Cluster) -> bool:
+    """False if the last poll found that the cluster runs only Keydeck."""
+    poll = sampler.latest(with_stored_user(cluster) if cluster.is_monitored else cluster)
+    return poll is None or Server.ETCD in poll.servers()
 
 
 @register.simple_tag

@@ -39,8 +39,8 @@ class Quorum:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A precondition of a membership change. If `is_required` is false, failing it is only a
-    warning."""
+    """A precondition of a membership change. `text` describes the problem if it isn't met. If
+    `is_required` is false, that is only a warning."""
 
     name: str
     is_met: bool
@@ -60,6 +60,10 @@ class Plan:
     points: tuple[str, ...] = ()
 
     @property
+    def unmet(self) -> list[Check]:
+        return [check for check in self.checks if not check.is_met]
+
+    @property
     def is_ready(self) -> bool:
         return all(check.is_met for check in self.checks if check.is_required)
 
@@ -71,10 +75,16 @@ def quorum_of(rows: Iterable[MemberHealth]) -> Quorum:
 
 
 def start_flags(
-    name: str, peer_urls: Sequence[str], members: Sequence[Member], added: Member
+    name: str,
+    peer_urls: Sequence[str],
+    members: Sequence[Member],
+    added: Member,
+    client_url: str = "",
 ) -> dict[str, str]:
     """Return the command-line flags for starting a newly added member, as a map from flag to
-    value."""
+    value. Without `client_url`, it follows the pattern of the other members. Values in capitals
+    are known only on the member's machine."""
+    client_url = client_url or _usual_client_url(peer_urls[0], members)
     others = [
         f"{member.name or member.hex_id}={url}"
         for member in members
@@ -88,16 +98,41 @@ def start_flags(
         "initial-cluster-state": "existing",
         "initial-advertise-peer-urls": ",".join(peer_urls),
         "listen-peer-urls": ",".join(map(_listen_url, peer_urls)),
+        "advertise-client-urls": client_url,
+        "listen-client-urls": _listen_url(client_url),
     }
+    if client_url.startswith("https:"):
+        flags |= {"cert-file": "SERVER.crt", "key-file": "SERVER.key"}
+    if any(url.startswith("https:") for url in peer_urls):
+        flags |= {
+            "peer-cert-file": "PEER.crt",
+            "peer-key-file": "PEER.key",
+            "peer-trusted-ca-file": "PEER-CA.crt",
+            "peer-client-cert-auth": "true",
+        }
     # One member that exceeds its quota stops all writes. 0 is unknown, and less is unlimited.
     if quotas := {member.status.db_quota_bytes for member in members if member.status} - {0}:
         flags["quota-backend-bytes"] = str(-1 if min(quotas) < 0 else max(quotas))
     return flags
 
 
+def _usual_client_url(peer_url: str, members: Sequence[Member]) -> str:
+    """A client URL on the host of `peer_url`, with the scheme of the other members. Its port is
+    theirs if the peer port is too, and else the one below the peer port, as 2379 is below 2380."""
+    address, _, peer_port = peer_url.rpartition(":")
+    scheme, _, host = address.partition("://")
+    port = str(int(peer_port) - 1) if peer_port.isdecimal() else "2379"
+    for member in members:
+        if member.endpoints:
+            scheme = member.endpoints[0].partition(":")[0]
+            if any(url.endswith(f":{peer_port}") for url in member.peer_urls):
+                port = member.endpoints[0].rpartition(":")[2]
+    return f"{scheme}://{host}:{port}"
+
+
 def _listen_url(url: str) -> str:
     """Replace a host name, on which a member can't listen, with a placeholder. 0.0.0.0 would open
-    the peer port on all networks."""
+    the port on all networks."""
     parts = urlsplit(url)
     try:
         ip_address(parts.hostname or "")
@@ -144,15 +179,9 @@ def plan_add(
         Check(
             "all-started",
             not waiting,
-            "Every member that was added has started"
-            if not waiting
-            else f"{waiting[0].label} was added and has not started: start it or remove it first",
+            f"Start or remove {', '.join(member.label for member in waiting)} first",
         ),
-        Check(
-            "urls-unused",
-            not used,
-            "No other member uses these addresses" if not used else "; ".join(used),
-        ),
+        Check("urls-unused", not used, "; ".join(used)),
     ]
     if before.needed <= before.up < before.voters:  # spec/cluster.md §3.6
         text = "The cluster may reject this while a voter is unavailable: repair or remove it first"
@@ -163,9 +192,7 @@ def plan_add(
             Check(
                 "keeps-quorum",
                 after.survives >= 0,
-                "There is a quorum even before the new voter has started"
-                if after.survives >= 0
-                else "Writes would stop until the new voter has started: there would be no quorum",
+                "Writes would stop until the new voter has started: there would be no quorum",
             )
         )
         points.append(
@@ -177,9 +204,7 @@ def plan_add(
             Check(
                 "no-other-learner",
                 not learners,
-                "There is no other learner"
-                if not learners
-                else f"{learners[0].label} is already a learner; most clusters allow only one",
+                "There is already a learner; most clusters allow only one",
                 is_required=False,
             )
         )
@@ -197,14 +222,18 @@ def plan_promote(health: Health, row: MemberHealth) -> Plan:
     share = _synced_percent(health, row)
     checks = (
         *_leadership(health),
-        Check("is-learner", row.member.is_learner, f"{row.member.label} is a learner"),
+        Check("is-learner", row.member.is_learner, f"{row.member.label} is already a voter"),
         _is_usable(row),
         Check(
             "caught-up",
             share >= IN_SYNC_PERCENT,
             f"It has {share} % of the leader's log; {IN_SYNC_PERCENT} % is required",
         ),
-        Check("keeps-quorum", after.survives >= 0, "The cluster has a quorum after the promotion"),
+        Check(
+            "keeps-quorum",
+            after.survives >= 0,
+            "The cluster would have no quorum after the promotion",
+        ),
     )
     points = ["It will count toward the quorum required for writes."]
     points += _size_advice(after.voters)
@@ -224,20 +253,14 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
     checks = [
         *_leadership(health),
         _has_quorum(before),
-        Check(
-            "keeps-voter",
-            after.voters > 0,
-            "It is not the last voter" if after.voters else "It is the last voter",
-        ),
+        Check("keeps-voter", after.voters > 0, "It is the last voter"),
     ]
     if not member.is_learner and after.voters:
         checks.append(
             Check(
                 "keeps-quorum",
                 after.survives >= 0,
-                "The remaining voters have a quorum"
-                if after.survives >= 0
-                else "The remaining voters would have no quorum: writes would stop permanently",
+                "The remaining voters would have no quorum: writes would stop permanently",
             )
         )
     if is_up and others_down and not member.is_learner:
@@ -264,8 +287,6 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
         "directory can't be reused.",
         "Clients configured with only this member's address will lose access.",
     ]
-    if row.state is State.DOWN:
-        points.append("This member is already down, so removing it doesn't reduce availability.")
     return Plan(before, after, tuple(checks), tuple(points))
 
 
@@ -277,11 +298,7 @@ def plan_update(
     used = [f"{url} is already used by {taken[url]}" for url in urls if url in taken]
     checks = (
         *_leadership(health),
-        Check(
-            "urls-unused",
-            not used,
-            "No other member uses these addresses" if not used else "; ".join(used),
-        ),
+        Check("urls-unused", not used, "; ".join(used)),
     )
     points = (
         "The other members will connect to these addresses. A wrong one disconnects this member.",
@@ -296,14 +313,15 @@ def plan_move(health: Health, row: MemberHealth) -> Plan:
     leader = health.leader
     checks = (
         *_leadership(health),
-        Check("is-not-leader", not row.is_leader, f"{member.label} isn't the leader yet"),
-        Check("is-voter", not member.is_learner, f"{member.label} is a voter"),
+        Check("is-not-leader", not row.is_leader, f"{member.label} is already the leader"),
+        Check("is-voter", not member.is_learner, f"{member.label} is a learner"),
         _is_usable(row),
-        Check("caught-up", row.state is not State.BEHIND, f"{member.label} has caught up"),
+        Check("caught-up", row.state is not State.BEHIND, f"{member.label} is behind"),
     )
+    effect = "wait" if leader and leader.runs_keydeck else "may fail"
     points = (
         f"{leader.label if leader else 'The leader'} transfers the leadership. That usually "
-        "takes less than a second. Meanwhile, writes wait on Keydeck, and may fail on etcd.",
+        f"takes less than a second. Meanwhile, writes {effect}.",
         "The TTLs of all leases are reset.",
     )
     return Plan(before, before, checks, points)
@@ -313,7 +331,7 @@ def _leadership(health: Health) -> list[Check]:
     """Check that there is a leader and that it responds. The second check is only advice, because
     other members may reach a leader that the console can't."""
     leader = health.leader
-    checks = [Check("has-leader", leader is not None, "There is a leader")]
+    checks = [Check("has-leader", leader is not None, "There is no leader")]
     if leader is not None and leader.status is None:
         text = (
             f"{leader.label} is the leader but isn't responding. If it is down, a new leader "
@@ -327,14 +345,12 @@ def _is_usable(row: MemberHealth) -> Check:
     problem = "is cut off from the leader" if row.is_cut_off else f"is {row.state}"
     if row.is_stalled:
         problem = "has stalled"
-    text = f"{row.member.label} {'responds' if row.is_usable else problem}"
+    text = f"{row.member.label} {problem}"
     return Check("is-up", row.is_usable, text)
 
 
 def _has_quorum(quorum: Quorum) -> Check:
-    is_met = quorum.survives >= 0
-    text = "A quorum of voters responds" if is_met else _no_quorum_text(quorum)
-    return Check("has-quorum", is_met, text)
+    return Check("has-quorum", quorum.survives >= 0, _no_quorum_text(quorum))
 
 
 def _no_quorum_text(count: Quorum) -> str:

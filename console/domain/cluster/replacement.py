@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from console.domain.cluster.membership_plan import plan_promote
 from kvserver.admin.diagnosis import Health, MemberHealth
 from kvserver.admin.observation import Member
 
@@ -31,6 +32,8 @@ class Replacement:
     old: MemberHealth | None
     new: MemberHealth | None
     steps: tuple[ReplacementStep, ...]
+    waits_because: str = ""
+    """Why the new member can't be promoted yet."""
 
     @property
     def is_over(self) -> bool:
@@ -52,18 +55,20 @@ def follow(health: Health, old_id: int, name: str, peer_urls: Sequence[str]) -> 
     states = (
         ("remove", f"Remove {_label(old)}", old is None),
         ("add", f"Add {name or 'the new member'} as a learner", new is not None),
-        ("start", f"Start {name or 'it'} with the flags below", bool(member and member.status)),
+        ("start", f"Start {name or 'it'}", bool(member and member.is_started)),
         ("promote", "Promote it once it has caught up", bool(member and _is_voter(member))),
     )
     first = next((key for key, _, is_done in states if not is_done), "")
     steps = tuple(
         ReplacementStep(key, text, is_done, key == first) for key, text, is_done in states
     )
-    return Replacement(old, new, steps)
+    unmet = plan_promote(health, new).unmet if new else []
+    reason = next((check.text for check in unmet if check.is_required), "")
+    return Replacement(old, new, steps, reason)
 
 
 def _is_voter(member: Member) -> bool:
-    return not member.is_learner and member.status is not None
+    return not member.is_learner and member.is_started
 
 
 def _label(row: MemberHealth | None) -> str:

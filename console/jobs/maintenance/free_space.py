@@ -164,7 +164,9 @@ class FreeSpace(Worker):
             if row is None:
                 raise Stopped("The remaining members are no longer in the cluster.")
             step = next(step for step in waiting if step["id"] == row.member.hex_id)
-            target = successor(health, row.member) if may_move and row.is_leader else None
+            # Keydeck keeps serving while it is defragmented, so it can stay the leader.
+            hands_over = may_move and row.is_leader and not row.member.runs_keydeck
+            target = successor(health, row.member) if hands_over else None
             if target is None:
                 self._defragment(step, row.member)
             else:  # the next round waits until all members know the new leader

@@ -181,5 +181,10 @@ class SpacePlan:
         return [row for row in in_order(rows) if not row.is_usable]
 
     @property
+    def pausing(self) -> list[Member]:
+        """The members that may not respond while they are defragmented."""
+        return [member for member in self.members if not member.runs_keydeck]
+
+    @property
     def stops_writes(self) -> bool:
-        return any(stops_writes(self.usage.health, member) for member in self.members)
+        return any(stops_writes(self.usage.health, member) for member in self.pausing)

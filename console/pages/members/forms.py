@@ -66,6 +66,21 @@ class AddForm(Form):
     )
 
 
+class StartForm(MemberForm):
+    """The parts of a new member's command that the cluster doesn't know yet."""
+
+    name = forms.CharField(required=False, max_length=200, widget=CodeInput)
+    client_url = forms.CharField(
+        label="Client address", required=False, max_length=400, widget=CodeInput
+    )
+
+    def clean_client_url(self) -> str:
+        url: str = self.cleaned_data["client_url"]
+        if url and (problem := bad_peer_urls([url])):
+            raise forms.ValidationError(problem)
+        return url
+
+
 class ReplaceForm(UpdateForm):
     """`label` is the name of the old member, for use after its removal."""
 

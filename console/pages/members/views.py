@@ -11,38 +11,62 @@ from django.shortcuts import render
 from console.domain.cluster.membership_plan import start_flags
 from console.domain.cluster.replacement import follow
 from console.domain.roles import Role
+from console.models import Cluster
+from console.monitoring.sampler import Poll, sampler
 from console.pages.members import forms
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
 from kvserver.admin.diagnosis import Health, MemberHealth
-from kvserver.admin.observation import Member
+from kvserver.admin.observation import Member, Server
 
-PROGRAMS = (("Keydeck", "kvserver"), ("etcd", "etcd"))
+PROGRAMS = {Server.KEYDECK: "kvserver", Server.ETCD: "etcd"}
 
 
 @allow(Role.VIEWER)
 @forms.with_member
 def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
-    """Show the command line that starts a newly added member."""
-    name = request.GET.get("name") or row.member.name
-    context = page_context("overview", f"Start {name or row.member.hex_id}") | {
-        "row": row,
-        "member": row.member,
+    """Show the command that starts a newly added member, and follow it until it votes."""
+    cluster, member = request.cluster, row.member
+    if not member.peer_urls:
+        return forms.no_such_member(request, health)
+    form = forms.StartForm.previewed(request)
+    form.full_clean()
+    name = member.name or form.cleaned_data.get("name", "")
+    client_url = form.cleaned_data.get("client_url", "")
+    progress = follow(health, 0, name, member.peer_urls)
+    shown = ("start", "promote") if member.is_learner else ("start",)
+    promote_url = page_url(
+        cluster, "promote_member", member=member.hex_id, next=request.get_full_path()
+    )
+    context = page_context("overview", f"Start {name or member.hex_id}") | {
+        "member": member,
         "name": name,
-        "next": forms.next_in(request),
-        **start_command_context(health, row.member, name),
+        "form": form,
+        "found": progress,
+        "steps": [step for step in progress.steps if step.name in shown],
+        "links": {"promote": promote_url},
+        "may_act": request.role >= Role.OPERATOR and not cluster.is_read_only,
+        **start_command_context(cluster, sampler.poll(cluster), member, name, client_url),
     }
     return render(request, "members/start.html", context)
 
 
-def start_command_context(health: Health, member: Member, name: str) -> dict[str, Any]:
-    flags = start_flags(name or "NAME", member.peer_urls, forms.members_of(health), member)
+def start_command_context(
+    cluster: Cluster, poll: Poll, member: Member, name: str, client_url: str = ""
+) -> dict[str, Any]:
+    """The command that starts `member`, for each server that the cluster runs."""
+    members = forms.members_of(poll.health)
+    flags = start_flags(name or "NAME", member.peer_urls, members, member, client_url)
+    if cluster.tls_certificate:  # otherwise the new member would admit every client
+        flags |= {"trusted-ca-file": "CLIENT-CA.crt", "client-cert-auth": "true"}
     all_flags = {"data-dir": f"{name or 'NAME'}.data"} | flags
     lines = [f"--{flag}={shlex.quote(value)}" for flag, value in all_flags.items()]
     return {
-        "flags": flags,
-        "start_lines": [(label, " \\\n  ".join([program, *lines])) for label, program in PROGRAMS],
+        "client_url": flags["advertise-client-urls"],
+        "start_lines": [
+            (server, " \\\n  ".join([PROGRAMS[server], *lines])) for server in poll.servers()
+        ],
     }
 
 
@@ -58,7 +82,8 @@ def replace_live(request: ConsoleRequest) -> HttpResponse:
 
 
 def _replacement(request: ConsoleRequest) -> dict[str, Any]:
-    health = forms.health_of(request)
+    poll = sampler.poll(request.cluster)
+    health = poll.health
     form = forms.ReplaceForm.previewed(request)
     old, name, label = (form[field].value() or "" for field in ("member", "name", "label"))
     urls = form.cleaned_data["peer_urls"] if form.is_valid() else []
@@ -94,6 +119,6 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
                 next=return_url,
             ),
         },
-        **(start_command_context(health, progress.new.member, name) if progress.new else {}),
+        **(start_command_context(cluster, poll, progress.new.member, name) if progress.new else {}),
         "may_act": not request.cluster.is_read_only,
     }

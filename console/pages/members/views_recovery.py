@@ -13,14 +13,16 @@ from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.roles import Role
 from console.models import Snapshot
 from console.monitoring.continuous_backup import Span, backup_state
-from console.pages.overview.context import health_now
+from console.monitoring.sampler import sampler
+from console.pages.members.views import PROGRAMS
+from console.pages.overview.context import member_row
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
 from kvserver.admin.diagnosis import MemberHealth
-from kvserver.admin.observation import Member
+from kvserver.admin.observation import Member, Server
 from kvserver.backup import Period, time_text
 
-PROGRAMS = (("Keydeck", "kvserver", "kvutl"), ("etcd", "etcd", "etcdutl"))
+TOOLS = {Server.KEYDECK: "kvutl", Server.ETCD: "etcdutl"}
 REJECTIONS = ("certificate-rejected", "credentials-rejected")
 
 
@@ -28,9 +30,11 @@ REJECTIONS = ("certificate-rejected", "credentials-rejected")
 def recovery(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
     # The background polls use the stored user, so they know how long the leader has been missing.
-    health, rows = health_now(with_stored_user(cluster) if cluster.is_monitored else cluster)
-    if cluster.credentials and health.has_finding("credentials-rejected"):
-        health, rows = health_now(cluster)
+    poll = sampler.poll(with_stored_user(cluster) if cluster.is_monitored else cluster)
+    if cluster.credentials and poll.health.has_finding("credentials-rejected"):
+        poll = sampler.poll(cluster)
+    health = poll.health
+    rows = [member_row(row, poll) for row in health.rows]
     sees_path = request.user.is_admin or not cluster.asks_sign_in  # etcd roles need a quorum
     down_voters = [row for row in rows if not row.row.is_running and not row.row.member.is_learner]
     running = [row for row in health.rows if row.is_running and not row.member.is_learner]
@@ -64,14 +68,18 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "survivors": [row.member.label for row in survivors],
         "is_silent": health.has_finding("no-response") and not health.has_finding("other-cluster"),
         "survivor": survivor,
-        "survivor_commands": _continue_from(survivor),
+        "survivor_commands": _continue_from(
+            survivor, poll.servers(survivor.member if survivor else None)
+        ),
         "backup": backup,
         "continuous": spans[0] if continuous else None,
         "has_newer_backup": backup and not is_newer,
         "earlier": next((span for span in spans if span.period in periods[1:]), None),
         "download_commands": _download(continuous, periods[1:]) if continuous and sees_path else [],
         "restored": restored,
-        "backup_commands": _restore(restored, "moment.db" if continuous else "BACKUP-FILE"),
+        "backup_commands": _restore(
+            restored, "moment.db" if continuous else "BACKUP-FILE", poll.servers(restored)
+        ),
         "changes_lost": max(0, status.revision - revision) if status and revision else None,
     }
     return render(request, "members/recovery.html", context)
@@ -100,7 +108,7 @@ def _backups_above(
     return higher
 
 
-def _continue_from(row: MemberHealth | None) -> list[tuple[str, str]]:
+def _continue_from(row: MemberHealth | None, servers: list[Server]) -> list[tuple[str, str]]:
     name = row.member.name if row else ""
     flags = [
         f"--name={shlex.quote(name or 'ITS-NAME')}",
@@ -108,7 +116,7 @@ def _continue_from(row: MemberHealth | None) -> list[tuple[str, str]]:
         "--force-new-cluster",
         "--initial-cluster-state=existing",
     ]
-    return [(label, " \\\n  ".join([server, *flags])) for label, server, _ in PROGRAMS]
+    return [(server, " \\\n  ".join([PROGRAMS[server], *flags])) for server in servers]
 
 
 def _download(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
@@ -128,7 +136,7 @@ def _download(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
     ]
 
 
-def _restore(first: Member | None, file: str) -> list[tuple[str, str]]:
+def _restore(first: Member | None, file: str, servers: list[Server]) -> list[tuple[str, str]]:
     """Return the commands that restore a backup as the first member of a new cluster."""
     name = shlex.quote(first.name) if first else "ITS-NAME"
     peer = shlex.quote(first.peer_urls[0]) if first and first.peer_urls else "http://HOST:2380"
@@ -143,5 +151,5 @@ def _restore(first: Member | None, file: str) -> list[tuple[str, str]]:
         "--bump-revision=1000000000 --mark-compacted",
     ]
     return [
-        (label, " \\\n  ".join([f"{tool} {flags[0]}", *flags[1:]])) for label, _, tool in PROGRAMS
+        (server, " \\\n  ".join([f"{TOOLS[server]} {flags[0]}", *flags[1:]])) for server in servers
     ]

@@ -9,9 +9,9 @@ from zlib import crc32
 from console.cluster_api.member_metrics import member_metrics
 from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
-from console.monitoring.sampler import Poll, sampler
+from console.monitoring.sampler import Poll
 from console.monitoring.summary import verdict_of
-from kvserver.admin.diagnosis import Finding, Health, MemberHealth, State
+from kvserver.admin.diagnosis import Finding, MemberHealth, State
 
 INCIDENTS_SHOWN = 5
 
@@ -107,14 +107,6 @@ def account_context(cluster: Cluster, account: Account) -> dict[str, Any]:
         ],
         "firing_count": Alert.objects.visible_to(account).firing().count(),
     }
-
-
-def health_now(cluster: Cluster) -> tuple[Health, list[MemberRow]]:
-    """Return the cluster's health and member rows, with the last known status of unreachable
-    members."""
-    poll = sampler.poll(cluster)
-    health = poll.health
-    return health, [member_row(row, poll) for row in health.rows]
 
 
 def member_row(row: MemberHealth, poll: Poll) -> MemberRow:

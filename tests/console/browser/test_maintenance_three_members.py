@@ -95,7 +95,7 @@ def test_writes_succeed_while_all_members_are_defragmented(tab: Visit, store, th
     assert writer.failures == []
     assert writer.written > before
     tab.open("/audit")
-    expect(page.locator("main")).to_contain_text("move leader")
+    expect(page.locator("main")).not_to_contain_text("move leader")
 
 
 def test_compaction_uses_the_revision_that_was_typed(tab: Visit, store) -> None:

@@ -151,4 +151,4 @@ def test_plan_for_adding_a_member_is_shown_without_scripts(
         tab.page.get_by_role("link", name="Add a member").click()
         tab.page.get_by_label(re.compile(r"^\s*Peer addresses")).fill("http://127.0.0.1:1")
         tab.page.get_by_role("button", name="Preview").click()
-        expect(tab.page.locator(".met[data-state=has-leader]")).to_be_visible()
+        expect(tab.page.locator("#preview .checks")).to_be_visible()

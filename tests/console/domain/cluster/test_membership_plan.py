@@ -212,6 +212,25 @@ def test_start_flags_do_not_listen_on_a_host_name(host: str, bound: str) -> None
     assert flags["listen-peer-urls"] == f"https://{bound}:2380"
 
 
+@pytest.mark.parametrize(
+    ("peer", "client"), [("10.0.0.4:2380", "10.0.0.4:4001"), ("[::1]:22380", "[::1]:22379")]
+)
+def test_start_flags_have_a_client_address_like_the_other_members(peer: str, client: str) -> None:
+    other = replace(member(1), endpoints=("https://h1:4001",))
+    flags = start_flags("m4", [f"http://{peer}"], [other], member(4, started=False))
+    assert flags["listen-client-urls"] == flags["advertise-client-urls"] == f"https://{client}"
+    assert "cert-file" in flags and "peer-cert-file" not in flags
+
+
+def test_promotion_is_offered_only_after_the_learner_has_caught_up() -> None:
+    def reason(index: int) -> str:
+        learner = member(9, learner=True, index=index)
+        return follow(health(member(1), learner), 0, "m9", learner.peer_urls).waits_because
+
+    assert "50 %" in reason(500)
+    assert reason(1000) == ""
+
+
 def test_next_step_of_a_member_replacement_follows_from_the_member_list() -> None:
     new_urls = ["http://h9:2380"]
 

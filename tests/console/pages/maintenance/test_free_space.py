@@ -195,7 +195,9 @@ def test_full_database_with_a_member_down_accepts_writes_again(
         browser = operator_of(*servers)
         assert len(texts(browser.get(PAGE), "#databases > li")) == 3
         page = confirmation(browser)
-        assert {"left-out", "stops-writes", "disarms"} <= set(states(page))
+        effect = "keeps-serving" if kind == KEYDECK else "stops-writes"
+        assert {"left-out", effect, "disarms"} <= set(states(page))
+        assert len(texts(page, ".points li")) <= 3
         job = confirm(browser, page)
         assert (job.state, job.result["left_out"]) == ("done", ["m2"]), job.steps
         with closing(servers[0].client()) as client:

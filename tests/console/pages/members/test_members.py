@@ -168,6 +168,13 @@ def test_member_list_tells_keydeck_from_etcd(as_operator, three, kind: str) -> N
     wait_until(lambda: all(v.startswith(start) for v in versions()), SECONDS_MAX, "the versions")
 
 
+def test_confirmations_describe_only_the_server_that_runs(as_admin, kind: str) -> None:
+    defragment = as_admin.get(page("free_space", defragment="on"))
+    assert ("keeps-serving" if kind == KEYDECK else "pauses") in states(defragment)
+    warnings = select(as_admin.get(page("enable_auth")), "#open-watches")
+    assert bool(warnings) == (kind != KEYDECK)
+
+
 def test_viewer_can_see_members_but_not_change_them(cluster, three) -> None:
     viewer = browser_of(make_account("vera", cluster, Role.VIEWER))
     text = viewer.get(page("overview")).text

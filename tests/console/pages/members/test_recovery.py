@@ -9,11 +9,11 @@ import pytest
 from django.urls import reverse
 
 from console.jobs.backups.snapshot_job import source
-from console.models import Snapshot
+from console.models import Cluster, Snapshot
 from console.monitoring.sampler import Poll, sampler
 from console.pages.members.views import start_command_context
 from kvserver.admin.diagnosis import diagnose
-from kvserver.admin.observation import Cause, Observation
+from kvserver.admin.observation import Cause, Observation, Server
 from kvserver.errors import DISK_STALLED
 from tests.console.support.pages import select, states, text_of, texts
 from tests.support.observations import health_of, responding, silent
@@ -55,6 +55,19 @@ def test_restore_command_is_for_a_running_member_and_names_it(page_for) -> None:
     page = page_for(health_of([*LOST, NEW]))
     assert f"--initial-cluster=m2={NEW.peer_urls[0]}" in text_of(page, "#backup-1")
     assert text_of(page, "#restored-member") == "m2"
+
+
+@pytest.mark.parametrize(
+    ("running", "programs"),
+    [
+        (Server.ETCD, ["etcd", "etcdutl"]),
+        (Server.KEYDECK, ["kvserver", "kvutl"]),
+        (None, ["kvserver", "etcd", "kvutl", "etcdutl"]),
+    ],
+)
+def test_commands_are_for_the_server_that_the_survivor_runs(page_for, running, programs) -> None:
+    page = page_for(health_of([responding(1, leader_id=0, server=running), *LOST]))
+    assert [command.split()[0] for command in texts(page, "main pre")] == programs
 
 
 def test_snapshot_without_a_quorum_is_taken_from_the_newest_member() -> None:
@@ -115,10 +128,17 @@ def test_continuing_from_a_member_is_shown_on_request_if_none_responds(page_for)
 def test_commands_quote_names_and_peer_urls(page_for) -> None:
     member = replace(NEW, name="a $(id)", peer_urls=("http://a'b:2380",))
     health = health_of([member, *LOST])
-    [(_, start), _] = start_command_context(health, member, member.name)["start_lines"]
+    context = start_command_context(Cluster(), Poll(health, {}, {}), member, member.name)
+    [(_, start), _] = context["start_lines"]
     page = page_for(health)
     for command in (start, text_of(page, "#survivor-1"), text_of(page, "#backup-1")):
         assert "--name=a $(id)" in map(str.strip, shlex.split(command))
+
+
+def test_new_member_requires_client_certificates_if_the_console_uses_one() -> None:
+    poll = Poll(health_of([OLD, NEW]), {}, {})
+    context = start_command_context(Cluster(tls_certificate="PEM"), poll, NEW, "m2")
+    assert "--client-cert-auth=true" in context["start_lines"][0][1]
 
 
 def test_continuing_from_a_member_includes_restarting_the_clients(page_for) -> None:

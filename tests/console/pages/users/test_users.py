@@ -39,7 +39,7 @@ from tests.console.support.users import (
     url,
 )
 from tests.support.auth import AuthAdmin
-from tests.support.servers import ServerProcess
+from tests.support.servers import KEYDECK, ServerProcess
 
 HOSTILE = "<script>\u202e'\"&/x"
 
@@ -357,11 +357,13 @@ def test_reduced_permission_is_replaced_if_another_has_its_key(admin, auth_admin
     assert held == (Permission("read", b"/a/", b""), Permission("read", b"/a/", b"/a0"))
 
 
-def test_pages_that_remove_access_warn_about_open_watches(admin, auth_admin) -> None:
+def test_pages_that_remove_access_warn_about_open_watches(admin, auth_admin, kind) -> None:
+    admin.get(url("overview"))  # finds out which server runs
     auth_admin.role("r")
     auth_admin.user("amy", "r")
     for view, name in (("delete_user", "amy"), ("user_password", "amy"), ("delete_role", "r")):
-        assert select(admin.get(url(view, name=name)), "#open-watches"), view
+        stay_open = kind != KEYDECK or view == "user_password"
+        assert bool(select(admin.get(url(view, name=name)), "#open-watches")) == stay_open, view
 
 
 def test_permission_tester_shows_which_permissions_allow_a_request_and_which_are_missing(
