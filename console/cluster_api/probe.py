@@ -10,9 +10,10 @@ from dataclasses import dataclass
 
 from console.cluster_api.client_pool import client_config
 from console.models import Cluster
+from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.admin.observation import Cause
-from kvserver.admin.observer import cause_of, failure_reason
+from kvserver.admin.observer import Observer, cause_of, failure_reason
 from kvserver.client import CallFailed, Client
 from kvserver.client.tls import explained
 from kvserver.errors import Code
@@ -53,6 +54,8 @@ class Probe:
     reading: str
     user: str
     members: int
+    other_endpoints: Sequence[str] = ()
+    """The addresses at which voters respond that no tested endpoint leads to."""
 
     @property
     def is_good(self) -> bool:
@@ -81,7 +84,15 @@ def probe(cluster: Cluster) -> Probe:
         )
         results = tuple(_result(client, answer, cluster.etcd_cluster_id) for answer in answers)
         reading, members = _read(client, answers)
-        return Probe(results, reading, cluster.user_name, members)
+        others = _other_endpoints(client, results) if members > len(results) else []
+        return Probe(results, reading, cluster.user_name, members, others)
+
+
+def _other_endpoints(client: Client, results: Sequence[ProbeResult]) -> list[str]:
+    tested = {result.member_id for result in results}
+    observation = Observer(client, guard=EndpointGuard(client)).observe(PROBE_SECONDS)
+    voters = [member for member in observation.members if member.status and not member.is_learner]
+    return [member.reached_at for member in voters if member.hex_id not in tested]
 
 
 def _result(client: Client, answer: EndpointResult, cluster_id: str) -> ProbeResult:

@@ -26,6 +26,13 @@ poll."""
 POLL_AGE_MAX = timedelta(seconds=60)
 """The age after which a poll no longer says anything about a cluster's health."""
 LEADER_SECONDS = 0.8
+ENDPOINTS_DOWN = Finding(
+    "endpoints-down",
+    Severity.DANGER,
+    "Endpoints not responding",
+    "Most pages fail, because no endpoint of this connection responds.",
+    "Add the addresses of the other members.",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +47,7 @@ class Poll:
     is_tunnel: bool = False
     """Whether the connection leads to only some of the running members, and always has."""
     endpoints_to_add: Sequence[str] = ()
-    """The addresses of the other voters, if the connection depends on one member."""
+    """The addresses of the other voters, if the connection depends on one member or is down."""
 
     def servers(self, member: Member | None = None) -> list[Server]:
         """The server that `member` ran when it last responded. If that is unknown, the servers of
@@ -156,12 +163,15 @@ class Sampler:
             member.id in slot.seen_at or set(member.endpoints) & set(cluster.endpoint_list)
             for member in unreachable
         )
-        health = _through_tunnel(health) if is_tunnel else health
+        if is_tunnel:
+            health = _through_tunnel(health)
+        elif unreachable and all(member.id in slot.seen_at for member in unreachable):
+            health = _stopped_responding(health, unreachable)
         reached = [member.reached_at for member in members if member.status]
         responding = set(reached).union(*(member.also_reached_at for member in members))
         used = responding & set(map(check_endpoint, cluster.endpoint_list))
         if reached and not used:
-            health = _with_finding(health, _endpoints_down(reached))
+            health = _with_finding(health, ENDPOINTS_DOWN)
         if dropped := slot.revision_drop.check(health, now):
             health = _with_finding(health, dropped)
         slot.divergence = _divergence(cluster, health, slot.divergence)
@@ -170,7 +180,7 @@ class Sampler:
         voters = [m for m in members if m.status and not m.is_learner]
         is_direct = any(m.reached_at in used.intersection(m.endpoints) for m in voters)
         others = [m.reached_at for m in voters if m.reached_at not in used]
-        to_add = others if is_direct and len(used) == 1 else []
+        to_add = others if not used or (is_direct and len(used) == 1) else []
         return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
 
 
@@ -187,15 +197,19 @@ def _with_finding(health: Health, finding: Finding) -> Health:
     return replace(health, findings=tuple(findings))
 
 
-def _endpoints_down(reached: Sequence[str]) -> Finding:
-    return Finding(
-        "endpoints-down",
-        Severity.DANGER,
-        "Endpoints not responding",
-        "Most pages fail, because no endpoint of this connection responds.",
-        f"Members respond at {', '.join(reached)}. If those addresses lead to this cluster, an"
-        " admin can add them to the connection under Clusters.",
-    )
+def _stopped_responding(health: Health, members: Sequence[Member]) -> Health:
+    """Reword the finding about unreachable members that have responded before. The peer
+    connections of a frozen member stay open for a while, so they don't prove that it works."""
+    names = ", ".join(member.label for member in members)
+    findings = []
+    for finding in health.findings:
+        if finding.id == "member-unreachable":
+            title = f"{names} stopped responding"
+            advice = "Check for a frozen or overloaded machine, and the network from the console."
+            findings.append(replace(finding, title=title, summary=f"{title}.", advice=advice))
+        else:
+            findings.append(finding)
+    return replace(health, findings=tuple(findings))
 
 
 def _through_tunnel(health: Health) -> Health:

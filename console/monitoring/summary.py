@@ -102,6 +102,17 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     return sorted(found, key=lambda summary: (-summary.verdict.severity, summary.cluster.name))
 
 
+def last_poll(cluster: Cluster) -> Poll | None:
+    """The recent poll of the background tasks, or else of this person. It makes no request."""
+    return sampler.latest(with_stored_user(cluster) if cluster.is_monitored else cluster)
+
+
+def endpoints_to_add(cluster: Cluster) -> Sequence[str]:
+    """The addresses at which other members have responded, if the connection needs them."""
+    poll = last_poll(cluster)
+    return poll.endpoints_to_add if poll else ()
+
+
 def _can_poll(cluster: Cluster) -> bool:
     return bool(cluster.credentials or cluster.is_monitored)
 

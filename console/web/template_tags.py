@@ -19,7 +19,6 @@ from django.utils.safestring import SafeString, mark_safe
 from django.utils.timezone import localtime
 
 from console.cluster_api.limited_reader import LimitedReader
-from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.byte_size import bytesize
 from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
@@ -33,8 +32,7 @@ from console.models import Cluster
 from console.monitoring.alerts import console_verdict
 from console.monitoring.authors import Change, changes_of
 from console.monitoring.recorder import leader_tenure
-from console.monitoring.sampler import sampler
-from console.monitoring.summary import verdict_of
+from console.monitoring.summary import endpoints_to_add, last_poll, verdict_of
 from console.web import key_urls
 from console.web.forms import Form
 from console.web.help import guide_url
@@ -47,6 +45,7 @@ from kvserver.client.key_ranges import KeyRange
 register = template.Library()
 register.filter(bytesize)
 register.filter(show)
+register.filter(endpoints_to_add)
 register.filter("shell_word", stringfilter(shlex.quote))
 register.simple_tag(describe_range, name="range_words")
 
@@ -214,8 +213,7 @@ def per_second(rate: float) -> str:
 @register.simple_tag
 def cluster_state(cluster: Cluster) -> Verdict:
     """The last known verdict of a cluster, without polling its members."""
-    polled = with_stored_user(cluster) if cluster.is_monitored else cluster
-    return verdict_of(cluster, sampler.latest(polled))
+    return verdict_of(cluster, last_poll(cluster))
 
 
 register.simple_tag(console_verdict)
@@ -224,7 +222,7 @@ register.simple_tag(console_verdict)
 @register.filter
 def may_run_etcd(cluster: Cluster) -> bool:
     """False if the last poll found that the cluster runs only Keydeck."""
-    poll = sampler.latest(with_stored_user(cluster) if cluster.is_monitored else cluster)
+    poll = last_poll(cluster)
     return poll is None or Server.ETCD in poll.servers()
 
 

@@ -15,6 +15,7 @@ from console.models import LOCAL, Cluster
 from console.web.forms import CodeInput, Form, PasswordField
 
 COLOURS = ("teal", "blue", "violet", "pink", "red", "orange", "green", "grey")
+ENVIRONMENT_COLOURS = {"development": "teal", "staging": "orange", "production": "red"}
 RESERVED_SLUGS = {"new", "live", LOCAL}
 
 
@@ -24,7 +25,9 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
     Stored secrets are never rendered, and an empty secret field keeps the stored value.
     """
 
-    colour = forms.ChoiceField(choices=[(name, name.capitalize()) for name in COLOURS])
+    colour = forms.ChoiceField(
+        choices=[(name, name.capitalize()) for name in COLOURS], required=False
+    )
     etcd_password = PasswordField(required=False, label="Password")
     tls_key = forms.CharField(required=False, label="Client key (PEM)")
     forget_secrets = forms.BooleanField(required=False)
@@ -81,6 +84,10 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
                 "Use the same scheme for all endpoints: http:// or https://."
             )
         return "\n".join(dict.fromkeys(checked))
+
+    def clean_colour(self) -> str:
+        usual = ENVIRONMENT_COLOURS.get(self.cleaned_data.get("environment", ""), "teal")
+        return self.cleaned_data["colour"] or usual
 
     def clean_name(self) -> str:
         """Reject names with invisible or misleading characters, because users type the name to

@@ -12,7 +12,7 @@ from console.cluster_api.personal_credentials import recall
 from console.cluster_api.probe import probe
 from console.encryption import SecretLost
 from console.models import Account, Cluster
-from console.monitoring.summary import Summary, summaries
+from console.monitoring.summary import Summary, endpoints_to_add, summaries
 from console.pages.clusters.forms import COLOURS, ClusterForm
 from console.web.access import Who, allow, as_console_admin
 from console.web.layout import page_context
@@ -59,7 +59,7 @@ def _summaries(request: HttpRequest) -> list[Summary]:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def new_cluster(request: HttpRequest) -> HttpResponse:
-    form = ClusterForm.posted(request)
+    form = ClusterForm.posted(request, initial={"colour": ""})
     if form["test"].value():
         return _test_connection(request, form, None)
     if form.is_valid():
@@ -76,7 +76,11 @@ def new_cluster(request: HttpRequest) -> HttpResponse:
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     existing = get_object_or_404(Cluster, slug=slug)
-    form = ClusterForm.posted(request, instance=existing)
+    if existing.asks_sign_in:
+        existing.credentials = recall(request.session, existing)
+    found = endpoints_to_add(existing) if "members" in request.GET else ()
+    initial = {"endpoints": "\n".join([*existing.endpoint_list, *found])}
+    form = ClusterForm.posted(request, instance=existing, initial=initial)
     if form["test"].value():
         return _test_connection(request, form, Cluster.objects.get(pk=existing.pk))
     if form.is_valid():

@@ -201,3 +201,10 @@ def test_only_console_admins_can_test_connections(cluster, server) -> None:
     olga = browser_of(make_account("olga", cluster, Role.ADMIN))
     response = olga.post(reverse("new_cluster"), {"endpoints": server.client_url, "test": "1"})
     assert response.status_code == 403
+
+
+def test_production_connection_is_red_by_default(as_root) -> None:
+    [default] = select(as_root.get(reverse("new_cluster")), "[name=colour][checked]")
+    fields = {"name": "live", "environment": "production", "endpoints": "http://127.0.0.1:1"}
+    as_root.post(reverse("new_cluster"), fields | {"colour": default["value"]})
+    assert Cluster.objects.get(name="live").colour == "red"

@@ -126,7 +126,7 @@ def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[
 
 
 def test_connection_with_one_endpoint_names_the_others(
-    as_operator, cluster, kind: str, tmp_path: Path
+    as_operator, as_admin, cluster, kind: str, tmp_path: Path
 ) -> None:
     with running_cluster(kind, tmp_path, size=3) as servers:
         cluster.endpoints = servers[0].client_url
@@ -138,7 +138,16 @@ def test_connection_with_one_endpoint_names_the_others(
         wait_until(lambda: shows("#endpoints-to-add", servers[1].client_url), SECONDS_MAX, "a hint")
         servers[0].kill()
         wait_until(lambda: shows("#verdict", "Endpoints not responding"), SECONDS_MAX, "a banner")
+        [button] = select(as_admin.get(page("overview")), "#verdict #use-all-members")
+        offered = text_of(as_admin.get(button["href"]), "[name=endpoints]")
+        assert set(offered.split()) == {server.client_url for server in servers}
         clients.close()
+
+
+def test_connection_test_offers_the_other_members(as_admin, three) -> None:
+    fields = {"name": "new", "environment": "staging", "endpoints": three[0].client_url, "test": 1}
+    [button] = select(as_admin.post(reverse("new_cluster"), fields), "[data-add-endpoints]")
+    assert set(button["data-add-endpoints"].split()) == {each.client_url for each in three[1:]}
 
 
 def audit() -> list[tuple[str, str]]:

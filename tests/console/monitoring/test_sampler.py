@@ -1,0 +1,25 @@
+"""What the sampler concludes from earlier polls."""
+
+from __future__ import annotations
+
+from console.cluster_api import Reader
+from console.models import Cluster
+from console.monitoring.sampler import Sampler
+from kvserver.admin.diagnosis import diagnose
+from kvserver.admin.observation import Observation
+from tests.support.observations import responding, silent
+
+
+def test_member_that_stops_responding_is_not_blamed_on_a_tunnel(monkeypatch) -> None:
+    sampler, cluster = Sampler(), Cluster(pk=1, endpoints="http://m1:2379")
+    connected = dict.fromkeys((1, 2, 3), True)
+    polls = (
+        diagnose(Observation((responding(1), responding(2), third), True, peers=connected))
+        for third in (responding(3), silent(3))
+    )
+    monkeypatch.setattr(Reader, "health", lambda reader: next(polls))
+    sampler.poll(cluster)
+    sampler.forget(cluster)
+    [finding] = [each for each in sampler.poll(cluster).health.problems if each.member_id == 3]
+    assert finding.title == "m3 stopped responding"
+    assert "tunnel" not in finding.advice
