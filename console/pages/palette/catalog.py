@@ -55,7 +55,7 @@ PAGES = (
     Page("leases", "locks", "Locks and elections", "mutex"),
     Page("access", "users", "Users"),
     Page("access", "roles", "Roles"),
-    Page("access", "permissions", "Test permissions"),
+    Page("access", "permissions", "Check access", "test permissions"),
     Page("access", "own_access", "My access"),
     Page("access", "new_user", "New user", "add create"),
     Page("access", "enable_auth", "Enable authentication"),

@@ -406,7 +406,7 @@ def test_users_roles_and_authentication_are_managed_by_keyboard(
     expect(dialog.get_by_role("link", name="Cancel")).to_be_focused()
     keys.press("Escape")
     expect(dialog).to_be_hidden()
-    access_tab(keys, "Test permissions")
+    access_tab(keys, "Check access")
     expect(page.locator("main [name=user]").first).to_be_focused()
     keys.type("amy")
     keys.choose("May", "put", exact=True)

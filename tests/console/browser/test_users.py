@@ -133,7 +133,7 @@ def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
     dialog.get_by_role("button", name="Grant role").click()
     expect(page.locator("a.held[href*='user=amy&role=app']")).to_be_visible()
 
-    access_tab(page, "Test permissions")
+    access_tab(page, "Check access")
     for key, verdict in (("/app/x", "allowed"), ("/apple", "denied")):
         page.get_by_label("User").fill("amy")
         page.get_by_label("May", exact=True).select_option("put")
