@@ -2,7 +2,8 @@
 
 Bytes that aren't UTF-8 are written in base64, as `key_base64` and `value_base64`. Lease IDs are
 written in hexadecimal. They are valid only in the original cluster; see `Leased` in
-batches.py."""
+batches.py. An import also reads the output of `etcdctl get -w json`, and a JSON object that maps
+keys to values."""
 
 from __future__ import annotations
 
@@ -23,6 +24,11 @@ with every byte escaped."""
 FIELDS_MAX = 100
 """The limit on the fields of an entry before it is checked. Each needs many times its size."""
 
+DOCUMENT_FIELDS_MAX = 300_000
+"""The limit on the fields of a file that is one JSON object, which is read as a whole. etcdctl
+prints up to six for a key."""
+
+FIRST_FIELD = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*(?:"([^"]*)"|$)')
 JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 
 INT64_MAX = 2**63 - 1
@@ -118,7 +124,8 @@ def _text(name: str, data: bytes) -> dict[str, str]:
 
 
 def read_entries(stream: IO[bytes], kind: str) -> Iterator[KeyFileEntry]:
-    """Yield the entries of a file, keeping only one value in memory. Raises KeyFileError."""
+    """Yield the entries of a file. Of NDJSON and YAML, only one value is in memory at a time.
+    Raises KeyFileError."""
     fields = _ndjson(stream) if kind == "ndjson" else _yaml(stream)
     seen: set[bytes] = set()
     for line, found in fields:
@@ -140,17 +147,65 @@ def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
         number += 1
         if len(text) > LINE_BYTES_MAX:
             raise KeyFileError(f"line {number}: longer than {LINE_BYTES_MAX} bytes")
-        if text.strip():
-            try:
-                yield number, _json(text.decode("utf-8-sig"))
-            except (ValueError, RecursionError) as error:
-                raise KeyFileError(f"line {number}: no JSON: {error}") from None
+        if number == 1 and _begins_document(text):
+            for fields in _document(text + stream.read(LINE_BYTES_MAX + 1 - len(text))):
+                yield number, fields
+        elif text.strip():
+            yield number, _json(text, number, FIELDS_MAX)
 
 
-def _json(line: str) -> Any:
-    if JSON_STRING.sub("", line, count=2 * FIELDS_MAX).count(",") >= FIELDS_MAX:
-        raise ValueError("too many fields")
-    return json.loads(line, object_pairs_hook=tuple)
+def _json(data: bytes, line: int, fields_max: int) -> Any:
+    """Parse JSON. Objects become tuples of (name, value)."""
+    try:
+        text = data.decode("utf-8-sig")
+        structure = JSON_STRING.sub("", text, count=2 * fields_max)
+        containers = structure.count("[") + structure.count("{")
+        if max(structure.count(","), containers) < fields_max:
+            return json.loads(text, object_pairs_hook=tuple)
+    except (ValueError, RecursionError) as error:
+        raise KeyFileError(f"line {line}: no JSON: {error}") from None
+    raise KeyFileError(f"line {line}: too many fields; use one line for each key, as exports do")
+
+
+def _begins_document(line: bytes) -> bool:
+    """Whether a file's first line opens a JSON object that isn't a one-line entry."""
+    found = FIRST_FIELD.match(line)
+    if found is None:
+        return False
+    name = (found[1] or b"").decode(errors="replace")
+    return name not in {*FIELDS, *INFORMATIONAL_FIELDS, "error"}
+
+
+def _document(data: bytes) -> Iterator[Any]:
+    """Yield the entries of a file that is one JSON object."""
+    if len(data) > LINE_BYTES_MAX:
+        raise KeyFileError(f"the JSON object is longer than {LINE_BYTES_MAX} bytes")
+    pairs = _json(data, 1, DOCUMENT_FIELDS_MAX)
+    fields = dict(pairs)
+    if isinstance(fields.get("header"), tuple):
+        yield from _etcdctl_entries(fields.get("kvs", []))
+    elif fields.keys() & FIELDS:  # a single entry, possibly with a mistake
+        yield pairs
+    else:
+        for key, value in pairs:
+            if not isinstance(value, str):
+                raise KeyFileError(f"the value of {key[:100]!r} must be text, in quotes")
+            yield ("key", key), ("value", value)
+
+
+def _etcdctl_entries(kvs: Any) -> Iterator[Any]:
+    """Convert the `kvs` of `etcdctl get -w json`, which omits empty values."""
+    if not isinstance(kvs, list) or not all(isinstance(pairs, tuple) for pairs in kvs):
+        raise KeyFileError("kvs must be a list of objects")
+    if kvs and not any("value" in dict(pairs) for pairs in kvs):
+        raise KeyFileError("the file has no values; run etcdctl without --keys-only")
+    for fields in map(dict, kvs):
+        lease = fields.get("lease", 0)
+        yield (
+            ("key_base64", fields.get("key", "")),
+            ("value_base64", fields.get("value", "")),
+            ("lease", f"{lease:x}" if isinstance(lease, int) else lease),
+        )
 
 
 def _yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:

@@ -27,8 +27,8 @@ CAUTIONS = [(caution.value, "") for caution in Caution]
 class ImportForm(Form):
     file = forms.FileField(
         widget=forms.FileInput({"accept": ".ndjson,.jsonl,.json,.yaml,.yml"}),
-        help_text='A file from Export, or NDJSON or YAML with entries like {"key": "/app/name", '
-        '"value": "text"}. Use key_base64 and value_base64 for other bytes.',
+        help_text="A file from Export, the output of etcdctl get -w json, or a JSON object such "
+        'as {"/app/name": "text"}.',
     )
 
     def clean_file(self) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 
 import pytest
@@ -63,7 +64,12 @@ BAD = [
     ("ndjson", b'{"key": "\\ud800", "value": "v"}', "not what it says"),
     ("ndjson", b'{"key": "a", "value": "v", "lease": "xyz"}', "id in hexadecimal"),
     ("ndjson", b'{"key": "a", "value": "v", "ttl": 5}', "'ttl' is no field"),
-    ("ndjson", b"[" * 100_000, "line 1: no JSON"),
+    ("ndjson", b"[" * 100_000, "line 1: too many fields"),
+    ("ndjson", b'{"ttl": "5", "key": "a", "value": "v"}', "'ttl' is no field"),
+    ("ndjson", b'{"/a": {"b": 1}}', "'/a' must be text"),
+    ("ndjson", b'{"/a": "1", "/a": "2"}', "duplicate key"),
+    ("ndjson", b'{"header": {}, "kvs": [1]}', "a list of objects"),
+    ("ndjson", b'{"header": {}, "kvs": [{"key": "YQ=="}]}', "without --keys-only"),
     ("ndjson", '{"key_base64": "é", "value": ""}'.encode(), "not what it says"),
     ("ndjson", b'{"error": "\\ud800"}', "line 1: \\ud800"),
     ("yaml", b'- key: "\\UFFFFFFFF"', "no YAML"),
@@ -89,6 +95,19 @@ BAD = [
 def test_invalid_import_file_is_rejected_with_the_line_number(kind, text, message) -> None:
     with pytest.raises(KeyFileError, match=re.escape(message)):
         list(read_entries(io.BytesIO(text), kind))
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+def test_import_reads_etcdctl_output_and_plain_objects(indent) -> None:
+    def entries(document: dict) -> list[tuple[bytes, bytes, int]]:
+        file = io.BytesIO(json.dumps(document, indent=indent).encode())
+        return [(each.key, each.value, each.lease) for each in read_entries(file, "ndjson")]
+
+    kvs = [{"key": "YQ==", "version": 1, "value": "/w==", "lease": 255}, {"key": "Yg=="}]
+    output = {"header": {"revision": 3}, "kvs": kvs, "count": 2}
+    assert entries(output) == [(b"a", b"\xff", 255), (b"b", b"", 0)]
+    plain_object = {f"/{number}": "v" for number in range(500)}
+    assert entries(plain_object) == [(key.encode(), b"v", 0) for key in plain_object]
 
 
 def test_import_rejects_a_line_above_the_size_limit(monkeypatch) -> None:
