@@ -1,0 +1,183 @@
+"""Says what changed in a value: which fields of JSON or YAML, or which words of other text.
+
+Scalars are compared as text, so that numbers keep their digits and `1` differs from `true`. Lists
+and words are aligned by line_diff.py, which limits the work for any input."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import zip_longest
+from typing import Any, TypeAlias
+
+import yaml
+
+from kvserver.admin.line_diff import Edit, changes
+from kvserver.admin.value_check import YamlReader, check
+
+YAML_CHARACTERS_MAX = 256 * 1024
+WHOLE_CHARACTERS_MAX = 60
+"""Of a longer string in a field, only the changed words are reported."""
+CONTEXT_CHARACTERS = 24
+JOINED_WORDS_MAX = 2
+"""Changes with at most so many words or spaces between them are reported as one."""
+PATH_CHARACTERS_MAX = 300
+BOOKKEEPING = (
+    "metadata.managedFields",
+    'metadata.annotations["kubectl.kubernetes.io/last-applied-configuration"]',
+)
+"""Fields in which Kubernetes repeats other changes. They are listed only if there are no others."""
+
+WORD = re.compile(r"[\w.-]+|\s+|.")
+PLAIN_NAME = re.compile(r"[\w-]+")
+COMMENT = re.compile(r"#.*")
+
+
+class _Literal(str):
+    """A scalar that isn't a string, as it was written."""
+
+
+Tree: TypeAlias = "dict[str, Tree] | list[Tree] | str"
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """One changed place. `path` names a field, such as `spec.replicas`, and is empty in plain text.
+    `old` is empty for an addition, and `new` for a removal. If only some words have changed, `lead`
+    and `trail` are the text around them."""
+
+    path: str
+    old: str
+    new: str
+    lead: str = ""
+    trail: str = ""
+
+    def __str__(self) -> str:
+        if self.old and self.new:
+            change = f"{self.old} → {self.new}"
+        else:
+            change = f"added {self.new}" if self.new else f"removed {self.old}"
+        if self.lead or self.trail:
+            change = f"{self.lead}[{change}]{self.trail}"
+        return f"{self.path}: {change}" if self.path else change
+
+
+def differences(before: str, after: str) -> list[Difference]:
+    """Compare two texts. The result is empty if they are equal, or are JSON or YAML documents that
+    differ only in their formatting or in the order of their fields."""
+    try:
+        found = list(_changed_fields("", _parse(before), _parse(after)))
+    except (ValueError, RecursionError, yaml.YAMLError):
+        return list(_changed_words("", before, after))
+    if not found and _comments(before) != _comments(after):
+        return list(_changed_words("", before, after))
+    found.sort(key=lambda difference: difference.path.startswith("metadata."))
+    return [one for one in found if not one.path.startswith(BOOKKEEPING)] or found
+
+
+def _comments(text: str) -> list[str]:
+    is_json = check("json", text) is None
+    return [] if is_json else [comment.strip() for comment in COMMENT.findall(text)]
+
+
+def _parse(text: str) -> Tree:
+    """Parse a mapping or a list. Raises ValueError for other text, and for repeated names."""
+    tree: Tree = text
+    if text.lstrip().startswith(("{", "[")):
+        # Broken JSON is often valid YAML, but breaking it is more than a change of formatting.
+        if check("json", text) is None:
+            tree = _from_json(json.loads(text, parse_int=_Literal, parse_float=_Literal))
+    elif len(text) <= YAML_CHARACTERS_MAX and check("yaml", text) is None:
+        documents = [_from_yaml(node, set()) for node in yaml.compose_all(text, Loader=YamlReader)]
+        if documents:
+            tree = documents[0] if len(documents) == 1 else documents
+    if isinstance(tree, str):
+        raise ValueError("the text has no fields")
+    return tree
+
+
+def _from_json(node: Any) -> Tree:
+    if isinstance(node, dict):
+        return {name: _from_json(item) for name, item in node.items()}
+    if isinstance(node, list):
+        return [_from_json(item) for item in node]
+    return node if isinstance(node, str) else _Literal(json.dumps(node))
+
+
+def _from_yaml(node: yaml.Node, seen: set[yaml.Node]) -> Tree:
+    if node in seen:
+        raise ValueError("aliases can expand to any size")
+    if not node.tag.startswith("tag:yaml.org,"):
+        raise ValueError("the meaning of a custom tag is unknown")
+    seen.add(node)
+    if isinstance(node, yaml.MappingNode):
+        return {str(_from_yaml(name, seen)): _from_yaml(item, seen) for name, item in node.value}
+    if isinstance(node, yaml.SequenceNode):
+        return [_from_yaml(item, seen) for item in node.value]
+    return str(node.value) if node.tag.endswith(":str") else _Literal(node.value or "null")
+
+
+def _text(tree: Tree | None) -> str:
+    """A tree on one line, like JSON; empty for a missing field."""
+    if tree is None:
+        return ""
+    if isinstance(tree, dict):
+        return "{" + ", ".join(f"{_text(name)}: {_text(tree[name])}" for name in tree) + "}"
+    if isinstance(tree, list):
+        return "[" + ", ".join(map(_text, tree)) + "]"
+    return tree if isinstance(tree, _Literal) else json.dumps(tree, ensure_ascii=False)
+
+
+def _changed_fields(path: str, old: Tree | None, new: Tree | None) -> Iterator[Difference]:
+    if len(path) > PATH_CHARACTERS_MAX:
+        raise ValueError("the fields are nested too deeply")
+    if isinstance(old, dict) and isinstance(new, dict):
+        for name in old | new:
+            step = f".{name}" if PLAIN_NAME.fullmatch(name) else f"[{_text(name)}]"
+            inner = (path + step).removeprefix(".")
+            yield from _changed_fields(inner, old.get(name), new.get(name))
+    elif isinstance(old, list) and isinstance(new, list):
+        yield from _changed_items(path, old, new)
+    elif type(old) is str and type(new) is str and len(old) > WHOLE_CHARACTERS_MAX:
+        yield from _changed_words(path, old, new)
+    elif _text(old) != _text(new):
+        yield Difference(path, _text(old), _text(new))
+
+
+def _changed_items(path: str, old: list[Tree], new: list[Tree]) -> Iterator[Difference]:
+    """Align two lists first, so that an insertion doesn't change all later items."""
+    for edit in changes(list(map(_text, old)), list(map(_text, new))):
+        pairs = zip_longest(old[edit.old_from : edit.old_to], new[edit.new_from : edit.new_to])
+        for offset, (before, after) in enumerate(pairs):
+            index = offset + (edit.old_from if after is None else edit.new_from)
+            yield from _changed_fields(f"{path}[{index}]", before, after)
+
+
+def _changed_words(path: str, before: str, after: str) -> Iterator[Difference]:
+    if before == after:
+        return
+    old, new = WORD.findall(before), WORD.findall(after)
+    edits: list[Edit] = []
+    for edit in changes(old, new):
+        if edits and edit.old_from - edits[-1].old_to <= JOINED_WORDS_MAX:
+            edits[-1] = edits[-1]._replace(old_to=edit.old_to, new_to=edit.new_to)
+        else:
+            edits.append(edit)
+    for edit in edits:
+        removed = "".join(old[edit.old_from : edit.old_to])
+        added = "".join(new[edit.new_from : edit.new_to])
+        yield Difference(path, removed, added, *_surroundings(new, edit.new_from, edit.new_to))
+
+
+def _surroundings(words: list[str], start: int, end: int) -> tuple[str, str]:
+    """The text before and after `words[start:end]`, within their line."""
+    reach = CONTEXT_CHARACTERS + 1
+    lead = "".join(words[max(0, start - reach) : start]).rpartition("\n")[2]
+    trail = "".join(words[end : end + reach]).partition("\n")[0].removesuffix("\r")
+    if len(lead) > CONTEXT_CHARACTERS:
+        lead = "…" + lead[-CONTEXT_CHARACTERS:]
+    if len(trail) > CONTEXT_CHARACTERS:
+        trail = trail[:CONTEXT_CHARACTERS] + "…"
+    return lead, trail
