@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.txn import Compare, Delete, Put, Txn, unchanged
+from kvserver.kubernetes.objects import encode
 
 PREFIX = b"/keydeck-sample/"
 LEASE_SECONDS = (3600, 8 * 3600, 24 * 3600)
@@ -21,6 +22,31 @@ def _put(name: str, value: str | dict[str, object], lease: int = 0) -> Put:
 def _payments(environment: str, retries: int, timeout_ms: int) -> Put:
     settings = {"currency": "EUR", "retries": retries, "timeout_ms": timeout_ms}
     return _put(f"config/{environment}/payments.json", settings)
+
+
+def _one_line(name: str, value: dict[str, object]) -> Put:
+    """JSON as programs write it."""
+    return _put(name, json.dumps(value, separators=(",", ":")))
+
+
+def _database_settings(max_connections: int) -> Put:
+    postgresql = {"parameters": {"work_mem": "4MB", "max_connections": max_connections}}
+    return _one_line("postgres/config", {"ttl": 30, "loop_wait": 10, "postgresql": postgresql})
+
+
+def _heartbeats(beats: range) -> Iterator[Put]:
+    for beat in beats:
+        for number, role in enumerate(("primary", "replica"), start=1):
+            url = f"postgres://192.0.2.3{number}:5432/postgres"
+            state = {"conn_url": url, "role": role, "xlog_location": 67_108_864 + 1536 * beat}
+            yield _one_line(f"postgres/members/pg{number}", state)
+
+
+def _deployment(replicas: int) -> Put:
+    """A Kubernetes object as the apiserver stores it."""
+    content = {"metadata": {"name": "checkout"}, "spec": {"replicas": replicas}}
+    value = encode({"apiVersion": "apps/v1", "kind": "Deployment", **content})
+    return Put(PREFIX + b"deployments/checkout", value)
 
 
 def _initial_keys(leases: Sequence[int]) -> tuple[Put, ...]:
@@ -40,16 +66,24 @@ def _initial_keys(leases: Sequence[int]) -> tuple[Put, ...]:
         _put("services/checkout/checkout-1", {"host": "192.0.2.11", "port": 8080}, checkout),
         _put("services/search/search-1", {"host": "192.0.2.21", "port": 9200}, search),
         _put(f"locks/db-migration/{lock:x}", "checkout-1", lock),
+        _database_settings(100),
+        _deployment(3),
+        *_heartbeats(range(1)),
     )
 
 
-CHANGES = (
-    _payments("prod", 5, 2000),
-    _put("config/prod/flags/new-checkout", "true"),
-    Delete(PREFIX + b"config/prod/banner"),
-    _payments("prod", 5, 1500),
-)
-"""Later writes, which give the keys a history."""
+def later_changes() -> tuple[Put | Delete, ...]:
+    """The writes that give the keys a history."""
+    return (
+        _payments("prod", 5, 2000),
+        _put("config/prod/flags/new-checkout", "true"),
+        Delete(PREFIX + b"config/prod/banner"),
+        _payments("prod", 5, 1500),
+        _deployment(5),
+        *_heartbeats(range(1, 4)),
+        _database_settings(200),
+        *_heartbeats(range(4, 9)),
+    )
 
 
 def creation(leases: Sequence[int]) -> Txn:

@@ -63,7 +63,7 @@ def _load(request: WriteRequest) -> bool:
             return False
         _remember(request, leases)
         written_at: dict[bytes, int] = {}
-        for operation in sample.CHANGES:
+        for operation in sample.later_changes():
             base = written_at.get(operation.key, created.revision)
             result = writer.txn(sample.change(operation, base))
             if result.succeeded:
