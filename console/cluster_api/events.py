@@ -1,20 +1,24 @@
-"""Reads past events by replaying a watch, with limits on time, event count and bytes."""
+"""Reads past events, with limits on time, event count and bytes."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import replace
 
 from console.cluster_api import conversion
 from console.cluster_api.errors import cluster_errors
 from console.cluster_api.read_slots import read_slot
+from console.domain.history.versions import KeyVersions
 from console.domain.records import Event, History
+from kvserver.admin.history import KeyHistory
 from kvserver.admin.replay import Replay
 from kvserver.client import Client
 from kvserver.client.key_ranges import KeyRange
 
-HISTORY_SECONDS = 8.0
+HISTORY_SECONDS = 20.0
 EVENTS_MAX = 1000
+VERSIONS_MAX = 50
 BYTES_MAX = 32 * 1024 * 1024
 
 
@@ -29,7 +33,6 @@ class Scan:
         *,
         start: int,
         until: int,
-        known_last: int = 0,
         seconds: float | None = None,
     ) -> None:
         self._until = until
@@ -40,7 +43,6 @@ class Scan:
             start=start,
             until=until,
             seconds=HISTORY_SECONDS if seconds is None else seconds,
-            known_last=known_last,
             has_prev=True,
         )
 
@@ -85,21 +87,27 @@ class Scan:
         return self.covered(tuple(kept), left_out)
 
 
-def compact_revision(client: Client, keys: KeyRange, newest: int) -> int:
-    """Return the revision of the cluster's last compaction, or 0 if there was none.
-
-    etcd reports it only by cancelling a watch from revision 1, so `keys` must be readable."""
-    replay = Replay(
+def key_versions(
+    client: Client, key: bytes, *, until: int, compacted: int, replay_from: int
+) -> KeyVersions:
+    """Read a page of a key's changes. The arguments are those of `KeyHistory`."""
+    history = KeyHistory(
         client,
-        keys.start,
-        # Watching one key is enough, and avoids reading the whole range if nothing was compacted.
-        b"",
-        start=1,
-        until=newest,
+        key,
+        until=until,
+        compacted=compacted,
+        replay_from=replay_from,
         seconds=HISTORY_SECONDS,
-        stops_at_compaction=True,
     )
-    with cluster_errors():
-        for _ in replay.batches():
-            pass
-    return replay.compact_revision
+    read_slot.take()
+    events: list[Event] = []
+    size_bytes = 0
+    for event in map(conversion.event, history):
+        read_slot.count(event.size_bytes)
+        if events:
+            events[-1] = replace(events[-1], prev=event.now)
+        if len(events) == VERSIONS_MAX or size_bytes > BYTES_MAX:
+            return KeyVersions(events, next_revision=event.revision)
+        events.append(event)
+        size_bytes += event.size_bytes
+    return KeyVersions(events, unread=0 if history.is_complete else history.unread)

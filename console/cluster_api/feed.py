@@ -6,6 +6,7 @@ own thread, and a lock protects the buffer."""
 from __future__ import annotations
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -76,13 +77,15 @@ class CompactedGap:
 @dataclass(frozen=True, slots=True)
 class EventBatch:
     """The watch events that were buffered since the last `Feed.take`, oldest first. The counts
-    include dropped events. `reached` has the next revision to read for each watched range."""
+    include dropped events. `reached` has the next revision to read for each watched range.
+    `arrived_at` has the Unix time at which each revision of `events` arrived."""
 
     events: tuple[Event, ...]
     left_out: EventCounts
     gaps: tuple[CompactedGap, ...]
     total: EventCounts
     reached: tuple[tuple[KeyRange, int], ...]
+    arrived_at: dict[int, float]
 
     @property
     def has_rows(self) -> bool:
@@ -103,7 +106,7 @@ class Feed:
         true."""
         self.wants, self.is_new = wants, is_new
         self._lock = threading.Lock()
-        self._kept: deque[Any] = deque()
+        self._kept: deque[tuple[Any, float]] = deque()
         self._kept_bytes = 0
         self._left_out = EventCounts()
         self._total = EventCounts()
@@ -137,8 +140,10 @@ class Feed:
             gaps = tuple(self._gaps)
             self._gaps.clear()
             reached = tuple((part.keys, part.next_revision) for part in self.parts)
-        events = sorted(map(conversion.event, kept), key=lambda event: event.revision)
-        return EventBatch(tuple(events), left_out, gaps, total, reached)
+        events = [conversion.event(event) for event, _ in kept]
+        events.sort(key=lambda event: event.revision)
+        arrived_at = {event.kv.mod_revision: at for event, at in kept}
+        return EventBatch(tuple(events), left_out, gaps, total, reached, arrived_at)
 
     def note_events(self, part: Part, events: list[Any], next_revision: int) -> None:
         with self._lock:
@@ -162,10 +167,10 @@ class Feed:
         """Buffer an event as raw protobuf, because converting thousands per second is too slow."""
         self.arrived += 1
         self._total.add(event)
-        self._kept.append(event)
+        self._kept.append((event, time.time()))
         self._kept_bytes += _memory_bytes(event)
         while len(self._kept) > self.kept_max or self._kept_bytes > KEPT_BYTES_MAX:
-            oldest = self._kept.popleft()
+            oldest, _ = self._kept.popleft()
             self._kept_bytes -= _memory_bytes(oldest)
             self._left_out.add(oldest)
 

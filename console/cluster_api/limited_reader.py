@@ -102,9 +102,6 @@ class LimitedReader(Reader):
     def compacted(self, keys: KeyRange, newest: int) -> int:
         return super().compacted(self.parts(keys)[0], newest)
 
-    def history(self, keys: KeyRange, *, start: int, until: int, known_last: int = 0) -> History:
-        return self.scan(keys, start=start, until=until).newest()
-
     def scan(self, keys: KeyRange, *, start: int, until: int, seconds: float | None = None) -> Scan:
         scan = super().scan
         return _MergedScan(

@@ -20,20 +20,22 @@ from console.cluster_api.errors import (
     Unreachable,
     cluster_errors,
 )
-from console.cluster_api.events import Scan, compact_revision
+from console.cluster_api.events import Scan, key_versions
 from console.cluster_api.feed import Feed, feed_of
 from console.cluster_api.member_metrics import member_metrics
 from console.cluster_api.read_slots import SMALL_BYTES, read_slot
+from console.domain.history.versions import KeyVersions
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
 from kvserver.admin.diagnosis import Finding, Health, diagnose
+from kvserver.admin.history import compact_revision, recent_start
 from kvserver.admin.locks import HeldLock, find_locks
 from kvserver.admin.metrics import QUOTA, read_metrics
 from kvserver.admin.observation import Member
 from kvserver.admin.revision_check import check_revisions
 from kvserver.client import Client, ClientConfig, Endpoint
-from kvserver.client.key_ranges import KeyRange, after, one_key
+from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, one_key
 from kvserver.proto import rpc_pb2
 
 READ_SECONDS = 6.0
@@ -131,6 +133,20 @@ class Reader:
         )
         return [conversion.key(kv, has_value=False) for kv in answer.kvs]
 
+    def version_numbers(self, revision: int, keys_max: int) -> tuple[dict[bytes, int], int]:
+        """The version of each of about the first `keys_max` keys, and the number of all keys."""
+        versions: dict[bytes, int] = {}
+        start = FROM_NUL
+        while True:
+            answer = self._range(
+                start, FROM_NUL, limit=NAMES_PER_CALL, revision=revision, keys_only=True
+            )
+            total = len(versions) + answer.count
+            versions.update((kv.key, kv.version) for kv in answer.kvs)
+            if not answer.more or len(versions) >= keys_max:
+                return versions, total
+            start = after(answer.kvs[-1].key)
+
     def count(self, keys: KeyRange, revision: int = 0) -> int:
         return self._range(keys.start, keys.end, count_only=True, revision=revision).count
 
@@ -194,12 +210,23 @@ class Reader:
         answer = self._read(lambda client: client.range(key, count_only=True, serializable=True))
         return answer.header.cluster_id
 
-    def history(self, keys: KeyRange, *, start: int, until: int, known_last: int = 0) -> History:
+    def history(self, keys: KeyRange, *, start: int, until: int) -> History:
         """Return the past events of the range `keys` from revision `start` to `until`. If there are
-        too many, the oldest are left out. `known_last` is the revision of the range's last event,
-        if the caller knows it."""
-        scan = Scan(self._client, keys, start=start, until=until, known_last=known_last)
-        return scan.newest()
+        too many, the oldest are left out."""
+        return self.scan(keys, start=start, until=until).newest()
+
+    def versions(self, key: bytes, *, until: int, compacted: int, replay_from: int) -> KeyVersions:
+        """Read a page of a key's changes up to revision `until`. Deletions before `replay_from`
+        aren't found."""
+        return self._read(
+            lambda client: key_versions(
+                client, key, until=until, compacted=compacted, replay_from=replay_from
+            )
+        )
+
+    def recent_start(self, newest: int, compacted: int) -> int:
+        """The oldest revision that may be scanned or watched without the user's request."""
+        return self._read(lambda client: recent_start(client, newest, compacted))
 
     def scan(self, keys: KeyRange, *, start: int, until: int, seconds: float | None = None) -> Scan:
         """Return an iterable that streams the past events of `keys` from revision `start` to
@@ -223,7 +250,7 @@ class Reader:
         return newest, self.compacted(keys, newest)
 
     def compacted(self, keys: KeyRange, newest: int) -> int:
-        return compact_revision(self._client, keys, newest)
+        return self._read(lambda client: compact_revision(client, keys.start, newest, READ_SECONDS))
 
     def feed(
         self, starts: Iterable[tuple[KeyRange, int]], *, puts: bool, deletes: bool, **wanted: Any

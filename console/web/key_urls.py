@@ -18,6 +18,8 @@ from kvserver.client.key_ranges import prefix_range
 
 __all__ = ["BadAddress", "bytes_of", "key_of", "key_url", "number_of"]
 
+Pairs = list[tuple[str, str]]
+
 PARTS_MAX = 32
 """The maximum number of folders in a key's name that are links. Each link repeats the name."""
 
@@ -78,8 +80,13 @@ def _path(script_prefix: str, route: str, slug: str) -> str:
 
 
 def query_url(path: str, /, **params: object) -> str:
+    return pairs_url(path, [(name, str(value)) for name, value in params.items()])
+
+
+def pairs_url(path: str, pairs: Pairs) -> str:
+    """Like `query_url`, for parameters that may be repeated."""
     # Slashes are allowed in a query and common in keys, so they aren't escaped.
-    query = urlencode(params, safe="/:", quote_via=quote)
+    query = urlencode(pairs, safe="/:", quote_via=quote)
     return f"{path}?{query}" if query else path
 
 

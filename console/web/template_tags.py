@@ -24,7 +24,7 @@ from console.domain.byte_text import describe_range, show
 from console.domain.cluster.verdict import Verdict
 from console.domain.keys.search import Excerpt
 from console.domain.values import masking
-from console.domain.values.decoders import Decoded
+from console.domain.values.decoders import Decoded, visible
 from console.domain.values.diff import Row
 from console.domain.values.invisible import mark_invisible
 from console.domain.values.value_summary import Summary, summary_of
@@ -40,6 +40,7 @@ from console.web.icons import PATHS
 from kvserver import guides
 from kvserver.admin.diagnosis import Health
 from kvserver.admin.observation import Server
+from kvserver.admin.value_diff import Difference
 from kvserver.client.key_ranges import KeyRange
 
 register = template.Library()
@@ -112,6 +113,27 @@ def diff_line(row: Row) -> SafeString:
         html += f"{escape(row.text[at:start])}<mark>{escape(row.text[start:end])}</mark>"
         at = end
     return mark_safe(mark_invisible(html + escape(row.text[at:])))
+
+
+@register.filter
+def difference_html(difference: Difference, characters_max: int) -> SafeString:
+    """A changed field or changed words, such as `spec.replicas: 3 → 5`."""
+
+    def shown(text: str) -> SafeString:
+        if len(text) > characters_max:
+            text = text[:characters_max] + "…"
+        return value_html(visible(text.replace("\r", "␍").replace("\n", "↵")))
+
+    old, new = shown(difference.old), shown(difference.new)
+    if old and new:
+        change = format_html("<del>{}</del> → <ins>{}</ins>", old, new)
+    elif new:
+        change = format_html('<ins class="alone">{}</ins>', new)
+    else:
+        change = format_html('<del class="alone">{}</del>', old)
+    path = format_html("<b>{}:</b> ", visible(difference.path)) if difference.path else ""
+    lead, trail = visible(difference.lead), visible(difference.trail)
+    return format_html("{}{}{}{}", path, lead, change, trail)
 
 
 @register.filter

@@ -3,11 +3,11 @@
 A watch doesn't say when it has sent all past events. The replay counts as complete after one of
 these:
 
-- an event at the last requested revision, or at the revision known to be the range's last;
+- an event at the last requested revision;
 - a response to a progress request (spec/watch.md W11, W12).
 
 etcd before 3.4.25 and 3.5.8 answers progress requests too early. So, whatever the version, the
-replay first opens two helper watches ("sentinels") at the last requested revision, one after the
+replay first opens two helper watches ("sentinels") at the newest revision, one after the
 other. A member serves lagging watches in passes (spec/watch.md V5), so the second sentinel's event
 proves that a whole pass has run. Only then does a progress response count.
 
@@ -55,14 +55,12 @@ class Replay:
         start: int,
         until: int,
         seconds: float,
-        known_last: int = 0,
         has_prev: bool = False,
         stops_at_compaction: bool = False,
     ) -> None:
         self._client = client
         self._key, self._range_end = key, range_end
         self._seconds = seconds
-        self._last = known_last or until
         self.has_prev = has_prev
         self._until = until
         self._stops_at_compaction = stops_at_compaction
@@ -118,14 +116,14 @@ class Replay:
                 self.first_revision = response.compact_revision + 1
                 if self._stops_at_compaction:
                     return
-                if self.last_revision >= self._last:
+                if self.last_revision >= self._until:
                     self._complete()
                 else:
                     self._create(watchers)
             elif response.events and response.watch_id == watchers.main_id:
                 watchers.on_main_events(response)
                 yield self._take(response)
-                if self.last_revision >= self._last:
+                if self.last_revision >= self._until:
                     self._complete()
             elif watchers.is_caught_up(response):
                 self._complete()
@@ -162,7 +160,8 @@ class _Watchers:
 
     def __init__(self, stream: WatchStream, until: int) -> None:
         self._stream = stream
-        self._until = until
+        self._until = self._newest = until
+        self._needs_sentinel = False
         self._id = FIRST_CHOSEN_ID
         self.main_id = self._sentinel_id = 0
         self._pending_ids: list[int] = []
@@ -171,20 +170,23 @@ class _Watchers:
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
         """Open the watch that replays the history, or reopen it after a compaction. Unless it
-        covers all keys, also open a helper watch that detects when all past events have arrived."""
+        covers all keys, a helper watch follows, which detects when all past events have arrived."""
         if self.main_id:
             # etcd 3.7 answers no progress request on a stream that has a compacted watcher.
             self._stream.cancel(self.main_id)
         self.main_id = self._create(request)
         self._passes = self._revisions = 0
         # The whole keyspace has an event of every revision: it needs no sentinel.
-        if not (request.key == FROM_NUL and request.range_end == FROM_NUL):
-            self._next_sentinel()
+        self._needs_sentinel = not (request.key == FROM_NUL and request.range_end == FROM_NUL)
 
     def created(self, response: rpc_pb2.WatchResponse) -> None:
         """Match a watch's `created` response to the oldest pending request (spec/watch.md W4)."""
         watch_id = self._pending_ids.pop(0)
         if not response.canceled:
+            if watch_id == self.main_id and self._needs_sentinel:
+                # For an older sentinel, etcd would read all later revisions again.
+                self._newest = max(self._until, response.header.revision)
+                self._next_sentinel()
             return
         if watch_id == self.main_id:
             raise cancellation_error(response, self._stream.endpoint)
@@ -215,7 +217,9 @@ class _Watchers:
 
     def _next_sentinel(self) -> None:
         self._sentinel_id = self._create(
-            rpc_pb2.WatchCreateRequest(key=FROM_NUL, range_end=FROM_NUL, start_revision=self._until)
+            rpc_pb2.WatchCreateRequest(
+                key=FROM_NUL, range_end=FROM_NUL, start_revision=self._newest
+            )
         )
 
     def _create(self, request: rpc_pb2.WatchCreateRequest) -> int:

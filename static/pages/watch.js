@@ -42,6 +42,34 @@
     first.querySelector(".live-text").textContent = label;
   }
 
+  // A new row replaces the earlier one of its key, unless that is open. While the user points at the
+  // list, the row keeps its place, so that a click doesn't hit another key.
+  function foldRows() {
+    const keepsPlaces = rows().matches(":hover");
+    const newest = new Map();
+    for (const row of all("#watch-rows > [data-fold]")) {
+      const newer = newest.get(row.dataset.fold);
+      if (!newer) {
+        newest.set(row.dataset.fold, row);
+      } else if (!row.matches(":has([open]), :focus-within")) {
+        newer.dataset.times = Number(newer.dataset.times) + Number(row.dataset.times);
+        newer.querySelector(".times").textContent = `${newer.dataset.times} times`;
+        if (keepsPlaces) row.replaceWith(newer);
+        else row.remove();
+      }
+    }
+  }
+
+  // The list outlasts a change of the filters, so the rows of hidden keys are removed here.
+  document.addEventListener("htmx:afterSwap", () => {
+    const values = (name) => all(`#hide [name=${name}]`).map((input) => input.value);
+    const [keys, prefixes] = [values("hide"), values("hide_prefix")];
+    for (const row of all("#watch-rows > [data-key]")) {
+      const key = row.dataset.key;
+      if (keys.includes(key) || prefixes.some((prefix) => key.startsWith(prefix))) row.remove();
+    }
+  });
+
   document.addEventListener("htmx:wsOpen", (event) => {
     if (!isWatchEvent(event)) return;
     socket = event.detail.socketWrapper;
@@ -76,7 +104,10 @@
     if (!isWatchEvent(event)) return;
     isFull = false;
     lastPosition = counts().dataset.position;
-    while (rows().children.length > ROWS_MAX) rows().lastElementChild.remove();
+    foldRows();
+    // A full list keeps the note that says how many events didn't fit.
+    const kept = rows().children[ROWS_MAX]?.matches(".note") ? ROWS_MAX + 1 : ROWS_MAX;
+    while (rows().children.length > kept) rows().lastElementChild.remove();
     event.detail.socketWrapper.send('{"ack": 1}');
   });
 

@@ -3,14 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
-from console.domain.records import History, Key
+from console.domain.history.changes import describe
+from console.domain.records import Event, Key
+from console.domain.values.diff import Diff
 
 BAR_WIDTH = 1000
 COMPACTED_WIDTH = 120
 """The width of the section for compacted revisions in the history page's timeline bar."""
 TICKS_MAX = 400
+DIFF_BYTES_MAX = 32 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class KeyVersions:
+    """A page of a key's changes, newest first. `next_revision` begins the next page. On the last
+    page, `unread` is the newest revision that wasn't searched for a deletion. 0 means none."""
+
+    events: list[Event]
+    next_revision: int = 0
+    unread: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,24 +38,22 @@ class Version:
     kv: Key | None
     older: int
     """The revision of the previous version; 0 if it is unknown."""
+    diff: Diff | None
 
 
-def versions(history: History, baseline: Key | None, *, is_newest_known: bool) -> list[Version]:
-    """List a key's versions, newest first. `baseline` is the key at the compact revision, if it
-    existed then."""
+def versions(page: KeyVersions, current: Key | None, compacted: int) -> list[Version]:
+    """The rows for a page of changes, newest first."""
     rows: list[Version] = []
-    older = 0
-    if baseline is not None and not history.left_out:
-        rows.append(Version(baseline.mod_revision, "kept", "old", baseline, 0))
-        older = baseline.mod_revision
-    for event in history.events:
+    older = page.next_revision
+    for event in reversed(page.events):
         state = "deleted" if event.is_delete else "old"
-        rows.append(Version(event.revision, event.kind, state, event.now, older))
+        if current and current.mod_revision == event.revision:
+            state = "current"
+        kind = "kept" if event.revision <= compacted else event.kind
+        diff = describe(event, DIFF_BYTES_MAX) if event.prev and event.now else None
+        rows.append(Version(event.revision, kind, state, event.now, older, diff))
         older = event.revision
-    rows.reverse()
-    if rows and is_newest_known and rows[0].state == "old":
-        rows[0] = replace(rows[0], state="current")
-    return rows
+    return rows[::-1]
 
 
 @dataclass(frozen=True, slots=True)

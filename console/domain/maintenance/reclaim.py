@@ -1,23 +1,25 @@
-"""Estimates how much space a compaction frees, by summing over the events up to its revision.
+"""Estimates how much space a compaction frees, from samples of the keys.
 
-Each such event frees the version that it replaced, and a deletion also frees its own tombstone
-(spec/kv.md Z3). Some etcd releases keep a tombstone at exactly the compact revision; the estimate
-ignores that."""
+A compaction at the newest revision frees everything but the current values. An earlier one frees
+the versions that were replaced until then (spec/kv.md Z3), which the keys' version numbers count.
+The rest of the history, such as short-lived keys, is taken to be spread evenly over the revisions.
+"""
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from operator import itemgetter
+import math
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
-from console.domain.records import Event
+from console.domain.records import Key
 
 RECORD_OVERHEAD_BYTES = 60
 """The bytes that the database stores for each version besides its key and value: the revision (17),
 the KeyValue's numbers (up to 25) and a bbolt element header (16)."""
-
-DELETED_KEYS_MAX = 50_000
-PRECISION = 1.001
-"""The ratio between two remembered sums, so that a history of any length needs little memory."""
+PAGE_BYTES = 4096
+STEPS = 16
+"""The number of revisions among which one is proposed. Trying one takes a sample."""
 
 
 def record_bytes(key: bytes, value_bytes: int | None) -> int:
@@ -25,54 +27,59 @@ def record_bytes(key: bytes, value_bytes: int | None) -> int:
     return RECORD_OVERHEAD_BYTES + len(key) + (value_bytes or 0)
 
 
-class Reclaim:
-    """What a compaction at any revision would free. It is fed the events after `compacted`, oldest
-    first, up to `read_to`. Figures for later revisions are extrapolated."""
-
-    def __init__(self, compacted: int, newest: int) -> None:
-        self.compacted, self.newest = compacted, newest
-        self.first = self.read_to = max(compacted, 1)
-        self.lists_all_deleted = True
-        self._sums = [(self.first, 0)]
-        self._deleted: dict[bytes, int] = {}
-
-    def add(self, event: Event) -> None:
-        total = self._sums[-1][1]
-        if event.prev:
-            total += record_bytes(event.key, event.prev.size_bytes)
-        self._deleted.pop(event.key, None)
-        if event.is_delete:
-            total += record_bytes(event.key, 0)
-            if len(self._deleted) < DELETED_KEYS_MAX:
-                self._deleted[event.key] = event.revision
-            else:
-                self.lists_all_deleted = False
-        if len(self._sums) > 1 and self._sums[-1][1] <= self._sums[-2][1] * PRECISION:
-            self._sums[-1] = event.revision, total
+def mean_stored_bytes(keys: Iterable[Key]) -> float:
+    """The mean space for one version of these keys, with the unused rest of its pages."""
+    sizes = []
+    for key in keys:
+        size = record_bytes(key.key, key.size_bytes)
+        if size > PAGE_BYTES:
+            sizes.append(PAGE_BYTES * math.ceil(size / PAGE_BYTES))
         else:
-            self._sums.append((event.revision, total))
+            sizes.append(PAGE_BYTES // (PAGE_BYTES // size))
+    return sum(sizes) / len(sizes) if sizes else 0
+
+
+@dataclass(frozen=True, slots=True)
+class KeySample:
+    """The estimated size of the keys at one revision, and of their versions that were replaced
+    between the last compaction and that revision."""
+
+    current_bytes: int
+    replaced_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Reclaim:
+    """What a compaction would free. `sample_at` reads the keys at an earlier revision."""
+
+    compacted: int
+    newest: int
+    now: KeySample
+    sample_at: Callable[[int], KeySample]
 
     @property
-    def is_complete(self) -> bool:
-        return self.read_to >= self.newest
+    def first(self) -> int:
+        return max(self.compacted, 1)
 
-    @property
-    def read_percent(self) -> int:
-        return 100 * (self.read_to - self.first) // max(1, self.newest - self.first)
+    def freed_at(self, revision: int, in_use_bytes: int) -> int:
+        """The bytes that a compaction at `revision` frees in a database that uses so many."""
+        if revision <= self.first:
+            return 0
+        history_bytes = max(0, in_use_bytes - self.now.current_bytes)
+        if revision >= self.newest:
+            return history_bytes
+        then = self.sample_at(revision)
+        replaced_later = max(0, self.now.replaced_bytes - then.replaced_bytes)
+        unexplained = max(0, history_bytes - then.replaced_bytes - replaced_later)
+        share = (revision - self.first) / (self.newest - self.first)
+        # Keys that were deleted only after the revision stay.
+        deleted_later = max(0, then.current_bytes - self.now.current_bytes)
+        freed = then.replaced_bytes + max(0, int(unexplained * share) - deleted_later)
+        return min(history_bytes, freed)
 
-    def freed_at(self, revision: int) -> int:
-        """The bytes that a compaction at `revision` frees."""
-        if revision > self.read_to > self.first:
-            return self._sums[-1][1] * (revision - self.first) // (self.read_to - self.first)
-        return self._sums[max(0, bisect_right(self._sums, revision, key=itemgetter(0)) - 1)][1]
-
-    def revision_freeing(self, size_bytes: int) -> int:
-        """The oldest revision at which a compaction frees this much; else the newest one."""
-        return self.first + bisect_left(
-            range(self.first, self.newest), size_bytes, key=self.freed_at
-        )
-
-    def lost_at(self, revision: int) -> list[bytes]:
-        """The deleted keys that can't be restored after a compaction at `revision`, the most
-        recently deleted first."""
-        return [key for key, at in reversed(self._deleted.copy().items()) if at <= revision]
+    def revision_freeing(self, size_bytes: int, in_use_bytes: int) -> int:
+        """An early revision at which a compaction frees this much; else the newest one."""
+        span = self.newest - self.first
+        revisions = [self.first + span * step // STEPS for step in range(1, STEPS)]
+        index = bisect_left(revisions, size_bytes, key=lambda at: self.freed_at(at, in_use_bytes))
+        return revisions[index] if index < len(revisions) else self.newest

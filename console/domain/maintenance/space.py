@@ -31,7 +31,7 @@ class Space:
         return cls(Sizes.of(status), max(0, status.db_quota_bytes), None)
 
     def freed_at(self, revision: int) -> int:
-        return min(self.sizes.in_use_bytes, self.reclaim.freed_at(revision)) if self.reclaim else 0
+        return self.reclaim.freed_at(revision, self.sizes.in_use_bytes) if self.reclaim else 0
 
     def size_after(self, revision: int) -> int:
         """The size of the file after a compaction at `revision` (0: none) and a defragmentation."""
@@ -55,7 +55,7 @@ class Space:
     @property
     def segments(self) -> list[Segment]:
         parts = [("other", self.sizes.in_use_bytes)]
-        if self.reclaim and self.reclaim.is_complete:
+        if self.reclaim:
             parts = [("live", self.current_bytes), ("history", self.history_bytes)]
         parts.append(("free", self.sizes.free_bytes))
         return bar(parts, max(self.quota_bytes, self.sizes.size_bytes))
@@ -63,14 +63,7 @@ class Space:
     @property
     def needs_deletions(self) -> bool:
         """Whether the database would be full even without any history."""
-        is_known = self.reclaim is not None and self.reclaim.is_complete
-        return is_known and self.stays_full(self.current_bytes)
-
-    @property
-    def awaits_history(self) -> bool:
-        """Whether a compaction may be needed, but the history hasn't been measured to its end."""
-        is_measuring = self.reclaim is not None and not self.reclaim.is_complete
-        return is_measuring and 0 < QUOTA_SHARE_MAX * self.quota_bytes < self.sizes.in_use_bytes
+        return self.reclaim is not None and self.stays_full(self.current_bytes)
 
     def stays_full(self, size_bytes: int) -> bool:
         """Whether a file of this size would raise the NOSPACE alarm again."""
@@ -78,12 +71,12 @@ class Space:
 
     def proposed_revision(self) -> int:
         """The revision to compact at; 0 if defragmenting is enough, compacting doesn't help, or the
-        quota or a part of the history is unknown."""
+        quota or the history is unknown."""
         quota, used = self.quota_bytes, self.sizes.in_use_bytes
-        if self.reclaim is None or self.awaits_history or not 0 < QUOTA_SHARE_MAX * quota < used:
+        if self.reclaim is None or not 0 < QUOTA_SHARE_MAX * quota < used:
             return 0
         goal = SPACE_SHARE_MAX if used > SPACE_SHARE_MAX * quota else QUOTA_SHARE_MAX
         if self.current_bytes > goal * quota:
             return 0
         target = max(TARGET_SHARE * quota, (self.current_bytes + QUOTA_SHARE_MAX * quota) / 2)
-        return self.reclaim.revision_freeing(used - int(target))
+        return self.reclaim.revision_freeing(used - int(target), used)

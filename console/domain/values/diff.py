@@ -1,4 +1,4 @@
-"""Line differences of two texts, as rows for a template, and merges of two edits of a text."""
+"""Compares two values for display, and merges two edits of a text."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from console.domain.values.encodings import INFLATED_BYTES_MAX, from_gzip
 from console.domain.values.masking import SecretValue, masked_pair
 from kvserver.admin.line_diff import changes, hunks
 from kvserver.admin.value_check import is_json
+from kvserver.admin.value_diff import Difference, differences
 
 KINDS = {" ": "same", "+": "add", "-": "del"}
 LINES_MAX = 5_000
@@ -50,10 +51,15 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Diff:
+    """`rows` is the raw diff. `differences` has the changed fields or words, if both values are
+    text. `is_formatting` means that the texts differ, but none of their fields."""
+
     rows: tuple[Row, ...]
     added: int
     removed: int
     is_too_long: bool = False
+    differences: tuple[Difference, ...] = ()
+    is_formatting: bool = False
 
     @property
     def is_empty(self) -> bool:
@@ -61,7 +67,15 @@ class Diff:
 
 
 def compare(before: str, after: str) -> Diff:
-    """The differences between `before` and `after`, with three lines of context."""
+    """Compare two texts by lines and, unless one is empty, by fields or words."""
+    diff = _compare_lines(before, after)
+    if not before or not after or before == after:
+        return diff
+    found = tuple(differences(before, after))
+    return replace(diff, differences=found, is_formatting=not found)
+
+
+def _compare_lines(before: str, after: str) -> Diff:
     old, new = _lines(before), _lines(after)
     if old and new and before.endswith("\n") != after.endswith("\n"):
         (new if before.endswith("\n") else old)[-1] += NO_NEWLINE
@@ -118,12 +132,22 @@ def _common_length(old: list[str], new: list[str]) -> int:
 
 
 def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
-    """Compare two values line by line: as text if both are text or Kubernetes objects, otherwise as
+    """Compare two values: as text if both are text or Kubernetes objects, otherwise as
     hex dumps. None counts as empty. Secrets are masked, and gzip and MessagePack are decoded."""
-    sides = masked_pair(*_contents(before or b"", after or b""))
-    if all(is_text(value) or is_kubernetes(value) for value in sides):
-        return compare(*map(_readable, sides))
-    return compare(*(decode_hex(value).text + "\n" if value else "" for value in sides))
+    contents = _contents(before or b"", after or b"")
+    sides = masked_pair(*contents)
+    if not all(map(_is_readable, sides)):
+        return _compare_lines(*(decode_hex(value).text + "\n" if value else "" for value in sides))
+    diff = compare(*map(_readable, sides))
+    if diff.is_formatting and sides != contents:
+        # The masks may hide a change, such as two secrets that have changed places.
+        is_same = all(map(_is_readable, contents)) and not differences(*map(_readable, contents))
+        return replace(diff, is_formatting=is_same)
+    return diff
+
+
+def _is_readable(value: bytes) -> bool:
+    return is_text(value) or is_kubernetes(value)
 
 
 def _contents(before: bytes, after: bytes) -> tuple[bytes, bytes]:

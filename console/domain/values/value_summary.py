@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from os.path import commonprefix
 from typing import Any
 
 from console.domain.byte_text import show
@@ -15,9 +14,6 @@ from kvserver.kubernetes.objects import MAGIC, decode
 PREVIEW_BYTES = 160
 SCANNED_BYTES = 512
 """How much of a value is searched for secrets that begin in its preview."""
-COMPARED_BYTES = 4096
-CONTEXT_CHARACTERS = 16
-"""How much of a version is shown before its first difference."""
 JSON_START = re.compile(rb'\s*(?:\{\s*["}]|\[\s*(?:["{\[\]]|-?\d[\d.]*\s*[,\]]))')
 BINARY = re.compile(rb"[\x00-\x08\x0e-\x1f\xf8-\xff]")
 EXTENSIONS = {b"yaml": "YAML", b"yml": "YAML", b"toml": "TOML", b"xml": "XML"}
@@ -54,24 +50,6 @@ def summary_of(value: bytes, key: bytes = b"") -> Summary:
     start = masked_start(value, SCANNED_BYTES)
     is_padded = len(start) <= PREVIEW_BYTES and start.rstrip(b"\r\n").endswith((b" ", b"\t"))
     return Summary(_one_line(start), _label(key, start), is_padded)
-
-
-def version_summaries(values: list[bytes]) -> list[Summary]:
-    """Summarize the versions of a key, newest first. A text starts shortly before the place where
-    it differs from the previous version; the oldest is compared with the next one."""
-    summaries = [summary_of(value) for value in values]
-    texts = [
-        " ".join(masked_start(value, COMPARED_BYTES).decode(errors="replace").split())
-        if summary.label in {"JSON", "Text"}
-        else ""
-        for value, summary in zip(values, summaries, strict=True)
-    ]
-    for number, text in enumerate(texts):
-        other = texts[number + 1 if number + 1 < len(texts) else number - 1]
-        start = len(commonprefix([text, other])) - CONTEXT_CHARACTERS  # noqa: RUF071
-        if text != other and start > 0:
-            summaries[number] = Summary("…" + _one_line(text[start:].encode()))
-    return summaries
 
 
 def _label(key: bytes, start: bytes) -> str:

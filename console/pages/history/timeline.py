@@ -1,8 +1,8 @@
-"""The timeline of a range: one row for each request, with filters for author and time."""
+"""The timeline of a range: its newest changes, with filters for author, time and keys."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -13,21 +13,22 @@ from console.cluster_api import Compacted, Reader
 from console.cluster_api.timeline import windows
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
-from console.domain.history.timeline import TimelineEntry
+from console.domain.history.timeline import Timeline, TimelineEntry
 from console.domain.history.versions import window
-from console.domain.values import diff
+from console.domain.values.diff import Diff
 from console.models import Cluster
 from console.monitoring.authors import Change, changes_of
 from console.monitoring.time_lookup import revision_bounds
+from console.pages.history.older import address_of, is_asked, older_search
 from console.web.access import ConsoleRequest
-from console.web.key_urls import BadAddress, number_of, page_url, query_url
+from console.web.change_filter import ChangeFilter
+from console.web.key_urls import BadAddress, number_of, page_url, pairs_url, query_url
 from console.web.revision_field import time_of
 from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
-LINES_SHOWN = 4
-DIFF_BYTES_MAX = 4 * 1024
-FILTERS = ("prefix", "author", "since", "until")
+DIFF_BYTES_MAX = 64 * 1024
+FILTERS = ("author", "since", "until", "hide", "hide_prefix")
 PERIODS = (
     ("", "All"),
     ("1 hour ago", "1 hour"),
@@ -43,24 +44,19 @@ class Row:
     entry: TimelineEntry
     change: Change
     restore_url: str
-    lines: Sequence[diff.Row] = ()
+    diff: Diff | None = None
 
 
-def _changed_lines(reader: Reader, entry: TimelineEntry) -> list[diff.Row]:
-    """The first changed lines, if one value was written."""
+def _diff_of(reader: Reader, entry: TimelineEntry) -> Diff | None:
+    """What changed, if one value was replaced."""
     event = entry.sample[0]
-    if entry.count > 1 or event.is_delete or event.size_bytes > DIFF_BYTES_MAX:
-        return []
-    if event.kind == "put":
-        try:
-            event = replace(event, prev=reader.key(event.key, event.revision - 1)[0])
-        except Compacted:
-            return []
-    found = describe(event, DIFF_BYTES_MAX)
-    changed = [row for row in found.rows if row.kind in {"add", "del"}] if found else []
-    if len(changed) > LINES_SHOWN:
-        return [*changed[:LINES_SHOWN], diff.Row("gap", f"{len(changed) - LINES_SHOWN} more")]
-    return changed
+    if not entry.is_one_key or event.kind != "put" or event.size_bytes > DIFF_BYTES_MAX:
+        return None
+    try:
+        previous, _ = reader.key(event.key, event.revision - 1)
+    except Compacted:
+        return None
+    return describe(replace(event, prev=previous), DIFF_BYTES_MAX)
 
 
 def rows_of(cluster: Cluster, entries: Iterable[TimelineEntry], **options: object) -> list[Row]:
@@ -86,47 +82,84 @@ def rows_of(cluster: Cluster, entries: Iterable[TimelineEntry], **options: objec
 
 def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
     """Return the template context with the rows up to revision `position` (0: the newest)."""
-    filters = {name: request.GET[name] for name in FILTERS if request.GET.get(name)}
-    newest, compacted = request.reader.retained(keys)
-    since, until = (_bounds(request, name, newest) for name in ("since", "until"))
-    first = max(since.first if since else 0, compacted + 1, 2)
-    last = min(until.last if until else newest, position or newest, newest)
-    author = filters.get("author", "").strip().casefold()
-    rows: list[Row] = []
+    change_filter = ChangeFilter.of(request.GET)
+    search = Search(request, keys, position)
+    author = request.GET.get("author", "").strip().casefold()
+    found = Timeline(ROWS_MAX, folds=change_filter.folds)
     authors: set[str] = set()
-    searched_from = last + 1
-    for part in windows(request.reader, keys, first=first, last=last):
-        found = rows_of(request.cluster, part.entries if author else part.entries[: ROWS_MAX + 1])
-        authors.update(row.change.author for row in found)
-        rows += [row for row in found if not author or row.change.author.casefold() == author]
-        searched_from = part.start
-        if len(rows) >= ROWS_MAX:
-            del rows[ROWS_MAX:]
-            searched_from = rows[-1].entry.revision
+    for entries in search.batches(change_filter.shows):
+        if author:
+            changes = changes_of(request.cluster, (entry.sample[0] for entry in entries))
+            authors.update(change.author for change in changes.values())
+            entries = [one for one in entries if changes[one.revision].author.casefold() == author]
+        if left_over := found.extend(entries):
+            search.unread = left_over
             break
-    has_more = searched_from > first
+    rows = rows_of(request.cluster, found.entries)
+    authors.update(row.change.author for row in rows)
+    any_time = address_of(request, "since", "until", "at", "older")
     return {
-        "rows": [replace(row, lines=_changed_lines(request.reader, row.entry)) for row in rows],
+        **search.context(has_found=bool(rows)),
+        **change_filter.context(request.path, address_of(request)),
+        "rows": [replace(row, diff=_diff_of(request.reader, row.entry)) for row in rows],
         "authors": sorted(authors - {""}),
         "has_unknown_authors": "" in authors,
-        "is_approximate": any(bounds and not bounds.is_exact for bounds in (since, until)),
-        "is_filtered": bool(filters.keys() - {"prefix"}),
-        "is_cut_short": has_more and len(rows) < ROWS_MAX,
-        "is_compacted": compacted and first == compacted + 1,
-        "searched_from": searched_from,
-        "window": window(compacted, newest),
+        "is_filtered": any(request.GET.get(name) for name in FILTERS),
         "periods": [
-            (label, query_url(request.path, **_with_period(filters, text)), text)
+            (label, pairs_url(request.path, [*any_time, ("since", text)]), text)
             for text, label in PERIODS
         ],
-        "earlier_url": query_url(request.path, **filters, at=searched_from - 1) if has_more else "",
-        "newest_url": query_url(request.path, **filters) if position else "",
-        "command": etcdctl_for(request.cluster).watch(keys, min(searched_from, newest)),
     }
 
 
-def _with_period(filters: dict[str, str], since: str) -> dict[str, str]:
-    return {name: text for name, text in (filters | {"since": since, "until": ""}).items() if text}
+class Search:
+    """One request's pass through the history of a range, backwards from revision `position` (0: the
+    newest), within the period of the address. Raises `BadFilter` and `ClusterError`."""
+
+    def __init__(self, request: ConsoleRequest, keys: KeyRange, position: int) -> None:
+        self._request, self._keys, self._position = request, keys, position
+        newest, compacted = request.reader.retained(keys)
+        since, until = (_bounds(request, name, newest) for name in ("since", "until"))
+        self.newest, self._compacted = newest, compacted
+        self._is_approximate = any(bounds and not bounds.is_exact for bounds in (since, until))
+        self._first = max(since.first if since else 0, compacted + 1, 2)
+        self._recent = request.reader.recent_start(newest, compacted)
+        self._last = min(until.last if until else newest, position or newest, newest)
+        self._size = number_of(request.GET.get("older", ""))
+        self.unread = self._last
+        """The revision at which the next page begins."""
+
+    def batches(self, shows: Callable[[bytes], bool] = bool) -> Iterator[list[TimelineEntry]]:
+        """Yield the entries for the keys that `shows` accepts, newest first."""
+        first = self._first if is_asked(self._request) else max(self._first, self._recent)
+        reader = self._request.reader
+        for part in windows(
+            reader, self._keys, first=first, last=self._last, size=self._size, shows=shows
+        ):
+            self.unread, self._size = part.start - 1, part.next_size
+            yield part.entries
+
+    def context(self, *, has_found: bool) -> dict[str, Any]:
+        """The template context that says what was searched, and how to continue."""
+        request, newest, compacted = self._request, self.newest, self._compacted
+        address = address_of(request, "at", "older")
+        has_more = self.unread >= self._first
+        context: dict[str, Any] = {
+            "is_approximate": self._is_approximate,
+            "has_more": has_more,
+            "is_compacted": compacted and self._first == compacted + 1,
+            "searched": (self.unread + 1, self._last) if self.unread < self._last else None,
+            "window": window(compacted, newest),
+            "newest_url": pairs_url(request.path, address) if self._position else "",
+            "command": etcdctl_for(request.cluster).watch(self._keys, min(self.unread + 1, newest)),
+        }
+        if has_more and self.unread >= self._recent:
+            context["earlier_url"] = pairs_url(request.path, [*address, ("at", str(self.unread))])
+        elif has_more:
+            context["older"] = older_search(
+                request, self.unread, newest, compacted, has_found=has_found, size=self._size
+            )
+        return context
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,14 +13,16 @@ from console.domain.history.versions import Version, versions, window
 from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
-from console.domain.values.value_summary import version_summaries
 from console.monitoring.authors import changes_of
+from console.pages.history.older import is_asked, older_search, replay_from
 from console.pages.keys.context import key_tab_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt
-from console.web.key_urls import key_of, key_url, number_of, page_url
-from console.web.template_tags import summary_html
+from console.web.key_urls import key_of, key_url, number_of
 from kvserver.client.key_ranges import one_key
+
+SEARCH_REVISIONS_MIN = 50_000
+"""The first step of a search for a deletion. Each further step doubles the searched revisions."""
 
 
 @allow(Role.VIEWER)
@@ -38,26 +40,31 @@ def key_history(request: ConsoleRequest) -> HttpResponse:
 
 
 def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
-    """Return the template context with the key's versions since the last compaction."""
+    """Return the template context with a page of the key's versions."""
     current, newest = request.reader.key(name)
-    last = current.mod_revision if current else 0
-    history = request.reader.history(one_key(name), start=1, until=newest, known_last=last)
-    baseline = None
-    if history.compacted:
-        baseline, _ = request.reader.key(name, history.compacted)
-    rows = versions(history, baseline, is_newest_known=history.is_complete)
-    values = [row.kv.value or b"" if row.kv else b"" for row in rows]
-    return {
+    compacted = request.reader.compacted(one_key(name), newest)
+    position = number_of(request.GET.get("at", ""))
+    until = min(position or newest, newest)
+    start = replay_from(request, newest, compacted)
+    if is_asked(request):
+        start = until - max(SEARCH_REVISIONS_MIN, newest - until)
+    page = request.reader.versions(name, until=until, compacted=compacted, replay_from=start)
+    context: dict[str, Any] = {
         "found": current,
         "newest": newest,
-        "history": history,
-        "rows": rows,
-        "rows_with_text": zip(rows, map(summary_html, version_summaries(values)), strict=True),
-        "changes": changes_of(request.cluster, [*history.events, *filter(None, [baseline])]),
-        "changes_url": page_url(request.cluster, "history", prefix=show(name)),
-        "window": window(history.compacted, newest, ()),
-        "command": etcdctl_for(request.cluster).watch(one_key(name), history.first),
+        "position": position,
+        "rows": versions(page, current, compacted),
+        "next_revision": page.next_revision,
+        "changes": changes_of(request.cluster, page.events),
+        "window": window(compacted, newest, ()),
+        "command": etcdctl_for(request.cluster).watch(one_key(name), newest + 1),
     }
+    if page.unread:
+        has_found = bool(page.events)
+        context["older"] = older_search(
+            request, page.unread, newest, compacted, has_found=has_found
+        )
+    return context
 
 
 def _neighbour_urls(
@@ -71,7 +78,8 @@ def _neighbour_urls(
     def change_url(row: Version | None) -> str | None:
         if row is None or not row.older:
             return None
-        url = key_url(request.cluster, name, "key_history", a=row.older, b=row.revision)
+        position = {"at": request.GET["at"]} if "at" in request.GET else {}
+        url = key_url(request.cluster, name, "key_history", a=row.older, b=row.revision, **position)
         return f"{url}#compare"
 
     return {

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain
 from typing import Any
 
 from django.http import HttpResponse
@@ -12,7 +13,6 @@ from django.shortcuts import render
 
 from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied
-from console.cluster_api.timeline import windows
 from console.domain.byte_text import show
 from console.domain.history.changes import describe
 from console.domain.history.timeline import TimelineEntry, entries_of
@@ -23,14 +23,16 @@ from console.domain.roles import Role
 from console.domain.values.diff import Diff
 from console.monitoring.authors import changes_of
 from console.monitoring.sampler import sampler
-from console.pages.history.timeline import BadFilter, rows_of, timeline
+from console.pages.history.older import older_search, replay_from
+from console.pages.history.timeline import BadFilter, Search, rows_of, timeline
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, cluster_error, plain
-from console.web.key_urls import BadAddress, bytes_of, number_of, query_url
+from console.web.key_urls import BadAddress, bytes_of, number_of
 from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange, prefix_range
 
 DELETED_KEYS_MAX = 500
+KEYS_PER_READ = 50
 DIFFS_MAX = 50
 DELETIONS_SHOWN = 5
 DIFF_BYTES_MAX = 64 * 1024
@@ -75,10 +77,9 @@ def _last_deletions(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:
     if the history can't be read."""
     entries: list[TimelineEntry] = []
     with suppress(ClusterError):
-        newest, compacted = request.reader.retained(keys)
-        for part in windows(request.reader, keys, first=compacted + 1, last=newest):
-            entries = [entry for entry in part.entries if entry.verb == "deleted"]
-            if part.entries:
+        for batch in Search(request, keys, 0).batches():
+            entries = [entry for entry in batch if entry.verb == "deleted"]
+            if batch:
                 break
     deletions = rows_of(request.cluster, entries[:DELETIONS_SHOWN], only_deleted="on")
     return render(request, "history/_deletions.html", {"deletions": deletions})
@@ -105,38 +106,31 @@ class DeletedKey:
 
 
 def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
-    """Return the template context that lists the keys deleted since the last compaction.
-
-    If an earlier request ran out of time, `position` is the revision at which to continue."""
-    newest = request.reader.newest_revision(keys)
-    scan = request.reader.scan(keys, start=max(1, position), until=newest).without_prev()
-    deleted: dict[bytes, DeletedKey] = {}
-    for event in scan:
-        deleted.pop(event.key, None)
-        if event.is_delete:
-            deleted[event.key] = DeletedKey(event)
-    covered = scan.covered()
-    compacted = covered.compacted or request.reader.compacted(keys, newest)
-    gone = list(deleted.values())[::-1]
-    shown = gone[:DELETED_KEYS_MAX]
-    groups = (entry for entry in entries_of(row.event for row in gone) if entry.count > 1)
-    has_more = not covered.is_complete and covered.read_to >= covered.first
-    return {
-        "history": covered,
-        "gone": shown,
-        "deletions": rows_of(request.cluster, islice(groups, DELETIONS_SHOWN), only_deleted="on"),
-        "changes": changes_of(request.cluster, (row.event for row in shown)),
-        "dropped": len(gone) - len(shown),
-        "window": window(compacted, newest, (row.deleted_at for row in shown)),
-        "changes_url": query_url(request.path, prefix=request.GET.get("prefix", "")),
-        "continue_url": _page_url(request, at=covered.read_to + 1) if has_more else None,
-        "command": etcdctl_for(request.cluster).watch(keys, covered.first),
+    """Return the template context that lists the keys deleted up to revision `position`."""
+    search = Search(request, keys, position)
+    deleted: dict[bytes, Event] = {}
+    entries: list[TimelineEntry] = []
+    for entry in chain.from_iterable(search.batches()):
+        if len(deleted) >= DELETED_KEYS_MAX:
+            search.unread = entry.revision
+            break
+        if entry.deletions:
+            entries.append(entry)
+        for event in entry.deletions:
+            deleted.setdefault(event.key, event)
+    names = list(deleted)
+    for start in range(0, len(names), KEYS_PER_READ):
+        current = request.reader.keys_at(names[start : start + KEYS_PER_READ], search.newest)
+        for recreated in filter(None, current):
+            del deleted[recreated.key]
+    counts = Counter(event.revision for event in deleted.values())
+    groups = [entry for entry in entries if counts[entry.revision] > 1]
+    return search.context(has_found=bool(deleted)) | {
+        "gone": [DeletedKey(event) for event in deleted.values()],
+        "deletions": rows_of(request.cluster, groups[:DELETIONS_SHOWN], only_deleted="on"),
+        "changes": changes_of(request.cluster, deleted.values()),
+        "dropped": sum(entry.kinds["delete"] - len(entry.deletions) for entry in entries),
     }
-
-
-def _page_url(request: ConsoleRequest, **more: object) -> str:
-    params = {name: request.GET[name] for name in ("prefix", "show") if request.GET.get(name)}
-    return query_url(request.path, **params, **more)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,11 +153,11 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
     with attempt(f"Reading revision {revision}", **page):
         newest, compacted = request.reader.retained(EVERYTHING)
         is_retained = compacted < revision <= newest
-        found = (
-            request.reader.history(EVERYTHING, start=revision, until=revision)
-            if is_retained
-            else None
-        )
+        found = None
+        if is_retained and revision >= replay_from(request, newest, compacted):
+            found = request.reader.history(EVERYTHING, start=revision, until=revision)
+        elif is_retained:
+            page["older"] = older_search(request, revision, newest, compacted, has_found=False)
         entries = list(entries_of(found.events)) if found else []
         if found and found.left_out:
             entries = list(entries_of(request.reader.events_at(EVERYTHING, revision)))

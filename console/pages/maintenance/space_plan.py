@@ -13,7 +13,7 @@ from console.domain.maintenance.plan import Sizes, in_order, problems, stops_wri
 from console.domain.maintenance.reclaim import Reclaim
 from console.domain.maintenance.space import Space
 from console.jobs.maintenance.free_space import nospace_alarms
-from console.monitoring.history_size import measure_history
+from console.monitoring.history_size import estimate_history
 from console.monitoring.sampler import Poll, sampler
 from console.web.access import ConsoleRequest
 from console.web.forms import Form, RevisionField
@@ -23,7 +23,7 @@ from kvserver.admin.observation import Member
 
 @dataclass(frozen=True)
 class Usage:
-    """A cluster's databases. If its history can't be measured, `unknown_because` is the reason.
+    """A cluster's databases. If its history can't be estimated, `unknown_because` is the reason.
     `quotas` has the bytes for each member that responds, by its ID."""
 
     poll: Poll
@@ -32,18 +32,15 @@ class Usage:
     unknown_because: str = ""
 
     @classmethod
-    def read(cls, request: ConsoleRequest, age_seconds_max: float = 0.0) -> Usage:
+    def read(cls, request: ConsoleRequest) -> Usage:
         poll = sampler.poll(request.cluster)
         members = [row.member for row in poll.health.rows if row.member.status]
         quotas = {member.id: request.reader.quota_bytes(member) for member in members}
         if not poll.health.has_quorum:
             return cls(poll, quotas, None, "no quorum responds to the console")
+        used = [member.status.db_in_use_bytes for member in members if member.status]
         try:
-            known = measure_history(request.reader, poll.health.term, age_seconds_max)
-            used = [member.status.db_in_use_bytes for member in members if member.status]
-            if age_seconds_max and known.freed_at(known.newest) >= min(used, default=0):
-                known = measure_history(request.reader, poll.health.term)  # it was compacted since
-            return cls(poll, quotas, known)
+            return cls(poll, quotas, estimate_history(request.reader, max(used, default=0)))
         except Denied:
             return cls(poll, quotas, None, "this etcd user may not read all keys")
         except ClusterError as error:
@@ -158,15 +155,6 @@ class SpacePlan:
     @property
     def stays_full(self) -> bool:
         return bool(self.usage.fullest and self.usage.fullest.stays_full(self.after_bytes))
-
-    @cached_property
-    def lost_keys(self) -> list[bytes]:
-        return self.usage.reclaim.lost_at(self.revision) if self.usage.reclaim else []
-
-    @property
-    def knows_all_lost_keys(self) -> bool:
-        known = self.usage.reclaim
-        return bool(known and known.lists_all_deleted and self.revision <= known.read_to)
 
     @property
     def learners(self) -> list[str]:

@@ -24,7 +24,6 @@ from console.web.visibility import visible_jobs
 from kvserver.admin.diagnosis import Alarm
 
 JOBS_SHOWN = 8
-HISTORY_AGE_SECONDS_MAX = 30.0
 
 
 @allow(Role.OPERATOR)
@@ -39,9 +38,6 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
     context |= {
         "form": form,
         "plan": plan,
-        "awaits_history": "revision" not in request.GET
-        and usage.fullest
-        and usage.fullest.awaits_history,
         "suggestions": _suggestions(request, usage, needed),
         "confirm_url": page_url(request.cluster, "free_space", **dict(form.confirmed_values())),
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table"),
@@ -63,7 +59,7 @@ def _suggestions(request: ConsoleRequest, usage: Usage, needed: int) -> list[tup
 @allow(Role.OPERATOR)
 def live(request: ConsoleRequest) -> HttpResponse:
     """Render the parts of the maintenance page that the browser refreshes by polling."""
-    usage = Usage.read(request, HISTORY_AGE_SECONDS_MAX)
+    usage = Usage.read(request)
     if "was_full" in request.GET and usage.reclaim and not usage.is_full:
         # The page still proposes a compaction that is no longer needed.
         return HttpResponseClientRedirect(page_url(request.cluster, "maintenance"))

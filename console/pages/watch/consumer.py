@@ -10,17 +10,19 @@ import asyncio
 import json
 import time
 from collections import Counter
+from contextlib import suppress
 from typing import ClassVar
 
 from channels.db import database_sync_to_async
 from django.http import HttpRequest, QueryDict
 
 from console.audit_log import reveal
-from console.cluster_api import Reader
+from console.cluster_api import ClusterError, Denied, Reader
 from console.cluster_api.feed import EventBatch, Feed
 from console.domain.history.cursors import Cursor, Position, starts, unpack, was_seen
 from console.domain.values import masking
 from console.pages.watch.context import (
+    ROWS_MAX,
     Counts,
     chips_html,
     counts_html,
@@ -28,15 +30,15 @@ from console.pages.watch.context import (
     position_after,
     reveal_html,
     rows_html,
+    skipped_html,
 )
 from console.pages.watch.scope import Scope, scope_of
 from console.web.live import CLOSE_SIGN_IN, LiveConsumer, account_of
 
 TICK_SECONDS = 0.1
 HELLO_SECONDS = 10.0
-SHOWN_PER_FRAME = 10
-KEPT_WHILE_PAUSED = 300
-"""Number of events buffered during a pause. Equals ROWS_MAX in static/pages/watch.js."""
+SECONDS_PER_EVENT = 0.003
+"""The pause after a frame grows with its events, so that a flood can't occupy the console."""
 MESSAGE_BYTES_MAX = 128 * 1024
 RANGES_OPEN_MAX = 200
 """Maximum number of watched ranges in this process. Each uses a thread and a gRPC stream."""
@@ -45,6 +47,7 @@ RANGES_OPEN_MAX_ACCOUNT = 40
 """Maximum number of watched ranges per account, so that one account can't use them all."""
 
 CLOSE_BAD_ADDRESS = 4400
+CLOSE_UNAVAILABLE = 4503
 CLOSE_HELLO_TIMEOUT = 4508
 CLOSE_CONNECTION_CHANGED = 4512
 CLOSE_TOO_MANY = 4513
@@ -61,6 +64,7 @@ class WatchConsumer(LiveConsumer):
         )
         self._may_send = asyncio.Event()
         self._is_paused = False
+        self._live_from = 0
         await super().connect()
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
@@ -112,7 +116,11 @@ class WatchConsumer(LiveConsumer):
             except TimeoutError:
                 await self.close(CLOSE_HELLO_TIMEOUT)
                 return
-            feed = await self._open(scope, page, received)
+            try:
+                feed = await self._open(scope, page, received)
+            except ClusterError:
+                await self.close(CLOSE_UNAVAILABLE)
+                return
             # No events have been sent yet, so a reconnect must start where this socket started.
             cursors = tuple(Cursor(part.keys, part.next_revision) for part in feed.parts)
             position = (
@@ -132,25 +140,40 @@ class WatchConsumer(LiveConsumer):
             cursor.keys: cursor.revision
             for cursor in starts(scope.ranges, received.cursors, page.cursors)
         }
+        # A range without a cursor was denied for the page, and will be denied again.
+        wanted = {keys: start_revisions.get(keys, page.last + 1) for keys in scope.ranges}
+        read = database_sync_to_async(self._recent_revisions, thread_sensitive=False)
+        recent, newest = await read(scope)
+        self._live_from = newest + 1
+        if (oldest := min(wanted.values())) < recent:  # for example, after a laptop has slept
+            await self.send(skipped_html(self.cluster, oldest, recent - 1))
         feed: Feed = await database_sync_to_async(Reader(self.cluster).feed)(
-            # A range without a cursor was denied for the page, and will be denied again.
-            [(keys, start_revisions.get(keys, page.last + 1)) for keys in scope.ranges],
+            [(keys, max(start, recent)) for keys, start in wanted.items()],
             puts=scope.has_puts,
             deletes=scope.has_deletes,
             # A watch that is still at its start may wait for a future revision.
             reached=max(one.last * (one.last >= one.since) for one in (page, received)),
             wants=scope.wants_key,
             is_new=lambda key, revision: not was_seen(key, revision, received.cursors),
-            kept_max=SHOWN_PER_FRAME,
+            kept_max=ROWS_MAX,
         )
         return feed
+
+    def _recent_revisions(self, scope: Scope) -> tuple[int, int]:
+        """The oldest revision that may be watched, and the newest. Raises `ClusterError`."""
+        reader = Reader(self.cluster)
+        for keys in scope.ranges:
+            with suppress(Denied):  # the feed reports it
+                newest, compacted = reader.retained(keys)
+                return reader.recent_start(newest, compacted), newest
+        return 0, 0
 
     def _rows_html(self, request: HttpRequest, scope: Scope, batch: EventBatch) -> str:
         """Render new rows. If they mask a secret, add the bar that reveals it."""
         with masking.request_scope():
             if request.GET.get("reveal"):
                 reveal(request, request.GET.get("key") or request.GET.get("prefix") or "watch")
-            html = rows_html(self.cluster, batch)
+            html = rows_html(self.cluster, scope, batch, self._live_from)
             return html + reveal_html(self.cluster, scope) if masking.current().has_masked else html
 
     async def _show(
@@ -165,9 +188,10 @@ class WatchConsumer(LiveConsumer):
                 await self.close(CLOSE_CONNECTION_CHANGED)
                 return
             fragments = []
-            feed.kept_max = KEPT_WHILE_PAUSED if self._is_paused else SHOWN_PER_FRAME
+            pause_seconds = TICK_SECONDS
             if not self._is_paused:
                 batch = feed.take()
+                pause_seconds += SECONDS_PER_EVENT * len(batch.events)
                 position = position_after(position, batch)
                 if batch.has_rows:
                     # Rendering runs in a thread, so that other sockets aren't delayed.
@@ -176,7 +200,7 @@ class WatchConsumer(LiveConsumer):
             counts = Counts(
                 rate.update(feed.arrived),
                 feed.waiting if self._is_paused else 0,
-                KEPT_WHILE_PAUSED,
+                ROWS_MAX,
                 feed.filtered_out,
                 self._is_paused,
             )
@@ -188,7 +212,7 @@ class WatchConsumer(LiveConsumer):
                 self._may_send.clear()
                 await self.send("\n".join(fragments))
                 await self._may_send.wait()
-            await asyncio.sleep(TICK_SECONDS)
+            await asyncio.sleep(pause_seconds)
 
 
 class _Rate:

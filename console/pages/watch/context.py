@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from itertools import islice
 from typing import Any
-from urllib.parse import quote, urlencode
 
 from django.template.loader import render_to_string
 from django.urls import reverse
@@ -16,14 +17,17 @@ from console.domain.history.changes import describe
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event
+from console.domain.transfer.prefixes import common_folder
 from console.domain.values.diff import Diff
-from console.domain.values.diff import Row as DiffRow
 from console.models import Cluster
 from console.monitoring.authors import changes_of
-from console.pages.watch.scope import Pairs, Scope, label
+from console.pages.watch.scope import Scope, label
+from console.web.key_urls import pairs_url
 
-DIFF_BYTES_MAX = 8 * 1024
-DIFF_BYTES_PER_FRAME = 32 * 1024
+ROWS_MAX = 300
+"""The length of the list. Equals ROWS_MAX in static/pages/watch.js."""
+DIFF_BYTES_MAX = 32 * 1024
+DIFF_BYTES_PER_FRAME = 256 * 1024
 """The total size of the values that are shown as diffs in one WebSocket message."""
 
 KEY_BYTES_MAX = 2 * 1024
@@ -35,6 +39,7 @@ WORST_FIRST = ("stopped", "resuming", "connecting", "live")
 class Row:
     event: Event
     diff: Diff | None
+    times: int
 
     @property
     def is_long(self) -> bool:
@@ -42,12 +47,8 @@ class Row:
         return len(self.event.key) > KEY_BYTES_MAX
 
     @property
-    def changed_lines(self) -> list[DiffRow]:
-        """The old and the new line, if only one line of a longer value has changed."""
-        rows = self.diff.rows if self.diff else ()
-        changed = [row for row in rows if row.kind in {"add", "del"}]
-        is_one_line = [row.kind for row in changed] == ["del", "add"]
-        return changed if is_one_line and len(rows) > len(changed) else []
+    def folder(self) -> bytes:
+        return common_folder(self.event.key, self.event.key)
 
     @property
     def name(self) -> str:
@@ -72,22 +73,37 @@ class ListedRange:
     refusal: str = ""
 
 
-def rows_of(events: Iterable[Event]) -> list[Row]:
-    """Return the list rows for the events, newest first."""
+def rows_of(events: Sequence[Event], *, folds: bool, rows_max: int = ROWS_MAX) -> list[Row]:
+    """Return the list rows for the events, newest first. With `folds`, events that do the same to
+    the same key share the row of the newest one."""
+    groups: dict[object, list[Event]] = {}
+    for event in reversed(events):
+        name = (event.key, event.kind if folds else event.revision)
+        groups.setdefault(name, []).append(event)
     rows: list[Row] = []
     budget_bytes = DIFF_BYTES_PER_FRAME
-    for event in reversed(list(events)):
-        rows.append(Row(event, describe(event, min(budget_bytes, DIFF_BYTES_MAX))))
-        budget_bytes = max(0, budget_bytes - event.size_bytes)
+    for group in islice(groups.values(), rows_max):
+        diff = describe(group[0], min(budget_bytes, DIFF_BYTES_MAX))
+        rows.append(Row(group[0], diff, len(group)))
+        if diff:
+            budget_bytes -= group[0].size_bytes
     return rows
 
 
-def rows_html(cluster: Cluster, batch: EventBatch) -> str:
-    """Render a batch of watch events as HTML rows for the top of the event list."""
+def rows_html(cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int) -> str:
+    """Render a batch of watch events as HTML rows for the top of the event list. Revisions from
+    `live_from` on were written during the watch, so their arrival gives their time."""
+    rows = rows_of(batch.events, folds=scope.folds)
+    changes = changes_of(cluster, (row.event for row in rows))
+    for revision, change in changes.items():
+        if revision >= live_from and change.precision != "exact":
+            arrival = datetime.fromtimestamp(batch.arrived_at[revision], UTC)
+            changes[revision] = replace(change, since=arrival, until=arrival)
     context = {
         "cluster": cluster,
-        "rows": rows_of(batch.events),
-        "changes": changes_of(cluster, batch.events),
+        "scope": scope,
+        "rows": rows,
+        "changes": changes,
         "left_out": batch.left_out,
         "gaps": [(gap, label(gap.keys)) for gap in batch.gaps],
         "oob": True,
@@ -95,9 +111,15 @@ def rows_html(cluster: Cluster, batch: EventBatch) -> str:
     return render_to_string("watch/_rows.html", context)
 
 
+def skipped_html(cluster: Cluster, first: int, last: int) -> str:
+    """Render the note that these revisions are too old to be replayed."""
+    context = {"cluster": cluster, "skipped": (first, last), "oob": True}
+    return render_to_string("watch/_rows.html", context)
+
+
 def reveal_html(cluster: Cluster, scope: Scope) -> str:
     """Render the bar that reloads the watch page with its secrets revealed."""
-    page = url(reverse("watch", args=[cluster.slug]), [*scope.query(), ("reveal", "1")])
+    page = pairs_url(reverse("watch", args=[cluster.slug]), [*scope.query(), ("reveal", "1")])
     return render_to_string("_reveal.html", {"url": page, "has_masked": True})
 
 
@@ -167,17 +189,12 @@ def position_after(position: Position, batch: EventBatch) -> Position:
     )
 
 
-def url(path: str, pairs: Pairs) -> str:
-    query = urlencode(pairs, safe="/:", quote_via=quote)
-    return f"{path}?{query}" if query else path
-
-
 def export_url(cluster: Cluster, scope: Scope, first: int, last: int) -> str | None:
     """The link to the shown events as a file; None if there are none."""
     if last < first:
         return None
     more = [("from", str(first)), ("to", str(last))]
-    return url(reverse("watch_export", args=[cluster.slug]), scope.query(start=False) + more)
+    return pairs_url(reverse("watch_export", args=[cluster.slug]), scope.query(start=False) + more)
 
 
 def listed_ranges(cluster: Cluster, scope: Scope, refused: dict[Any, str]) -> list[ListedRange]:
@@ -187,7 +204,7 @@ def listed_ranges(cluster: Cluster, scope: Scope, refused: dict[Any, str]) -> li
     return [
         ListedRange(
             label(keys),
-            url(page, scope.query(without=keys)) if scope.requested else None,
+            pairs_url(page, scope.query(without=keys)) if scope.requested else None,
             next((error for denied, error in refused.items() if keys.start in denied), ""),
         )
         for keys in scope.requested or (EVERYTHING,)

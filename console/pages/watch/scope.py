@@ -7,7 +7,7 @@ reported and ignored."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
 from typing import TypeVar
@@ -18,14 +18,14 @@ from console.domain.byte_text import show
 from console.domain.history.cursors import union
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event
-from console.web.key_urls import BadAddress, bytes_of, number_of
+from console.web.change_filter import ChangeFilter
+from console.web.key_urls import BadAddress, Pairs, bytes_of, number_of
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, one_key, prefix_range
 
 KINDS = {"all": "All events", "puts": "Puts only", "deletes": "Deletes only"}
 RANGES_MAX = 8
 """Maximum number of ranges in one watch. Each uses a thread and a gRPC stream."""
 
-Pairs = list[tuple[str, str]]
 Value = TypeVar("Value")
 
 
@@ -41,7 +41,17 @@ class Scope:
     kind: str = "all"
     text: bytes = b""
     start: int = 0
+    change_filter: ChangeFilter = field(default_factory=ChangeFilter)
     errors: tuple[str, ...] = ()
+
+    @property
+    def is_one_key(self) -> bool:
+        return len(self.requested) == 1 and self.requested[0] == one_key(self.requested[0].start)
+
+    @property
+    def folds(self) -> bool:
+        """Whether repeated changes share a row. A watch of one key lists them all."""
+        return self.change_filter.folds and not self.is_one_key
 
     @property
     def ranges(self) -> tuple[KeyRange, ...]:
@@ -61,8 +71,8 @@ class Scope:
         return kind and self.wants_key(event.key)
 
     def wants_key(self, key: bytes) -> bool:
-        """Whether the key contains the filter text, ignoring ASCII case."""
-        return not self.text or self.text.lower() in key.lower()
+        """Whether the key isn't hidden and contains the filter text, ignoring ASCII case."""
+        return self.change_filter.shows(key) and self.text.lower() in key.lower()
 
     def query(self, *, without: KeyRange | None = None, start: bool = True) -> Pairs:
         """Return the query parameters that describe this watch."""
@@ -73,7 +83,7 @@ class Scope:
             pairs.append(("text", show(self.text)))
         if start and self.start:
             pairs.append(("rev", str(self.start)))
-        return pairs
+        return pairs + self.change_filter.pairs
 
 
 def pairs_of(keys: KeyRange) -> Pairs:
@@ -111,6 +121,7 @@ def scope_of(query: QueryDict) -> Scope:
         parser(lambda: _kind(query.get("show", "all")), "all"),
         parser(lambda: bytes_of(query.get("text", "")), b""),
         parser(lambda: number_of(query.get("rev", "").replace(" ", "")), 0),
+        parser(lambda: ChangeFilter.of(query), ChangeFilter()),
         tuple(parser.errors),
     )
 

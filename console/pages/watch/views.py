@@ -20,10 +20,11 @@ from console.domain.paging import EVERYTHING
 from console.domain.records import History
 from console.domain.roles import Role
 from console.monitoring.authors import changes_of
-from console.pages.watch.context import export_url, listed_ranges, rows_of, url
+from console.pages.watch.context import export_url, listed_ranges, rows_of
 from console.pages.watch.scope import KINDS, RANGES_MAX, Scope, label, pairs_of, scope_of
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt
+from console.web.key_urls import pairs_url
 from console.web.layout import page_context
 from kvserver.client.key_ranges import KeyRange
 
@@ -40,6 +41,7 @@ class RangeHistory:
     newest: int = 0
     history: History | None = None
     error: Denied | None = None
+    recent_start: int = 1
 
 
 @allow(Role.VIEWER)
@@ -54,6 +56,7 @@ def watch(request: ConsoleRequest) -> HttpResponse:
         "text": show(scope.text),
         "hidden": [pair for keys in scope.requested for pair in pairs_of(keys)],
         "typed": "",
+        **scope.change_filter.context(request.path, scope.query()),
     }
     if scope.errors:
         page["typed"] = (request.GET.getlist("prefix") or [""])[-1]
@@ -89,17 +92,20 @@ def _or_own_ranges(request: ConsoleRequest, scope: Scope) -> Scope:
 
 
 def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
-    """Read the history of all ranges concurrently, with two requests for each."""
+    """Read the history of all ranges concurrently. Only recent revisions are read."""
 
     def read_range(keys: KeyRange) -> RangeHistory:
         try:
-            newest = reader.newest_revision(keys)
-            start = scope.start or max(1, newest - PAGE_REVISIONS + 1)
+            newest, compacted = reader.retained(keys)
+            recent = reader.recent_start(newest, compacted)
+            start = max(recent, scope.start or newest - PAGE_REVISIONS + 1)
             if start > newest:
-                return RangeHistory(keys, newest, History((), start, 0, start - 1, newest, 0, True))
+                nothing = History((), start, 0, start - 1, newest, 0, True)
+                return RangeHistory(keys, newest, nothing, recent_start=recent)
             until = min(newest, start + PAGE_REVISIONS - 1)
             scan = reader.scan(keys, start=start, until=until)
-            return RangeHistory(keys, newest, scan.newest(shared_by=len(scope.ranges)))
+            history = scan.newest(shared_by=len(scope.ranges))
+            return RangeHistory(keys, newest, history, recent_start=recent)
         except Denied as error:
             return RangeHistory(keys, error=error)
 
@@ -117,34 +123,34 @@ def _events_context(
     histories = [result.history for result in ranges if result.history]
     matching = (event for history in histories for event in history.events if scope.wants(event))
     events = sorted(matching, key=lambda event: event.revision)
-    shown = events[-ROWS_AT_FIRST:]
+    rows = rows_of(events, folds=scope.folds, rows_max=ROWS_AT_FIRST)
+    unshown = len(events) - sum(row.times for row in rows)
+    recent = max(result.recent_start for result in ranges)
     newest = max(result.newest for result in ranges)
     read_to = min(history.read_to for history in histories)
     first = min(history.first for history in histories)
     compacted = max(history.compacted for history in histories)
     position = Position(
         tuple(Cursor(result.keys, _next_revision(result)) for result in ranges),
-        since=max(1, shown[0].revision if shown and not scope.start else first),
+        since=max(1, events[0].revision if events and not scope.start else first),
     )
     etcdctl = etcdctl_for(request.cluster)
     return {
-        "rows": rows_of(shown),
-        "changes": changes_of(request.cluster, shown),
-        "unshown": len(events) - len(shown) + sum(history.left_out for history in histories),
+        "rows": rows,
+        "skipped": (scope.start, recent - 1) if 0 < scope.start < recent else None,
+        "changes": changes_of(request.cluster, (row.event for row in rows)),
+        "unshown": unshown + sum(history.left_out for history in histories),
         "revisions_read": (first, read_to),
         "newest": newest,
         "compacted": compacted if scope.start and compacted >= scope.start else 0,
         "later_url": _url_from_revision(request, scope, read_to + 1) if read_to < newest else None,
         "position": position,
         "packed": pack(position),
-        "socket_url": url(
+        "socket_url": pairs_url(
             f"{reverse('home')}ws/c/{request.cluster.slug}/watch",
-            _ranges_and_filters(scope).query(start=False)
-            + ([("reveal", "1")] if request.GET.get("reveal") else []),
+            scope.query(start=False) + ([("reveal", "1")] if request.GET.get("reveal") else []),
         ),
-        "export_url": export_url(request.cluster, scope, position.since, read_to)
-        if shown
-        else None,
+        "export_url": export_url(request.cluster, scope, position.since, read_to) if rows else None,
         "command": "\n".join(
             etcdctl.watch(result.keys, _next_revision(result)) for result in ranges
         ),
@@ -156,9 +162,5 @@ def _next_revision(result: RangeHistory) -> int:
     return max(result.history.read_to, result.history.compacted) + 1
 
 
-def _ranges_and_filters(scope: Scope) -> Scope:
-    return Scope(scope.requested, scope.kind, scope.text)
-
-
 def _url_from_revision(request: ConsoleRequest, scope: Scope, revision: int) -> str:
-    return url(request.path, [*scope.query(start=False), ("rev", str(revision))])
+    return pairs_url(request.path, [*scope.query(start=False), ("rev", str(revision))])

@@ -35,7 +35,10 @@ def export(request: ConsoleRequest) -> HttpResponse:
     if scope.errors:
         return plain(request, "Invalid export link", "; ".join(scope.errors), 400)
     newest = max(request.reader.newest_revision(keys) for keys in scope.ranges)
-    first, until = max(1, first), min(last or newest, newest)
+    if not first:
+        compacted = request.reader.compacted(scope.ranges[0], newest)
+        first = request.reader.recent_start(newest, compacted)
+    until = min(last or newest, newest)
     scans = [request.reader.scan(keys, start=first, until=until) for keys in scope.ranges]
     merged: Iterator[Event] = heapq.merge(*scans, key=lambda event: event.revision)
     lines: list[bytes] = []

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from playwright.sync_api import Browser, WebSocketRoute, expect
 
 from kvserver.proto import rpc_pb2
+from tests.console.support import shapes
 from tests.console.support.browser import Visit, expect_state, visit
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import CALL_SECONDS_MAX, Store
@@ -79,6 +80,24 @@ def test_watch_events_appear_and_expand_by_keyboard(tab: Visit, served_store) ->
     with page.expect_download() as download:
         page.get_by_role("link", name="Export as NDJSON").click()
     assert len(download.value.path().read_text().splitlines()) == 3
+
+
+def test_heartbeats_share_a_row_and_one_click_hides_them(tab: Visit, served_store) -> None:
+    tab.open("/c/local/watch?prefix=/pg/")
+    page, rows = tab.page, tab.page.locator(ROWS)
+    expect(page.locator(CHIP)).to_have_text("live")
+    served_store.put(b"/pg/config", shapes.patroni_config(100))
+    for beat in range(4):
+        revision = served_store.put(b"/pg/members/pg1", shapes.patroni_member(beat))
+        expect(rows.first).to_contain_text(f"rev {revision}")
+    expect(rows.locator(".times")).to_have_text(["3 times", "", ""])
+    expect(rows.first.locator(".what-changed")).to_have_text("xlog_location: 2 → 3")
+    rows.first.get_by_role("button", name="Hide folder").click()
+    expect(page).to_have_url(re.compile("hide_prefix="))
+    expect(rows).to_have_count(1)
+    served_store.put(b"/pg/members/pg1", shapes.patroni_member(9))
+    served_store.put(b"/pg/config", shapes.patroni_config(200))
+    expect(rows.locator(".name")).to_have_text(["/pg/config"] * 2)
 
 
 def test_adding_and_removing_watch_ranges_keeps_the_event_list(tab: Visit, served_store) -> None:
@@ -194,7 +213,7 @@ def test_page_stays_responsive_with_very_many_events(
     served_store.put(b"/flood/last", b"v")
     expect(count).to_have_text(str(load.events + 1))
     expect(page.locator(f"{ROWS}:has-text('/flood/last')")).to_have_count(1)
-    assert page.locator(ROWS).count() <= 300
+    assert page.locator(f"{ROWS}[data-key]").count() <= 300
     expect(page.locator("[data-state=too-fast]").first).to_be_attached()
     assert served.console_rss_bytes() - before < 48 * 1024 * 1024
 
@@ -247,6 +266,6 @@ def test_new_secrets_are_masked_until_revealed_and_that_is_audited(tab: Visit, s
     expect_state(page, "secrets-revealed")
     served_store.put(b"/hidden/token", b"hunter3 ")
     expect(page.locator(ROWS).first).to_contain_text("hunter3")
-    expect(page.locator(".change-line .trailing")).to_have_count(1)
+    expect(page.locator(".what-changed .trailing")).to_have_count(1)
     tab.open("/audit?q=/hidden/")
     expect(page.locator(".audit")).to_contain_text("/ws/c/local/watch")

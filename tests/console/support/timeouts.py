@@ -10,7 +10,6 @@ TIMEOUTS = (
     "cluster_api.timeline.SEARCH_SECONDS",
     "cluster_api.writer.WRITE_SECONDS",
     "pages.keys.tree_pane.LEVEL_SECONDS_MAX",
-    "monitoring.history_size.SCAN_SECONDS",
     "monitoring.sampler.LEADER_SECONDS",
     "pages.overview.views.WAIT_SECONDS",
     "cluster_api.own_access.COUNT_SECONDS_MAX",

@@ -64,3 +64,14 @@ def test_encoded_values_are_compared_by_their_masked_content() -> None:
 
 def test_values_that_differ_only_in_compression_are_different() -> None:
     assert not compare_bytes(*(gzip.compress(b"a", mtime=time) for time in (1, 2))).is_empty
+
+
+def test_changed_secret_is_named_but_masked() -> None:
+    diff = compare_bytes(b'{"password":"old","a":1}', b'{"password":"new","a":1}')
+    assert list(map(str, diff.differences)) == ['password: "••••••••" → "•••••••• (changed)"']
+
+
+def test_change_behind_masks_is_not_called_formatting() -> None:
+    before = b'[{"password":"a"},{"password":"b"}]'
+    assert compare_bytes(before, b'[{"password":"a"}, {"password":"b"}]').is_formatting
+    assert not compare_bytes(before, b'[{"password":"b"}, {"password":"a"}]').is_formatting

@@ -12,8 +12,7 @@ from django.urls import reverse
 from console import cluster_api as gateway
 from console.cluster_api import events
 from console.domain.byte_text import show
-from console.domain.history.versions import versions, window
-from console.domain.records import Event, History, Key
+from console.domain.history.versions import window
 from console.models import AuditRow, Cluster
 from console.web.key_urls import key_url
 from kvserver.kubernetes.objects import encode
@@ -72,7 +71,8 @@ def test_key_history_lists_versions_before_and_after_a_deletion(
         ("old", "create", ["1", "3 B"], False),
     ]
     assert revisions(text) == [again, deleted, second, first]
-    assert texts(text, "[data-fact=value]") == ["three", "", "two", "one"]
+    assert texts(text, "[data-fact=value]") == ["three", "", "one → two", "one"]
+    assert texts(text, ".version-revision") == list(map(str, revisions(text)))
 
 
 def test_key_history_starts_with_the_version_kept_by_compaction(
@@ -149,14 +149,16 @@ def test_history_pages_escape_hostile_keys_and_values(as_viewer, store, prefix, 
         assert "\u202e" not in page
 
 
-def test_oldest_events_are_left_out_if_there_are_too_many(
+def test_key_history_has_pages_that_begin_with_the_newest_version(
     as_viewer, store, prefix, monkeypatch
 ) -> None:
-    monkeypatch.setattr(events, "EVENTS_MAX", 3)
+    monkeypatch.setattr(events, "VERSIONS_MAX", 3)
     written = [store.put(prefix, b"%d" % number) for number in range(5)]
     text = get(as_viewer, prefix)
     assert revisions(text) == written[:1:-1]
-    assert fact(text, "left-out") == "2"
+    assert texts(text, "[data-fact=value]")[-1] == "1 → 2"
+    [link] = select(text, "#earlier-versions")
+    assert revisions(as_viewer.get(link["href"]).text) == written[1::-1]
 
 
 def test_key_history_that_times_out_is_marked_as_incomplete(
@@ -166,9 +168,7 @@ def test_key_history_that_times_out_is_marked_as_incomplete(
     store.put(prefix, b"one")
     store.delete(prefix)
     page = get(as_viewer, prefix)
-    assert "current" not in states(page)
-    [link] = select(page, "[data-state=timed-out] a")
-    assert link["href"].startswith(reverse("history", args=["one"]) + "?prefix=")
+    assert {"nothing-yet", "older"} <= set(states(page))
 
 
 # --- restoring a version --------------------------------------------------------------------------
@@ -253,7 +253,7 @@ def test_values_of_secrets_stay_hidden_in_the_history(as_viewer, store, prefix) 
         as_viewer.get(reverse("revision", args=["one", revision])).text,
     ]
     for page in pages:
-        assert "kind: Secret" in page
+        assert "Secret" in words(page)
         assert "hunter2" not in page
         assert "68 75 6e 74" not in page
 
@@ -310,30 +310,6 @@ def test_revision_page_explains_future_compacted_and_invalid_revisions(
 
 
 # --- without a server -----------------------------------------------------------------------------
-
-
-def key_at(revision: int, version: int = 1) -> Key:
-    return Key(b"k", b"v", revision - version + 1, revision, version, 0)
-
-
-def covered(*found: Event, left_out: int = 0) -> History:
-    return History(found, 5, 4, 9, 9, left_out, True)
-
-
-def test_version_links_to_no_previous_version_when_older_events_were_left_out() -> None:
-    event = Event(9, b"k", False, key_at(9, 5), None)
-    assert [row.older for row in versions(covered(event), key_at(3), is_newest_known=True)] == [
-        3,
-        0,
-    ]
-    cut = versions(covered(event, left_out=2), key_at(3), is_newest_known=True)
-    assert [row.older for row in cut] == [0]
-
-
-def test_incomplete_history_marks_no_version_as_current() -> None:
-    event = Event(9, b"k", False, key_at(9), None)
-    [row] = versions(covered(event), None, is_newest_known=False)
-    assert row.state == "old"
 
 
 @pytest.mark.parametrize(("compacted", "newest"), [(0, 1), (0, 10**12), (7, 7), (7, 8)])

@@ -11,6 +11,7 @@ from console.models import AuditRow
 from kvserver.admin.replay import WatchStream
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.txn import Delete, Put, Txn, txn_request
+from tests.console.support import shapes
 from tests.console.support.pages import (
     errors,
     fact,
@@ -60,12 +61,12 @@ def test_timeline_has_one_row_for_each_request(as_viewer, store, prefix) -> None
     assert revisions(page) == [deleted, changed, changed - 1, created]
     assert [row["data-state"] for row in rows] == ["deleted", "changed", "created", "created"]
     assert (fact(rows[0], "keys"), texts(rows[0], "a .mono")) == ("23", [f"{show(prefix)}dir/"])
-    assert texts(rows[1], ".del, .add") == ["− 22", "+ 23"]
+    assert texts(rows[1], ".what-changed") == ["22 → 23"]
     assert not restore_links(page)
 
 
 @pytest.mark.parametrize(
-    "limit", ["pages.history.timeline.ROWS_MAX", "cluster_api.timeline.WINDOW_ENTRIES_MAX"]
+    "limit", ["pages.history.timeline.ROWS_MAX", "cluster_api.timeline.FIRST_WINDOW_REVISIONS"]
 )
 def test_pages_list_every_revision_once(as_viewer, store, prefix, monkeypatch, limit) -> None:
     monkeypatch.setattr(f"console.{limit}", 3)
@@ -76,6 +77,42 @@ def test_pages_list_every_revision_once(as_viewer, store, prefix, monkeypatch, l
         page = as_viewer.get(earlier[0]["href"]).text
         seen += revisions(page)
     assert seen == written[::-1]
+
+
+def test_window_with_too_many_events_is_read_again_in_parts(
+    as_viewer, store, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr(timeline, "FIRST_WINDOW_REVISIONS", 2)
+    monkeypatch.setattr(timeline, "WINDOW_EVENTS", 2)
+    written = [store.put_all({prefix + b"a": b"", prefix + b"b": b""}) for _ in range(5)]
+    for _ in range(2):
+        store.put(b"/elsewhere", b"")
+    assert revisions(history(as_viewer, prefix, since=written[0])) == written[::-1]
+
+
+def test_changed_settings_are_on_the_first_page_despite_heartbeats(
+    as_viewer, store, prefix
+) -> None:
+    for number in (3, 5):
+        store.put(prefix + b"web", shapes.deployment(number))
+        changed = store.put(prefix + b"config", shapes.patroni_config(number))
+    for beat in range(60):
+        store.put(prefix + b"members/pg1", shapes.patroni_member(beat))
+        store.put(prefix + b"leases/node-1", shapes.node_lease(beat))
+    page = history(as_viewer, prefix)
+    assert texts(page, "[data-fact=times]") == ["59 times"] * 2
+    assert texts(page, "[data-state=changed] .what-changed")[1:] == [
+        "xlog_location: 58 → 59",
+        "postgresql.parameters.max_connections: 3 → 5",
+        "spec.replicas: 3 → 5",
+    ]
+    assert changed not in revisions(history(as_viewer, prefix, fold="off"))
+    folder = select(page, "button[name=hide_prefix]")[0]["value"]
+    key = select(page, "button[name=hide]")[1]["value"]
+    page = history(as_viewer, prefix, hide=key, hide_prefix=folder)
+    assert texts(page, ".revision")[0] == f"rev {changed}"
+    show_again = select(page, "#hide .range a")[0]["href"]
+    assert texts(as_viewer.get(show_again), "[data-fact=times]") == ["59 times"]
 
 
 def test_search_that_runs_out_of_time_says_so(as_viewer, store, prefix, monkeypatch) -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from console.domain.values.masking import request_scope
-from console.domain.values.value_summary import version_summaries
 from console.models import AuditRow
 from kvserver.admin.value_check import problem_of
 from tests.console.support.keys import page_of, post_to
@@ -85,11 +83,3 @@ def test_new_key_with_a_syntax_error_is_saved_only_after_confirmation(
     assert store.get(key) is None
     assert as_editor.post(url, fields | {"anyway": "yes"}).status_code == 302
     assert store.get(key).value == b"{"
-
-
-def test_versions_are_summarized_from_their_first_difference() -> None:
-    versions = [b"x" * 200 + b"\npassword: hunter2\nreplicas: %d" % n for n in (3, 2)]
-    with request_scope():
-        new, old = (summary.text for summary in version_summaries(versions))
-    assert (new[0], new[-11:], old[-11:]) == ("…", "replicas: 3", "replicas: 2")
-    assert "er2" not in new + old

@@ -9,15 +9,15 @@ from types import SimpleNamespace
 
 import pytest
 from django.test import Client as Browser
-from django.urls import reverse
 
-from console.cluster_api import Writer, maintenance
+from console.cluster_api import Reader, Writer, maintenance
 from console.cluster_api.client_pool import clients
 from console.cluster_api.member_metrics import member_metrics
-from console.domain.maintenance.reclaim import Reclaim
+from console.domain.maintenance.reclaim import KeySample, Reclaim
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Job
+from console.monitoring.history_size import estimate_history
 from console.pages.maintenance.space_plan import Usage
 from kvserver.admin import observer
 from kvserver.admin.metrics import Metrics
@@ -27,7 +27,7 @@ from kvserver.testing.ports import free_port
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache, member
 from tests.console.support.leader import make_leader, wait_until_in_sync
-from tests.console.support.pages import errors, fact, hidden, select, states, text_of, texts
+from tests.console.support.pages import errors, hidden, select, states, text_of, texts
 from tests.console.support.store import Store
 from tests.support.clusters import CALM, running_cluster
 from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
@@ -84,20 +84,16 @@ def confirm(browser: Browser, page) -> Job:
 
 
 @pytest.mark.also_on_etcd
-def test_figures_and_the_compaction_follow_the_revision_field(as_operator, store, prefix) -> None:
+def test_compaction_follows_the_revision_field(as_operator, store, prefix) -> None:
     store.compact(store.put(prefix + b"kept", bytes(1024)))
-    first = store.put(prefix + b"kept", b"1")
     store.put(prefix + b"gone", bytes(10240))
     second = store.delete(prefix + b"gone")
     store.put(prefix + b"kept", b"2")
     assert text_of(as_operator.get(PAGE), "#outcome a") == "Defragment m0…"
-    assert fact(as_operator.get(PAGE, {"revision": first}), "compacted") == "1.1 KiB"
-    page = as_operator.get(PAGE, {"revision": second})
-    assert (fact(page, "compacted"), fact(page, "lost-keys")) == ("11.2 KiB", "1")
-    assert not AuditRow.objects.exists()
-
     page = confirmation(as_operator, revision=second)
-    assert f"{prefix.decode()}gone" in page.text
+    assert not AuditRow.objects.exists()
+    [lost] = select(page, "[data-fact=lost-keys]")
+    assert texts(as_operator.get(lost["href"]), "tbody th") == [f"{prefix.decode()}gone"]
     assert confirm(as_operator, page).state == "done"
     row = AuditRow.objects.get()
     assert (row.action, row.outcome, row.revision_after) == ("compact", "done", second)
@@ -125,20 +121,32 @@ def test_open_page_drops_its_proposal_when_the_member_recovers_by_itself(db, tmp
         assert "HX-Redirect" not in browser.get(live["hx-get"])
 
 
-def test_history_is_measured_over_several_requests(as_operator, store, prefix, monkeypatch) -> None:
-    store.compact(store.put(prefix, bytes(1024)))
-    revision = store.put(prefix, b"2")
-    with monkeypatch.context() as patch:
-        patch.setattr("console.monitoring.history_size.SCAN_SECONDS", 0.0)
-        assert "measuring" in states(as_operator.get(PAGE))
-    assert "measuring" not in states(as_operator.get(reverse("maintenance_live", args=["one"])))
-    assert fact(as_operator.get(PAGE, {"revision": revision}), "compacted") == "1.1 KiB"
+@pytest.mark.parametrize("kind", kinds())
+def test_estimate_from_samples_is_close_to_what_a_compaction_frees(db, kind, tmp_path) -> None:
+    """Most of the history is in one key, and in the second half of the revisions."""
+    with running_cluster(kind, tmp_path) as [server], closing(server.client()) as client:
+        store = Store(client)
+        for batch in range(200):
+            store.put_all({b"/devices/%d-%d" % (batch, n): bytes(300) for n in range(20)})
+        written = [store.put(b"/blob", VALUE) for _ in range(150)]
+
+        def in_use_bytes() -> int:
+            store.client.defragment()
+            return store.client.status().dbSizeInUse
+
+        operator_of(server)
+        reader = Reader(Cluster.objects.get())
+        for revision in (written[50], written[100], written[-1]):
+            before = in_use_bytes()
+            freed_bytes = estimate_history(reader, before).freed_at(revision, before)
+            store.client.compact(revision, physical=True)
+            assert freed_bytes == pytest.approx(before - in_use_bytes(), rel=0.2)
 
 
 def test_history_is_not_subtracted_from_the_last_known_size_of_a_member_that_is_down() -> None:
     down = member(2, up=False)
     poll = SimpleNamespace(last_status={down.id: member(2)})
-    assert Usage(poll, {}, Reclaim(0, 9)).space_of(down).reclaim is None
+    assert Usage(poll, {}, Reclaim(0, 9, KeySample(0, 0), {}.get)).space_of(down).reclaim is None
 
 
 def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator) -> None:
@@ -165,10 +173,6 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
         wait_until(lambda: "needs-deletions" in states(browser.get(PAGE)), 60, "the full database")
         page = browser.get(PAGE)
         assert "needs-deletions" in states(page) and not select(page, "[data-fact=compacted]")
-        with monkeypatch.context() as patch:
-            patch.setattr(Reclaim, "is_complete", False)
-            assert "awaits-history" in states(browser.get(PAGE))
-            assert select(browser.get(PAGE, {"revision": ""}), "form.remedies")
         with monkeypatch.context() as patch:
             patch.setattr("console.cluster_api.reader.QUOTA", "missing")
             patch.setattr(member_metrics, "added_to", lambda members, _: members)

@@ -21,9 +21,8 @@ from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.roles import Role
 from console.models import Account, Cluster, PersonalCredentials
 from console.pages.watch import consumer, views, views_export
-from console.pages.watch.context import url
 from console.web import live
-from console.web.key_urls import query_url
+from console.web.key_urls import pairs_url, query_url
 from kvserver.client import Client
 from kvserver.client.key_ranges import KeyRange, prefix_range
 from kvserver.client.resumable_watch import Events
@@ -49,7 +48,8 @@ def reset_open_watches(monkeypatch) -> None:
 
 
 def page(browser, *pairs: tuple[str, str], **query: str):
-    return browser.get(url(reverse("watch", args=["one"]), [*pairs, *query.items()]))
+    query.setdefault("fold", "off")
+    return browser.get(pairs_url(reverse("watch", args=["one"]), [*pairs, *query.items()]))
 
 
 def position_in(text: str) -> dict:
@@ -125,7 +125,7 @@ def test_watch_page_says_when_it_omits_events_because_of_its_limits(
 
 
 @pytest.mark.also_on_etcd
-def test_watch_page_needs_two_calls_per_range(as_viewer, store, prefix, monkeypatch) -> None:
+def test_watch_page_reads_each_range_once(as_viewer, store, prefix, monkeypatch) -> None:
     calls = []
     for name in ("newest_revision", "scan"):
         original = getattr(Reader, name)
@@ -199,7 +199,7 @@ def test_watch_export_marks_missing_events(as_viewer, store, prefix, monkeypatch
 def test_watch_export_of_several_ranges_is_ordered_by_revision(as_viewer, store, prefix) -> None:
     written = [store.put(prefix + part, b"v") for part in (b"a/1", b"b/1", b"a/2", b"x/1")]
     ranges = [("prefix", show(prefix + part)) for part in (b"b/", b"a/")]
-    path = url(reverse("watch_export", args=["one"]), [*ranges, ("from", str(written[0]))])
+    path = pairs_url(reverse("watch_export", args=["one"]), [*ranges, ("from", str(written[0]))])
     lines = [json.loads(line) for line in as_viewer.get(path).content.splitlines()]
     assert [line["revision"] for line in lines] == [str(revision) for revision in written[:3]]
 
@@ -211,8 +211,9 @@ class WatchClient:
     """A test client for the watch WebSocket that behaves like the browser."""
 
     def __init__(self, session: str, *prefixes: bytes, **more: str) -> None:
+        more.setdefault("fold", "off")
         pairs = [("prefix", show(prefix)) for prefix in prefixes]
-        self._socket = socket(session, url("/ws/c/one/watch", pairs + list(more.items())))
+        self._socket = socket(session, pairs_url("/ws/c/one/watch", pairs + list(more.items())))
         self._ranges = [prefix_range(prefix) for prefix in prefixes]
         self.text = ""
 
@@ -384,6 +385,39 @@ async def test_compaction_during_a_reconnect_is_shown_as_a_gap(server, store, pr
     await watch.close()
 
 
+@pytest.mark.also_on_etcd
+async def test_burst_is_shown_whole_with_exact_times(server, store, prefix) -> None:
+    session, start = await viewer(server), await start_of(store)
+    watch = await WatchClient(session, prefix, fold="on").open(start)
+    await watch.until(lambda w: 'data-live="on"' in w.text)
+    for batch in range(3):
+        await sync_to_async(store.put_all)(
+            {prefix + b"%d-%d" % (batch, n): b"" for n in range(100)}
+        )
+    await watch.until(lambda w: "<b>300</b> new events" in w.text)
+    assert watch.text.count('data-time="exact"') == 300
+    await watch.close()
+
+
+async def test_reconnect_after_a_long_time_skips_old_revisions(
+    server, store, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr("kvserver.admin.history.RECENT_REVISIONS", 1)
+    session, start = await viewer(server), await start_of(store)
+    written = [await sync_to_async(store.put)(prefix, b"v") for _ in range(3)]
+    watch = await WatchClient(session, prefix).open(start)
+    await watch.until(lambda w: w.revisions)
+    assert watch.revisions == written[-1:] and "skipped" in states(watch.text)
+    await watch.close()
+
+
+def test_repeated_changes_are_folded_unless_one_key_is_watched(as_viewer, store, prefix) -> None:
+    written = [store.put(prefix, b"%d" % number) for number in range(4)]
+    folded = page(as_viewer, prefix=show(prefix), fold="on")
+    assert texts(folded, ".times") == ["3 times", ""]
+    assert revisions(page(as_viewer, key=show(prefix), fold="on").text) == written[::-1]
+
+
 async def test_paused_watch_buffers_events(server, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
     watch = await WatchClient(session, prefix).open(start, pause=True)
@@ -400,6 +434,7 @@ async def test_slow_browser_receives_one_frame_at_a_time(
     server, store, prefix, monkeypatch
 ) -> None:
     """No frame is sent before the ack. The next one has the newest events and counts the rest."""
+    monkeypatch.setattr(consumer, "ROWS_MAX", 10)
     feeds: list[Feed] = []
     original_feed = Reader.feed
 

@@ -1,0 +1,61 @@
+"""Decides how far back a page replays the history, and offers to search the rest.
+
+Replaying old revisions delays etcd's writes (kvserver/admin/history.py), so it needs the parameter
+`older`, which the button in history/_older.html adds. Each request searches for a few seconds. The
+browser sends the next one until something is found, so leaving the page ends the search."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from console.web.access import ConsoleRequest
+from console.web.key_urls import Pairs, pairs_url
+
+
+@dataclass(frozen=True, slots=True)
+class OlderSearch:
+    """A search of the revisions up to `unread`. `fields` are the parameters of its next request,
+    and `percent` is the share of the history that is newer."""
+
+    unread: int
+    percent: int
+    fields: Pairs
+    cancel_url: str
+    is_running: bool
+
+
+def is_asked(request: ConsoleRequest) -> bool:
+    return "older" in request.GET
+
+
+def replay_from(request: ConsoleRequest, newest: int, compacted: int) -> int:
+    """The oldest revision that this request may replay."""
+    return 1 if is_asked(request) else request.reader.recent_start(newest, compacted)
+
+
+def address_of(request: ConsoleRequest, *without: str) -> Pairs:
+    """The request's parameters, except empty ones and those named."""
+    pairs = [(name, text) for name, texts in request.GET.lists() for text in texts]
+    return [(name, text) for name, text in pairs if text and name not in without]
+
+
+def older_search(
+    request: ConsoleRequest,
+    unread: int,
+    newest: int,
+    compacted: int,
+    *,
+    has_found: bool,
+    size: int = 1,
+) -> OlderSearch:
+    """Describe the next step, which begins by reading `size` revisions up to `unread`."""
+    fields = [*address_of(request, "at", "older", "a", "b"), ("at", str(unread))]
+    has_advanced = request.GET.get("at") != str(unread)
+    is_running = is_asked(request) and has_advanced and not has_found
+    return OlderSearch(
+        unread=unread,
+        percent=100 * (newest - unread) // max(1, newest - compacted),
+        fields=[*fields, ("older", str(size))],
+        cancel_url=pairs_url(request.path, fields if is_running else address_of(request, "older")),
+        is_running=is_running,
+    )

@@ -1,0 +1,54 @@
+"""The part of an address that hides keys from History and Watch, and folds repeated changes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from django.http import QueryDict
+
+from console.domain.byte_text import show
+from console.web.key_urls import Pairs, bytes_of, pairs_url
+
+UNFOLDED = ("fold", "off")
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeFilter:
+    hidden_keys: tuple[bytes, ...] = ()
+    hidden_prefixes: tuple[bytes, ...] = ()
+    folds: bool = True
+
+    @classmethod
+    def of(cls, query: QueryDict) -> ChangeFilter:
+        """Read the parameters `hide`, `hide_prefix` and `fold`. Raises BadAddress."""
+
+        def keys(name: str) -> tuple[bytes, ...]:
+            return tuple(bytes_of(text) for text in dict.fromkeys(query.getlist(name)) if text)
+
+        return cls(keys("hide"), keys("hide_prefix"), query.get("fold") != "off")
+
+    def shows(self, key: bytes) -> bool:
+        return key not in self.hidden_keys and not key.startswith(self.hidden_prefixes)
+
+    @property
+    def hidden_pairs(self) -> Pairs:
+        keys = [("hide", show(key)) for key in self.hidden_keys]
+        return keys + [("hide_prefix", show(prefix)) for prefix in self.hidden_prefixes]
+
+    @property
+    def pairs(self) -> Pairs:
+        return self.hidden_pairs if self.folds else [*self.hidden_pairs, UNFOLDED]
+
+    def context(self, path: str, address: Pairs) -> dict[str, Any]:
+        """The context of history/_filter.html. `address` has all parameters of the page."""
+
+        def without(removed: tuple[str, str]) -> str:
+            return pairs_url(path, [pair for pair in address if pair != removed])
+
+        return {
+            "change_filter": self,
+            "address": address,
+            "hidden_names": [(*pair, without(pair)) for pair in self.hidden_pairs],
+            "fold_url": pairs_url(path, [*address, UNFOLDED]) if self.folds else without(UNFOLDED),
+        }

@@ -1,0 +1,101 @@
+"""No page replays old revisions unless the user asks for it, because etcd's writes would wait."""
+
+from __future__ import annotations
+
+import pytest
+
+from console.domain.byte_text import show
+from kvserver.admin import history
+from kvserver.client.watch_stream import WatchStream
+from tests.console.support.pages import revisions, select, states, texts
+
+pytestmark = pytest.mark.also_on_etcd
+
+
+@pytest.fixture
+def old(store, prefix, monkeypatch) -> list[int]:
+    """The revisions at which `gone` was put and deleted, and `kept` was put twice."""
+    monkeypatch.setattr(history, "RECENT_REVISIONS", 2)
+    written = [store.put(prefix + b"gone", b"1"), store.delete(prefix + b"gone")]
+    written += [store.put(prefix + b"kept", value) for value in (b"1", b"2")]
+    for _ in range(2):
+        store.put(b"/elsewhere", b"")
+    return written
+
+
+def search(browser, page):
+    [form] = select(page, "form.older")
+    fields = {field["name"]: field["value"] for field in select(form, "input")}
+    return browser.get(form["action"], fields)
+
+
+def test_opening_a_page_watches_no_old_revision(as_admin, store, prefix, old, monkeypatch) -> None:
+    def create(stream, request):
+        starts.append(request.start_revision)
+        original(stream, request)
+
+    starts, original = [], WatchStream.create
+    monkeypatch.setattr(WatchStream, "create", create)
+    store.compact(old[0])
+    for path in (
+        "maintenance",
+        f"maintenance?revision={old[2]}",
+        "history",
+        "history?show=deleted",
+        f"history?until={old[2]}",
+        f"key/history?key={show(prefix)}gone",
+        f"key/history?key={show(prefix)}kept",
+        f"revision/{old[2]}",
+        "watch",
+        f"watch?rev={old[1]}",
+        "watch/export",
+    ):
+        assert as_admin.get(f"/c/one/{path}").status_code == 200, path
+        # A watch from a compacted revision is cancelled before anything is read.
+        assert not [start for start in starts if old[0] <= start <= old[-1]], path
+    assert old[-1] + 1 in starts
+
+
+def test_old_versions_of_an_existing_key_need_no_search(as_viewer, prefix, old) -> None:
+    page = as_viewer.get("/c/one/key/history", {"key": show(prefix + b"kept")})
+    assert revisions(page.text) == [old[3], old[2]]
+
+
+@pytest.mark.parametrize(
+    ("path", "found"),
+    [
+        ("history?prefix={}", [3, 2, 1, 0]),
+        ("history?prefix={}&show=deleted", [1]),
+        ("key/history?key={}gone", [1, 0]),
+    ],
+)
+def test_button_finds_old_changes(as_viewer, prefix, old, path, found) -> None:
+    page = as_viewer.get("/c/one/" + path.format(show(prefix)))
+    assert not revisions(page.text) and "older" in states(page)
+    assert revisions(search(as_viewer, page).text) == [old[index] for index in found]
+
+
+def test_button_reads_an_old_revision(as_viewer, old) -> None:
+    page = search(as_viewer, as_viewer.get(f"/c/one/revision/{old[3]}"))
+    assert texts(page, ".what-changed") == ["1 → 2"]
+
+
+def test_search_continues_until_it_finds_a_change_or_is_cancelled(
+    as_viewer, prefix, old, monkeypatch
+) -> None:
+    monkeypatch.setattr("console.cluster_api.timeline.FIRST_WINDOW_REVISIONS", 2)
+    monkeypatch.setattr("console.cluster_api.timeline.SEARCH_SECONDS", -1)
+    monkeypatch.setattr("console.cluster_api.timeline.GROWTH_MAX", 1)
+    page = search(as_viewer, as_viewer.get("/c/one/history", {"prefix": show(prefix + b"gone")}))
+    [cancel] = select(page, "[data-state=searching] a")
+    assert "older" in states(as_viewer.get(cancel["href"]))
+    page = search(as_viewer, page)
+    assert revisions(page.text) == [old[1], old[0]] and "searching" not in states(page)
+
+
+def test_revisions_of_a_large_import_are_not_recent(as_viewer, store, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(history, "RECENT_KEYS_MAX", 10)
+    store.put_all({prefix + b"%d" % number: b"" for number in range(100)})
+    later = store.put(prefix, b"")
+    page = as_viewer.get("/c/one/history", {"prefix": show(prefix)})
+    assert revisions(page.text) == [later] and "older" in states(page)
