@@ -25,7 +25,8 @@ from kvserver.tools.kvctl.connection import (
     connect_to_all_members,
     ctl_command,
 )
-from kvserver.tools.kvctl.history import read_changes
+from kvserver.tools.kvctl.keys import key_range
+from kvserver.tools.kvctl.past_changes import ALL, PastChanges
 
 REVISIONS_PER_CALL = 5000
 NOT_RECORDED = (
@@ -60,34 +61,42 @@ def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, 
 )
 @Switch.option("--prefix", help="of all keys with this prefix")
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
-def blame(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int) -> None:
+@ALL
+def blame(
+    settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int, is_all: bool
+) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("blame needs one key, and maybe the end of a range")
-    _show(settings, arguments, is_prefix=prefix, limit=limit)
+    _show(settings, arguments, is_prefix=prefix, limit=limit, is_all=is_all)
 
 
 @ctl_command("log", help="Print the newest changes: time, user, address, request and key.")
 @click.option("--prefix", default="", help="only keys with this prefix")
 @click.option("--limit", type=UNSIGNED, default=50, help="the maximum number of changes")
-def log(settings: CtlSettings, prefix: str, limit: int) -> None:
-    _show(settings, (prefix,), is_prefix=True, limit=limit)
+@ALL
+def log(settings: CtlSettings, prefix: str, limit: int, is_all: bool) -> None:
+    _show(settings, (prefix,), is_prefix=True, limit=limit, is_all=is_all)
 
 
 def _show(
-    settings: CtlSettings, arguments: tuple[str, ...], *, is_prefix: bool, limit: int
+    settings: CtlSettings, arguments: tuple[str, ...], *, is_prefix: bool, limit: int, is_all: bool
 ) -> None:
     """Print changes, the newest first."""
     connection = Connection(settings)
     one_more = limit + 1 if limit > 0 else 0
-    found, compacted = read_changes(connection, arguments, is_prefix=is_prefix, limit=one_more)
-    events = found[::-1][: limit if limit > 0 else None]
+    key, range_end = key_range(arguments, is_prefix=is_prefix)
+    past = PastChanges(connection.client, key, range_end, replay_from=1 if is_all else 0)
+    found = past.read(one_more)
+    events = found[: limit if limit > 0 else None]
     authors = authors_of(settings, [event.kv.mod_revision for event in events])
     data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]
     connection.output.show(_lines(data), data=data)
     if len(found) > len(events):
         print("Older changes exceed --limit", file=sys.stderr)
-    elif compacted:
-        print(f"The changes up to revision {compacted} are compacted", file=sys.stderr)
+    elif past.unread:
+        print(past.unread_note.capitalize(), file=sys.stderr)
+    elif past.compacted:
+        print(f"The changes up to revision {past.compacted} are compacted", file=sys.stderr)
 
 
 def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:

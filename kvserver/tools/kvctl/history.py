@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections import deque
 from collections.abc import Iterator
 from functools import cache, partial
-from itertools import chain
+from hashlib import blake2s
 
 import click
 
 from kvserver.admin.batches import Leased
 from kvserver.admin.line_diff import hunks
-from kvserver.admin.replay import Replay
-from kvserver.client.key_ranges import FROM_NUL, prefix_range
+from kvserver.admin.value_diff import differences
+from kvserver.client.key_ranges import prefix_range
+from kvserver.kubernetes.errors import ObjectError
+from kvserver.kubernetes.objects import MAGIC, decode
+from kvserver.kubernetes.yaml_text import to_yaml
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
     UNSIGNED,
@@ -28,58 +30,33 @@ from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
+from kvserver.tools.kvctl.past_changes import ALL, PastChanges
 from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
 
-REPLAY_SECONDS = 60.0
 SHOWN_CHARACTERS = 60
+DIGEST_KEY = os.urandom(16)
+"""Random, so that a secret can't be guessed from its digest."""
 DELETE = kv_pb2.Event.DELETE
-
-
-def read_changes(
-    connection: Connection,
-    arguments: tuple[str, ...],
-    *,
-    is_prefix: bool,
-    start: int = 1,
-    limit: int = 0,
-) -> tuple[list[kv_pb2.Event], int]:
-    """Read the history of the keys that `arguments` select, from the revision `start`. Return the
-    events, oldest first, and the revision of the last compaction, if that has removed any. A
-    positive `limit` keeps only so many of the newest events."""
-    key, range_end = key_range(arguments, is_prefix=is_prefix)
-    until = connection.client.revision(key, range_end)
-    if limit > 0 and key == range_end == FROM_NUL:
-        start = max(start, until - limit + 1)  # every revision has an event
-    replay = Replay(
-        connection.client,
-        key,
-        range_end,
-        start=start,
-        until=until,
-        seconds=REPLAY_SECONDS,
-        has_prev=True,
-    )
-    events = list(deque(chain.from_iterable(replay.batches()), limit if limit > 0 else None))
-    if not replay.is_complete:
-        raise CommandFailed(
-            f"the history is too long to read within {REPLAY_SECONDS:.0f} s; choose fewer keys"
-        )
-    return events, replay.compact_revision
 
 
 @ctl_command(
     "history",
     arguments="<key> [<range_end>]",
-    help="Print the changes of a key, newest first, back to the last compaction.",
+    help="Print the changes of a key, newest first.",
 )
 @Switch.option("--prefix", help="of all keys with this prefix")
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
-def history(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int) -> None:
+@ALL
+def history(
+    settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int, is_all: bool
+) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("history needs one key, and maybe the end of a range")
     connection = Connection(settings)
-    events, compacted = read_changes(connection, arguments, is_prefix=prefix, limit=limit)
-    events.reverse()
+    key, range_end = key_range(arguments, is_prefix=prefix)
+    past = PastChanges(connection.client, key, range_end, replay_from=1 if is_all else 0)
+    events = past.read(limit)
+    is_at_end = not past.unread and not 0 < limit == len(events)
     data = [
         {
             "revision": event.kv.mod_revision,
@@ -91,7 +68,9 @@ def history(settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, lim
         }
         for event in events
     ]
-    connection.output.show(_history_lines(events, compacted), data=data)
+    connection.output.show(_history_lines(events, past.compacted if is_at_end else 0), data=data)
+    if past.unread:
+        click.echo(past.unread_note.capitalize(), err=True)
 
 
 def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
@@ -122,12 +101,14 @@ def _summary(value: bytes) -> str:
 )
 @click.option("--from-rev", type=UNSIGNED, default=0, help="the earlier revision")
 @click.option("--to-rev", type=UNSIGNED, default=0, help="the later revision (default: now)")
+@Switch.option("--raw", help="print whole lines, like diff -u, instead of fields and words")
 @backup_options
 def diff(
     settings: CtlSettings,
     arguments: tuple[str, ...],
     from_rev: int,
     to_rev: int,
+    raw: bool,
     at: str,
     backup_url: str,
     history: int,
@@ -149,7 +130,7 @@ def diff(
     old, from_rev = read(at, from_rev, backup_url)
     new, later = read("", to_rev, backup_url if to_rev else "")
     for before, after in changed_pairs(old, new):
-        write_lines(difference(before, after, from_rev, later))
+        write_lines(difference(before, after, from_rev, later, is_raw=raw))
 
 
 def changed_pairs(
@@ -171,17 +152,21 @@ def changed_pairs(
 
 
 def difference(
-    before: kv_pb2.KeyValue | None, after: kv_pb2.KeyValue | None, from_rev: int, to_rev: int
+    before: kv_pb2.KeyValue | None,
+    after: kv_pb2.KeyValue | None,
+    from_rev: int,
+    to_rev: int,
+    *,
+    is_raw: bool,
 ) -> Iterator[str]:
-    """Format the change of one key as a unified diff, like `diff -u`."""
+    """Format the change of one key as its changed fields or words. With `is_raw`, and for a key
+    that was created or deleted, it is a unified diff."""
     present = before or after
     assert present is not None
     name = quoted(present.key)[1:-1]
+    values = [_readable(kv.value) if kv else b"" for kv in (before, after)]
     try:
-        old, new = (
-            [line.decode() for line in kv.value.splitlines()] if kv is not None else []
-            for kv in (before, after)
-        )
+        old, new = ([line.decode() for line in value.splitlines()] for value in values)
     except UnicodeDecodeError:
         sizes = [human_size(len(kv.value)) if kv else "missing" for kv in (before, after)]
         yield f"Binary value {name} differs: {sizes[0]} at {from_rev}, {sizes[1]} at {to_rev}"
@@ -190,9 +175,35 @@ def difference(
     yield f"+++ {name}\trevision {to_rev}" if after is not None else "+++ /dev/null"
     if before and after and old == new and before.value != after.value:
         yield "\\ Only the line endings differ"
-    for hunk in hunks(old, new):
-        yield hunk.header
-        yield from (sign + line for sign, line in hunk.lines)
+    elif is_raw or not all(values):
+        for hunk in hunks(old, new):
+            yield hunk.header
+            yield from (sign + line for sign, line in hunk.lines)
+    elif found := differences(values[0].decode(), values[1].decode()):
+        for change in found:
+            # JSON can name a lone surrogate, which has no UTF-8 form.
+            yield str(change).replace("\n", "\\n").encode(errors="backslashreplace").decode()
+    else:
+        yield "\\ Only the formatting changed"
+
+
+def _readable(value: bytes) -> bytes:
+    """A Kubernetes object as YAML, and any other value unchanged. A Secret's values are replaced by
+    digests, which show only whether they differ."""
+    if not value.startswith(MAGIC):
+        return value
+    try:
+        content = decode(value)
+    except ObjectError:
+        return value
+    if content.get("kind") == "Secret":
+        # kubectl copies the values into an annotation.
+        annotations = (content.get("metadata") or {}).get("annotations")
+        for fields in filter(None, (content.get("data"), content.get("stringData"), annotations)):
+            for name, text in fields.items():
+                digest = blake2s(str(text).encode(), key=DIGEST_KEY, digest_size=4)
+                fields[name] = f"(hidden {digest.hexdigest()})"
+    return to_yaml(content).encode()
 
 
 # -- undelete
@@ -207,6 +218,7 @@ def difference(
 @click.option(
     "--since-rev", type=UNSIGNED, default=0, help="only keys deleted at this revision or later"
 )
+@ALL
 @LEASED
 @Switch.option("--yes", "-y", help="don't ask")
 def undelete(
@@ -214,24 +226,28 @@ def undelete(
     arguments: tuple[str, ...],
     prefix: bool,
     since_rev: int,
+    is_all: bool,
     leased: Leased,
     yes: bool,
 ) -> None:
     expect_count(arguments, 1, "undelete needs one key")
     connection = Connection(settings)
-    # The deleted values are from the revision before, so a compaction of that one matters too.
-    events, compacted = read_changes(
-        connection, arguments, is_prefix=prefix, start=max(since_rev - 1, 1)
-    )
-    newest = {event.kv.key: event for event in events if event.kv.mod_revision >= since_rev}
-    lost = [
-        event for event in newest.values() if event.type == DELETE and event.HasField("prev_kv")
-    ]
+    key, range_end = key_range(arguments, is_prefix=prefix)
+    past = PastChanges(connection.client, key, range_end, since_rev or (1 if is_all else 0))
+    deletions = past.read(0 if prefix else 1, deletions_only=True)
+    newest = {event.kv.key: event for event in reversed(deletions)}
+    for kv in connection.client.range(key, range_end, keys_only=True).kvs:
+        newest.pop(kv.key, None)
+    lost = [event for event in newest.values() if event.HasField("prev_kv")]
+    missed = ""
+    if past.unread:
+        missed = past.unread_note
+    elif past.compacted >= max(since_rev, 1):
+        missed = f"deletions up to revision {past.compacted} are compacted"
     if not lost:
-        reason = f"; deletions up to revision {compacted} are compacted" if compacted else ""
-        raise CommandFailed(f"no deleted key found{reason}")
-    if prefix and compacted:
-        click.echo(f"Warning: deletions up to revision {compacted} are compacted", err=True)
+        raise CommandFailed(f"no deleted key found; {missed}" if missed else "no deleted key found")
+    if prefix and missed:
+        click.echo(f"Warning: {missed}", err=True)
     old = ((event.kv.key, event.prev_kv.value, event.prev_kv.lease, 0) for event in lost)
     changes = restoring_changes(connection, old, leased)
     if not changes:

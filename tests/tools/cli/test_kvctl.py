@@ -179,7 +179,9 @@ def test_diff_shows_what_changed_between_revisions(done: Done) -> None:
     done("put", "diff/new", "z")
     after = revision(done)
     done("put", "diff/later", "z")
-    assert done("diff", f"--from-rev={before}", f"--to-rev={after}", "diff/").splitlines() == [
+    assert done(
+        "diff", "--raw", f"--from-rev={before}", f"--to-rev={after}", "diff/"
+    ).splitlines() == [
         f"--- diff/changed\trevision {before}",
         f"+++ diff/changed\trevision {after}",
         "@@ -1,3 +1,3 @@",
@@ -331,7 +333,7 @@ def test_diff_of_a_value_with_repeated_lines_shows_only_the_changed_lines(done: 
     done("put", "repeating", "first\n" + "x\n" * 8000 + "last\n")
     before = revision(done)
     done("put", "repeating", "FIRST\n" + "x\n" * 8000 + "LAST\n")
-    lines = done("diff", f"--from-rev={before}", "repeating").splitlines()[2:]
+    lines = done("diff", "--raw", f"--from-rev={before}", "repeating").splitlines()[2:]
     assert [line for line in lines if line[0] in "+-"] == ["-first", "+FIRST", "-last", "+LAST"]
 
 
@@ -339,7 +341,7 @@ def test_diff_does_not_take_a_form_feed_for_a_line_ending(done: Done) -> None:
     done("put", "form-feed", "a\nb")
     before = revision(done)
     done("put", "form-feed", "a\fb")
-    assert "\n+a\fb\n" in done("diff", f"--from-rev={before}", "form-feed")
+    assert "\n+a\fb\n" in done("diff", "--raw", f"--from-rev={before}", "form-feed")
 
 
 def test_import_of_long_keys_keeps_each_request_below_the_size_limit(done: Done) -> None:

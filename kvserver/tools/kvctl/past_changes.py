@@ -1,0 +1,102 @@
+"""Reads changes, newest first, for `kvctl history`, `blame`, `log` and `undelete`."""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+
+from kvserver.admin.history import KeyHistory, compact_revision, recent_start
+from kvserver.admin.replay import Replay
+from kvserver.client import Client
+from kvserver.proto import kv_pb2
+from kvserver.tools.cli.arguments import CommandFailed, Switch
+
+REPLAY_SECONDS = 600.0
+FIRST_WINDOW_REVISIONS = 1000
+GROWTH = 4
+ALL = Switch.option(
+    "--all", "is_all", help="also search old revisions, which can delay the writes of etcd"
+)
+
+
+class PastChanges:
+    """The history of a key or a range. Only revisions from `replay_from` are replayed; 0 stands for
+    the recent ones. `compacted` is the compact revision."""
+
+    def __init__(self, client: Client, key: bytes, range_end: bytes, replay_from: int) -> None:
+        self._client, self._key, self._range_end = client, key, range_end
+        self._newest = client.revision(key, range_end)
+        self.compacted = compact_revision(client, key, self._newest, REPLAY_SECONDS)
+        self._is_asked = replay_from > 0
+        self._start = replay_from or recent_start(client, self._newest, self.compacted)
+        self.unread = 0
+        """The newest revision that `read` didn't search because it is too old, or 0."""
+
+    @property
+    def unread_note(self) -> str:
+        return f"revisions up to {self.unread} were not searched; --all searches them"
+
+    def read(self, limit: int = 0, *, deletions_only: bool = False) -> list[kv_pb2.Event]:
+        """Return the newest `limit` events (0: all). With `deletions_only`, they have `prev_kv`."""
+        if self._range_end or deletions_only:
+            events = self._replayed(limit, deletions_only=deletions_only)
+        else:
+            events = self._versions()
+        try:
+            return list(islice(events, limit or None))
+        finally:
+            self._show_status("")
+
+    def _versions(self) -> Iterator[kv_pb2.Event]:
+        history = KeyHistory(
+            self._client,
+            self._key,
+            until=self._newest,
+            compacted=self.compacted,
+            replay_from=self._start,
+            seconds=REPLAY_SECONDS,
+        )
+        for event in history:
+            self._show_progress(self._newest - history.unread)
+            yield event
+        if not history.is_complete:
+            self.unread = history.unread
+
+    def _replayed(self, limit: int, *, deletions_only: bool) -> Iterator[kv_pb2.Event]:
+        """Replay growing windows backwards, so that a limit spares the older revisions."""
+        oldest = max(self.compacted + 1, 2)
+        first, last = max(self._start, oldest), self._newest
+        size = FIRST_WINDOW_REVISIONS if limit else self._newest
+        while last >= first:
+            start = max(first, last - size + 1)
+            replay = Replay(
+                self._client,
+                self._key,
+                self._range_end,
+                start=start,
+                until=last,
+                seconds=REPLAY_SECONDS,
+                has_prev=deletions_only,
+            )
+            events: deque[kv_pb2.Event] = deque(maxlen=limit or None)
+            self._show_progress(self._newest - last)
+            for batch in replay.batches():
+                events.extend(one for one in batch if one.type == one.DELETE or not deletions_only)
+                self._show_progress(self._newest - last + min(replay.last_revision, last) - start)
+            if not replay.is_complete or replay.compact_revision:
+                raise CommandFailed("reading the history timed out, or it was compacted meanwhile")
+            yield from reversed(events)
+            last, size = start - 1, size * GROWTH
+        if first > oldest and not self._is_asked:
+            self.unread = first - 1
+
+    def _show_progress(self, revisions_read: int) -> None:
+        percent = min(100, 100 * revisions_read // max(1, self._newest - self.compacted))
+        self._show_status(f"Reading the history: {percent} %. Ctrl-C cancels.")
+
+    def _show_status(self, text: str) -> None:
+        if self._is_asked and sys.stderr.isatty():
+            # sys.stderr would escape the carriage return.
+            print(f"{text:50}", end="\r", file=sys.__stderr__, flush=True)

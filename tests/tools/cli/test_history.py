@@ -1,0 +1,60 @@
+"""The cost of kvctl's history commands, and the comparison by fields."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kvserver.admin import history
+from kvserver.client.watch_stream import WatchStream
+from kvserver.kubernetes.objects import encode
+from tests.console.support import shapes
+
+
+def put(done, key: str, value: bytes) -> int:
+    return json.loads(done("put", key, "-w", "json", stdin=value))["header"]["revision"]
+
+
+@pytest.mark.parametrize(
+    "command", ["history", "history --prefix", "blame", "log --prefix", "undelete"]
+)
+def test_old_revisions_are_replayed_only_with_all(kvctl, done, monkeypatch, command) -> None:
+    def create(stream, request):
+        starts.append(request.start_revision)
+        original(stream, request)
+
+    starts, original = [], WatchStream.create
+    monkeypatch.setattr(WatchStream, "create", create)
+    monkeypatch.setattr(history, "RECENT_REVISIONS", 1)
+    monkeypatch.setattr("kvserver.tools.kvctl.past_changes.FIRST_WINDOW_REVISIONS", 1)
+    put(done, "gone", b"v")
+    done("del", "gone")
+    newest = put(done, "other", b"v")
+    result = kvctl(*command.split(), "gone")
+    assert "--all" in result.err and "gone" not in result.out
+    assert min(starts) == newest
+    assert "gone" in done(*command.split(), "gone", "--all")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "line"),
+    [
+        (shapes.deployment(3), shapes.deployment(5), "spec.replicas: 3 → 5"),
+        (shapes.patroni_member(7), shapes.patroni_member(9), "xlog_location: 7 → 9"),
+        (b'{"a":1}', b'{"a": 1}', "\\ Only the formatting changed"),
+    ],
+    ids=["kubernetes", "json", "formatting"],
+)
+def test_diff_names_the_changed_field(done, before, after, line) -> None:
+    revision = put(done, "field", before)
+    put(done, "field", after)
+    assert done("diff", f"--from-rev={revision}", "field").splitlines()[2:] == [line]
+
+
+def test_diff_hides_the_values_of_a_kubernetes_secret(done) -> None:
+    for text in ("b2xk", "bmV3"):
+        secret = {"apiVersion": "v1", "kind": "Secret", "data": {"a": text, "b": "b2xk"}}
+        revision = put(done, "secret", encode(secret))
+    [line] = done("diff", f"--from-rev={revision - 1}", "secret").splitlines()[2:]
+    assert line.startswith("data.a: ") and "bmV3" not in line
