@@ -113,9 +113,9 @@ compile: $(RUN_STAMP) ## Compile the server's busiest modules
 bench: $(STAMP) compile ## Compare Keydeck's speed with etcd's
 	$(PY) -m bench $(ARGS)
 
-# For example, ARGS="--keys 100000 --etcd"
-bench-console: $(STAMP) ## Measure the console's processor time with a million keys
-	$(PY) -m bench.console $(ARGS)
+# Takes about 30 minutes. For example, ARGS="--only etcd --seconds 2"
+bench-console: $(STAMP) compile ## Measure how long each page of the console delays another client's puts
+	$(PY) -m bench.console_pages $(ARGS)
 
 # For example, ARGS="--objects 10000"
 bench-kubernetes: $(STAMP) compile ## Compare them as the storage of kube-apiserver

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from bench import console_pages
 from bench.__main__ import main
 from bench.throughput import LOADS
 
@@ -21,3 +22,12 @@ def test_size_benchmark_runs_every_operation(capsys: pytest.CaptureFixture[str])
     table = capsys.readouterr().out
     assert table.count("warm: ") == table.count("cold: ") == 9
     assert "three members: " in table
+
+
+@pytest.mark.system("bench")
+def test_console_benchmark_follows_links_to_pages_and_tabs(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    console_pages.main(["--only=etcd", "--keys=10", "--revisions=100", "--seconds=0"])
+    table = capsys.readouterr().out
+    assert "/leases |" in table and "show=deleted |" in table

@@ -1,0 +1,145 @@
+"""`python -m bench.console_pages`: how long another client's puts wait while a page is open.
+
+It gives a member a large folder and a long history, and opens every page and tab that links lead to
+in Chromium. The exit status is 1 if a page adds more than the limit to the slowest put.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+import tempfile
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+from playwright.sync_api import Page
+
+from bench.clients import KEY, connect, fill, repeating
+from bench.clusters import running_cluster
+from kvserver.client import Client
+from tests.console.support import shapes
+from tests.console.support.browser import running_chromium, visit
+from tests.console.support.serving import ServeProcess, console_for
+from tests.support.servers import ETCD, KEYDECK
+
+LIMIT_MS = 100
+WRITERS = 32
+CLUSTER = "/c/local"
+FIRST_PAGES = (
+    "",
+    "/maintenance",
+    "/maintenance?defragment=on&revision=50",
+    "/keys",
+    "/keys?prefix=/devices/",
+    "/keys?prefix=/missing/",
+    "/keys/search?q=pg-main",
+    "/key?key=/service/pg-main/config",
+    "/key/history?key=/service/pg-main/config",
+    "/key/history?key=/service/pg-main/members/pg1",
+    "/key/history?key=/missing",
+    "/history",
+    "/history?prefix=/devices/",
+    "/history?until=50",
+    "/revision/2",
+    "/watch",
+    "/watch?rev=2",
+)
+"""Where following the links begins. These addresses name large or old data."""
+ACTIONS = re.compile(r"/(export|raw|download|restore-previous|keys/delete)\b")
+"""Links that start a download or a job."""
+
+
+def write_data(client: Client, keys: int, revisions: int) -> None:
+    def heartbeat(number: int) -> None:
+        if number % 2:
+            client.put(f"/service/pg-main/members/pg{number % 3}", shapes.patroni_member(number))
+        else:
+            client.put(f"/registry/leases/kube-node-lease/node-{number % 20}", leases[number % 60])
+
+    def write(first: int) -> None:
+        for number in range(first, revisions, WRITERS):
+            heartbeat(number)
+
+    leases = [shapes.node_lease(second) for second in range(60)]
+    client.put("/service/pg-main/config", shapes.patroni_config(100))
+    client.put("/service/pg-main/leader", "pg1", lease=client.grant_lease(24 * 3600).ID)
+    client.put("/registry/deployments/default/web", shapes.deployment(3))
+    fill(client, [b"/devices/dev-%d" % number for number in range(keys)], b'{"online":true}')
+    with ThreadPoolExecutor(WRITERS) as pool:
+        list(pool.map(write, range(WRITERS)))
+
+
+def _tab_of(url: str) -> str:
+    """Identify a page or tab, whichever key, member or revision it shows."""
+    parts = urlsplit(url)
+    query = parse_qs(parts.query)
+    path = re.sub(r"/[0-9a-f]*\d[0-9a-f]*\b", "/ID", parts.path)
+    return f"{path} {query.get('show')} {query.get('sort')}"
+
+
+def _slowest_put_ms(client: Client, page: Page, url: str, seconds: float) -> float:
+    with repeating(partial(client.put, KEY, b"x")) as latencies:
+        response = page.goto(url)
+        page.wait_for_timeout(seconds * 1000)
+    if response and (response.status >= 500 or "/login" in page.url):
+        raise RuntimeError(f"{url} can't be opened")
+    return max(latencies) * 1000
+
+
+def measure(
+    client: Client, console: ServeProcess, seconds: float
+) -> Iterator[tuple[str, float, float]]:
+    """Yield each page with the milliseconds of the slowest put while it is closed and open."""
+    base = console.base + CLUSTER
+    waiting = deque(base + path for path in FIRST_PAGES)
+    seen = set(map(_tab_of, waiting))
+    with running_chromium() as browser, visit(browser, console.base) as tab:
+        page = tab.page
+        tab.open("/login")
+        page.get_by_label("Name").fill("admin")
+        page.get_by_label("Password").fill(console.password or "")
+        with page.expect_navigation():
+            page.keyboard.press("Enter")
+        while waiting:
+            url = waiting.popleft()
+            closed_ms = _slowest_put_ms(client, page, "about:blank", seconds)
+            open_ms = _slowest_put_ms(client, page, url, seconds)
+            yield url.removeprefix(console.base), closed_ms, open_ms
+            for link in page.evaluate("[...document.links].map(link => link.href)"):
+                is_page = link.startswith(console.base) and "/guides" not in link
+                if is_page and not ACTIONS.search(link) and _tab_of(link) not in seen:
+                    seen.add(_tab_of(link))
+                    waiting.append(link)
+
+
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.console_pages", description=__doc__)
+    parser.add_argument("--keys", type=int, default=100_000)
+    parser.add_argument("--revisions", type=int, default=500_000)
+    parser.add_argument("--seconds", type=float, default=6, help="how long a page stays open")
+    parser.add_argument("--only", choices=(ETCD, KEYDECK))
+    options = parser.parse_args(argv)
+    worst_ms = 0.0
+    for kind in [options.only] if options.only else [ETCD, KEYDECK]:
+        with (
+            tempfile.TemporaryDirectory(prefix="keydeck-console-") as name,
+            running_cluster(kind, Path(name) / kind, 1, has_tls=False) as cluster,
+            connect(cluster.members[0]) as client,
+        ):
+            write_data(client, options.keys, options.revisions)
+            print(f"\n| slowest put, {kind} | page closed | page open |\n|---|---:|---:|")
+            with console_for(cluster.members, Path(name)) as console:
+                for path, closed_ms, open_ms in measure(client, console, options.seconds):
+                    print(f"| {path} | {closed_ms:.0f} ms | {open_ms:.0f} ms |", flush=True)
+                    worst_ms = max(worst_ms, open_ms - closed_ms)
+    print(f"\nA page added at most {worst_ms:.0f} ms; the limit is {LIMIT_MS} ms.")
+    return int(worst_ms > LIMIT_MS)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
