@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache, partial
 from hashlib import blake2s
 
@@ -11,7 +12,7 @@ import click
 
 from kvserver.admin.batches import Leased
 from kvserver.admin.line_diff import hunks
-from kvserver.admin.value_diff import differences
+from kvserver.admin.value_diff import Difference, differences
 from kvserver.client.key_ranges import prefix_range
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.objects import MAGIC, decode
@@ -75,12 +76,38 @@ def history(
 
 def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
     width = len(str(events[0].kv.mod_revision)) if events else 0
-    for event in events:
+    lines = []
+    previous: dict[bytes, bytes] = {}
+    for event in reversed(events):
         kv = event.kv
-        what = "deleted" if event.type == DELETE else f"version {kv.version}, {_summary(kv.value)}"
-        yield f"{kv.mod_revision:{width}}  {one_line(kv.key)}  {what}"
+        what = "deleted"
+        if event.type != DELETE:
+            what = f"version {kv.version}, {_change_summary(previous.get(kv.key, b''), kv.value)}"
+        lines.append(f"{kv.mod_revision:{width}}  {one_line(kv.key)}  {what}")
+        previous[kv.key] = kv.value
+    yield from reversed(lines)
     if compacted:
         yield f"{compacted:{width}}  compacted; older changes are gone"
+
+
+def _change_summary(before: bytes, after: bytes) -> str:
+    """Describe a version by its first difference, if it is too long to be shown whole."""
+    found = []
+    if before and len(after) > SHOWN_CHARACTERS:
+        with suppress(UnicodeDecodeError):
+            found = differences(_readable(before).decode(), _readable(after).decode())
+    if not found:
+        return _summary(after)
+    text = _change_line(found[0])
+    if len(text) > 2 * SHOWN_CHARACTERS:
+        text = text[: 2 * SHOWN_CHARACTERS] + "…"
+    more = f", and {len(found) - 1} more" if len(found) > 1 else ""
+    return f"{human_size(len(after))}: {text}{more}"
+
+
+def _change_line(change: Difference) -> str:
+    # JSON can name a lone surrogate, which has no UTF-8 form.
+    return str(change).replace("\n", "\\n").encode(errors="backslashreplace").decode()
 
 
 def _summary(value: bytes) -> str:
@@ -180,9 +207,7 @@ def difference(
             yield hunk.header
             yield from (sign + line for sign, line in hunk.lines)
     elif found := differences(values[0].decode(), values[1].decode()):
-        for change in found:
-            # JSON can name a lone surrogate, which has no UTF-8 form.
-            yield str(change).replace("\n", "\\n").encode(errors="backslashreplace").decode()
+        yield from map(_change_line, found)
     else:
         yield "\\ Only the formatting changed"
 

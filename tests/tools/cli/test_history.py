@@ -58,3 +58,9 @@ def test_diff_hides_the_values_of_a_kubernetes_secret(done) -> None:
         revision = put(done, "secret", encode(secret))
     [line] = done("diff", f"--from-rev={revision - 1}", "secret").splitlines()[2:]
     assert line.startswith("data.a: ") and "bmV3" not in line
+
+
+def test_history_names_the_changed_field_of_a_long_value(done) -> None:
+    for location in (7, 9):
+        put(done, "long", shapes.patroni_member(location))
+    assert done("history", "long").splitlines()[0].endswith("xlog_location: 7 → 9")
