@@ -53,7 +53,7 @@
         newest.set(row.dataset.fold, row);
       } else if (!row.matches(":has([open]), :focus-within")) {
         newer.dataset.times = Number(newer.dataset.times) + Number(row.dataset.times);
-        newer.querySelector(".times").textContent = `${newer.dataset.times} times`;
+        newer.querySelector(".times").textContent = `last of ${newer.dataset.times}`;
         if (keepsPlaces) row.replaceWith(newer);
         else row.remove();
       }

@@ -20,16 +20,20 @@ from console.web.layout import page_context
 
 @allow(Role.OPERATOR)
 def hashes(request: ConsoleRequest) -> HttpResponse:
-    """Compare the HashKV of all members at the newest revision that all of them have."""
-    member_hashes, revision = hashes_now(request.reader, sampler.poll(request.cluster).health)
-    level, sentence = verdict(member_hashes)
+    """Compare the HashKV of all members at the newest revision that all of them have. It needs
+    the parameter `start`, because etcd's writes wait while it hashes."""
     context = page_context("maintenance", "Hash comparison") | {
-        "hashes": member_hashes,
-        "revision": revision,
-        "level": level,
-        "sentence": sentence,
         "command": etcdctl_for(request.cluster).line("endpoint hashkv", cluster=True),
     }
+    if "start" in request.GET:
+        member_hashes, revision = hashes_now(request.reader, sampler.poll(request.cluster).health)
+        level, sentence = verdict(member_hashes)
+        context |= {
+            "hashes": member_hashes,
+            "revision": revision,
+            "level": level,
+            "sentence": sentence,
+        }
     return render(request, "maintenance/hashes.html", context)
 
 

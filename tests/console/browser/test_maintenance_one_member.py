@@ -55,6 +55,7 @@ def test_defragmentation_by_mouse_shows_the_new_size(tab: Visit) -> None:
 def test_hash_comparison_reports_ok_for_a_single_member_cluster(tab: Visit) -> None:
     tab.open("/c/local/maintenance")
     tab.page.get_by_role("link", name="Compare hashes").click()
+    tab.page.get_by_role("button", name="Compare now").click()
     expect_state(tab.page, "ok")
 
 

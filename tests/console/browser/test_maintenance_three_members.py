@@ -156,7 +156,7 @@ def test_comparison_page_reads_a_key_from_every_member(tab: Visit, store, three)
     try:
         page.get_by_role("button", name="Read from every member").click()
         expect(page.locator(".sentence[data-state=warn]")).to_contain_text("m2")
-        tab.open(f"{MAINTENANCE_URL}/hashes")
+        tab.open(f"{MAINTENANCE_URL}/hashes?start=1")
         tab.reload_until(".sentence", "warn")
         expect(page.locator("td .danger-text")).to_have_count(1)
     finally:

@@ -90,7 +90,7 @@ def test_heartbeats_share_a_row_and_one_click_hides_them(tab: Visit, served_stor
     for beat in range(4):
         revision = served_store.put(b"/pg/members/pg1", shapes.patroni_member(beat))
         expect(rows.first).to_contain_text(f"rev {revision}")
-    expect(rows.locator(".times")).to_have_text(["3 times", "", ""])
+    expect(rows.locator(".times")).to_have_text(["last of 3", "", ""])
     expect(rows.first.locator(".what-changed")).to_have_text("xlog_location: 2 → 3")
     rows.first.get_by_role("button", name="Hide folder").click()
     expect(page).to_have_url(re.compile("hide_prefix="))

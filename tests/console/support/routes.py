@@ -76,6 +76,7 @@ OBJECTS: dict[str, list[str]] = {
     "watch": ["/c/local/watch", "/c/local/watch?prefix=/hostile/&prefix=/app/&rev=1"],
     "lease": ["/c/local/lease/{lease}"],
     "revoke_lease": ["/c/local/lease/{lease}/revoke"],
+    "hashes": ["/c/local/maintenance/hashes" + more for more in ("", "?start=1")],
     "compare_key": ["/c/local/maintenance/compare-key" + KEY],
     "free_space": ["/c/local/maintenance/free-space?member={member}"],
     "disarm": ["/c/local/maintenance/disarm?kind=NOSPACE&member={member}"],

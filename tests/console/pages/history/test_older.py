@@ -24,7 +24,7 @@ def old(store, prefix, monkeypatch) -> list[int]:
 
 
 def search(browser, page):
-    [form] = select(page, "form.older")
+    [form] = select(page, "form.costly")
     fields = {field["name"]: field["value"] for field in select(form, "input")}
     return browser.get(form["action"], fields)
 

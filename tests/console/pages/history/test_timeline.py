@@ -100,7 +100,7 @@ def test_changed_settings_are_on_the_first_page_despite_heartbeats(
         store.put(prefix + b"members/pg1", shapes.patroni_member(beat))
         store.put(prefix + b"leases/node-1", shapes.node_lease(beat))
     page = history(as_viewer, prefix)
-    assert texts(page, "[data-fact=times]") == ["59 times"] * 2
+    assert texts(page, "[data-fact=times]") == ["last of 59"] * 2
     assert texts(page, "[data-state=changed] .what-changed")[1:] == [
         "xlog_location: 58 → 59",
         "postgresql.parameters.max_connections: 3 → 5",
@@ -112,7 +112,7 @@ def test_changed_settings_are_on_the_first_page_despite_heartbeats(
     page = history(as_viewer, prefix, hide=key, hide_prefix=folder)
     assert texts(page, ".revision")[0] == f"rev {changed}"
     show_again = select(page, "#hide .range a")[0]["href"]
-    assert texts(as_viewer.get(show_again), "[data-fact=times]") == ["59 times"]
+    assert texts(as_viewer.get(show_again), "[data-fact=times]") == ["last of 59"]
 
 
 def test_search_that_runs_out_of_time_says_so(as_viewer, store, prefix, monkeypatch) -> None:

@@ -34,7 +34,7 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
-from tests.console.support.pages import cell, numbers, states, text_of
+from tests.console.support.pages import cell, numbers, select, states, text_of
 from tests.console.support.store import Store
 from tests.support.clusters import running_cluster
 from tests.support.observations import health_of, responding
@@ -282,3 +282,11 @@ def test_comparisons_reject_the_response_of_another_member(monkeypatch) -> None:
     members = [responding(1), replace(responding(2), reached_at=responding(1).reached_at)]
     assert verdict(hashes_now(READER, health_of(members))[0])[1].startswith("Only m1 ")
     assert not read_on_members(READER, members, b"key")[0][1].serializable.is_answer
+
+
+def test_hashes_are_computed_only_after_a_click(as_admin, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.delattr("console.pages.maintenance.views_member_comparison.hashes_now")
+        [button] = select(as_admin.get("/c/one/maintenance/hashes"), ".costly button")
+    page = as_admin.get("/c/one/maintenance/hashes", {button["name"]: button["value"]})
+    assert select(page, ".sentence[data-state=ok]")

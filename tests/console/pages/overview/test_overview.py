@@ -268,6 +268,7 @@ OPERATIONS_PAGES = (
 )
 QUERY_BY_PAGE = {"add_member": "?peer_urls=http://h:1"}
 QUERY_BY_PAGE |= {
+    "hashes": "?start=1",
     "compare_key": "?key=/app/a",
     "key_access": "?key=/app/a",
     "permissions_who": "?shape=all",

@@ -414,7 +414,7 @@ async def test_reconnect_after_a_long_time_skips_old_revisions(
 def test_repeated_changes_are_folded_unless_one_key_is_watched(as_viewer, store, prefix) -> None:
     written = [store.put(prefix, b"%d" % number) for number in range(4)]
     folded = page(as_viewer, prefix=show(prefix), fold="on")
-    assert texts(folded, ".times") == ["3 times", ""]
+    assert texts(folded, ".times") == ["last of 3", ""]
     assert revisions(page(as_viewer, key=show(prefix), fold="on").text) == written[::-1]
 
 
