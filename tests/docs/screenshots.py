@@ -1,4 +1,4 @@
-"""Takes the tutorial's screenshots: `make screenshots`.
+"""Takes the screenshots of the tutorial and the README: `make screenshots`.
 
 It runs the tutorial's examples up to the section on the console, and then follows that section in
 Chromium. The browser has to run in the tutorial's network, so this module is started again there.
@@ -44,10 +44,17 @@ def _browse(directory: Path, server_output: Path) -> None:
         menu.get_by_role("link", name="Keys").click()
         page.get_by_role("link", name="/shop/db/host").click()
         expect(page.locator("pre.value")).to_have_text("db2")
+        expect(page.get_by_role("treeitem", name="host", exact=True)).to_be_visible()
         _save(page, directory / "tutorial-key.png")
         menu.get_by_role("link", name="History").click()
         expect(page.get_by_role("link", name="Restore previous").first).to_be_visible()
         _save(page, directory / "tutorial-history.png")
+        tab.open("/c/local/sample-data")
+        page.get_by_role("button", name="Load sample data").click()
+        expect(page.locator("#toasts")).to_contain_text("Sample data loaded")
+        page.set_viewport_size({"width": 1200, "height": 680})
+        tab.open("/c/local/history")
+        _save(page, directory / "history.png")
         tab.assert_no_errors()
 
 

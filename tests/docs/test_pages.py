@@ -48,4 +48,4 @@ def test_steps_in_the_console_lead_to_the_tutorials_screenshots(tmp_path: Path) 
     system_program("chromium-headless-shell")
     take_screenshots(tmp_path)
     shown = re.findall(r"\(img/(.+?)\)", TUTORIAL.read_text())
-    assert {path.name for path in tmp_path.iterdir()} == set(shown)
+    assert {path.name for path in tmp_path.iterdir()} == {*shown, "history.png"}  # the README's
