@@ -119,7 +119,7 @@ PAGES: dict[str, tuple[str, ...]] = {
     ),
     "member": (
         "The console reads the member's /metrics every ten seconds. Each point of a chart is the "
-        "highest value in its period.",
+        "highest value in its period. Requests and errors include the console's health checks.",
         "Slow disk syncs or round trips delay every write. If the processor is busy, look at the "
         "requests and watchers.",
     ),

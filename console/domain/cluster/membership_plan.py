@@ -123,7 +123,7 @@ def _usual_client_url(peer_url: str, members: Sequence[Member]) -> str:
     scheme, _, host = address.partition("://")
     port = str(int(peer_port) - 1) if peer_port.isdecimal() else "2379"
     for member in members:
-        if member.endpoints:
+        if member.endpoints and member.endpoints[0].startswith("http"):
             scheme = member.endpoints[0].partition(":")[0]
             if any(url.endswith(f":{peer_port}") for url in member.peer_urls):
                 port = member.endpoints[0].rpartition(":")[2]

@@ -76,10 +76,11 @@ def new_cluster(request: HttpRequest) -> HttpResponse:
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     existing = get_object_or_404(Cluster, slug=slug)
-    if existing.asks_sign_in:
-        existing.credentials = recall(request.session, existing)
-    found = endpoints_to_add(existing) if "members" in request.GET else ()
-    initial = {"endpoints": "\n".join([*existing.endpoint_list, *found])}
+    initial = {}
+    if request.method == "GET" and "members" in request.GET:  # "Use all members"
+        if existing.asks_sign_in:
+            existing.credentials = recall(request.session, existing)
+        initial["endpoints"] = "\n".join([*existing.endpoint_list, *endpoints_to_add(existing)])
     form = ClusterForm.posted(request, instance=existing, initial=initial)
     if form["test"].value():
         return _test_connection(request, form, Cluster.objects.get(pk=existing.pk))

@@ -217,7 +217,8 @@ def test_start_flags_do_not_listen_on_a_host_name(host: str, bound: str) -> None
 )
 def test_start_flags_have_a_client_address_like_the_other_members(peer: str, client: str) -> None:
     other = replace(member(1), endpoints=("https://h1:4001",))
-    flags = start_flags("m4", [f"http://{peer}"], [other], member(4, started=False))
+    local = replace(member(2), endpoints=("unix:///run/etcd.sock",))
+    flags = start_flags("m4", [f"http://{peer}"], [other, local], member(4, started=False))
     assert flags["listen-client-urls"] == flags["advertise-client-urls"] == f"https://{client}"
     assert "cert-file" in flags and "peer-cert-file" not in flags
 
