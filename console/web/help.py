@@ -15,8 +15,8 @@ AREAS: dict[str, tuple[str, ...]] = {
     "history": (
         "Every write gets a revision number. You can view, compare and restore old versions until "
         "they are compacted.",
-        "Each row of the timeline is one request. Restore previous undoes it after a preview, and "
-        "leaves keys alone that have changed again.",
+        "Each row is one request, or the last of a key's repeated changes. Restore previous undoes "
+        "it after a preview, and leaves keys alone that have changed again.",
         "Every revision field also takes a time, such as yesterday 18:20 or 10 min ago. The "
         "console notes the revision about every ten seconds while it runs, and says if it can't "
         "tell the exact one.",
@@ -147,8 +147,7 @@ PAGES: dict[str, tuple[str, ...]] = {
         "meantime, nothing is written and both versions are shown.",
     ),
     "key_history": (
-        "All versions of the key that haven't been compacted, with deletions. Select two to "
-        "compare them, or restore one.",
+        "The versions of the key, newest first. Select two to compare them, or restore one.",
     ),
     "restore_key": (
         "Writes an old value as a new version. The history stays as it is, so you can undo this "
