@@ -59,7 +59,7 @@ def _summaries(request: HttpRequest) -> list[Summary]:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def new_cluster(request: HttpRequest) -> HttpResponse:
-    form = ClusterForm.posted(request, initial={"colour": ""})
+    form = ClusterForm.posted(request)
     if form["test"].value():
         return _test_connection(request, form, None)
     if form.is_valid():
