@@ -338,7 +338,7 @@ def test_operations_pages_explain_that_the_cluster_is_unreachable(dead_cluster: 
                 "not responding",
             )
         )
-        is_explained = is_explained or "not met: There is a leader" in text
+        is_explained = is_explained or "not met: There is no leader" in text
         needs_no_cluster = name in {"over_time", "sizes"}  # these show only stored data
         assert response.status_code in {200, 503}, name
         assert is_explained or needs_no_cluster, (name, text[-500:])

@@ -342,7 +342,7 @@ def test_granting_a_permission_on_the_same_range_replaces_the_old_one_and_says_s
     query = {"name": "r", "shape": "prefix", "key": "/app"}
     shown = admin.get(url("grant_permission", kind="write", **query))
     assert states(shown) == ["no-separator", "replaces"]
-    assert text_of(shown, "[data-state=replaces] b") == "read"
+    assert text_of(shown, "[data-state=replaces] > b") == "read"
     assert "/app2" in text_of(shown, "[data-state=no-separator]")
     assert "unchanged" in states(admin.get(url("grant_permission", kind="read", **query)))
 
