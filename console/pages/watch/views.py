@@ -98,7 +98,9 @@ def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
         try:
             newest, compacted = reader.retained(keys)
             recent = reader.recent_start(newest, compacted)
-            start = max(recent, scope.start or newest - PAGE_REVISIONS + 1)
+            start = scope.start
+            if start < recent:
+                start = max(recent, newest - PAGE_REVISIONS + 1)
             if start > newest:
                 nothing = History((), start, 0, start - 1, newest, 0, True)
                 return RangeHistory(keys, newest, nothing, recent_start=recent)
@@ -137,7 +139,7 @@ def _events_context(
     etcdctl = etcdctl_for(request.cluster)
     return {
         "rows": rows,
-        "skipped": (scope.start, recent - 1) if 0 < scope.start < recent else None,
+        "skipped": (scope.start, first - 1) if 0 < scope.start < recent else None,
         "changes": changes_of(request.cluster, (row.event for row in rows)),
         "unshown": unshown + sum(history.left_out for history in histories),
         "revisions_read": (first, read_to),

@@ -264,7 +264,7 @@ def test_versions_are_compared_and_restored_by_keyboard(
     keys.button("Restore version 1")
     expect(page.locator("#toasts")).to_contain_text("Restored /hand/lost")
     assert served_store.get(b"/hand/lost").value == b"bye\n"
-    keys.open("/c/local/history?prefix=/hand/old")
+    keys.open("/c/local/history?prefix=/hand/old&fold=off")
     keys.link(f", revision {revisions[1]}")
     expect(page.locator("h1")).to_contain_text("Revision")
     keys.press("[")
