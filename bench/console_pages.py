@@ -43,6 +43,7 @@ FIRST_PAGES = (
     "/key/history?key=/service/pg-main/members/pg1",
     "/key/history?key=/missing",
     "/history",
+    "/history?show=deleted",
     "/history?prefix=/devices/",
     "/history?until=50",
     "/revision/2",
