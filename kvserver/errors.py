@@ -106,11 +106,20 @@ class TooManyOps(RequestError):
     message = "etcdserver: too many operations in txn request"
 
 
+class TxnTooCostly(RequestError):
+    """Not an error of etcd. Its message names the limit, and what to change."""
+
+    code = Code.INVALID_ARGUMENT
+
+
 class ResponseTooLarge(RequestError):
     """Not an error of etcd. No client repeats a request after this code."""
 
     code = Code.FAILED_PRECONDITION
-    message = "keydeck: the transaction was executed, but its response repeats too much data"
+    message = (
+        "keydeck: the transaction was executed, but its response repeats too much data; "
+        "read each range only once"
+    )
 
 
 class DuplicateKey(RequestError):

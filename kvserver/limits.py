@@ -19,15 +19,14 @@ REPEATED_RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 COPIED_BYTES_MAX: Final = 32 * 1024 * 1024
 """Maximum size of the values that the puts of a transaction store again (`ignore_value`). Applying
 also waits for a flush after so many of these bytes, because the log doesn't contain them."""
-HELD_REQUESTS_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The memory for unanswered requests on the client port, where it is also at most an eighth of the
-member's memory. On the peer port, it limits requests and also responses."""
-HELD_RESPONSES_BYTES_MAX: Final = 1024 * 1024 * 1024
-"""The memory for unread responses on the client port; also at most a quarter of the member's."""
-HELD_METRICS_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The memory for requests on the metrics port, and also for responses and for connections."""
-PEER_CONNECTIONS_BYTES_MAX: Final = 128 * 1024 * 1024
-"""The memory for the connections of the peer port, which is enough for a thousand with TLS."""
+MEMORY_BUDGET_SHARE: Final = 0.25
+MEMORY_BUDGET_BYTES_DEFAULT_MAX: Final = 1024 * 1024 * 1024
+"""By default, `--memory-budget-bytes` is `MEMORY_BUDGET_SHARE` of the member's memory, but at most
+this."""
+MEMORY_BUDGET_BYTES_MIN: Final = 1024 * 1024
+METRICS_PORT_BYTES_MAX: Final = 64 * 1024 * 1024
+PEER_PORT_BYTES_MAX: Final = 256 * 1024 * 1024
+"""The memory for the connections of the metrics port and of the peer port, where nothing waits."""
 SHUTDOWN_GRACE_SECONDS_MIN: Final = 0.1
 """Minimum time that open requests get to finish when a member stops."""
 REQUEST_TIMEOUT_BASE_SECONDS: Final = 5.0
@@ -185,6 +184,8 @@ LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
 database raises the limit to its own size, but not above `LOG_HELD_MEMORY_SHARE`. A longer log is
 compacted, and the follower then needs a new snapshot."""
 LOG_HELD_MEMORY_SHARE: Final = 0.25
+CATCH_UP_MEMORY_SHARE: Final = 0.125
+"""The part of the member's memory that large entries for slow followers may take all the time."""
 LOG_HELD_ENTRY_BYTES: Final = 1024
 """What an entry counts in addition to its data. This also bounds the time for freeing them all."""
 PEER_APPLIED_WAIT_SECONDS: Final = 1.0

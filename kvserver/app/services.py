@@ -30,11 +30,11 @@ from kvserver.http.pprof import Pprof
 from kvserver.http.repair_app import RepairProgress, register_repair
 from kvserver.limits import (
     GRPC_OVERHEAD_BYTES,
-    HELD_METRICS_BYTES_MAX,
-    HELD_REQUESTS_BYTES_MAX,
-    HELD_RESPONSES_BYTES_MAX,
+    MEMORY_BUDGET_BYTES_DEFAULT_MAX,
+    MEMORY_BUDGET_SHARE,
+    METRICS_PORT_BYTES_MAX,
     PEER_ACCEPTS_PER_ITERATION,
-    PEER_CONNECTIONS_BYTES_MAX,
+    PEER_PORT_BYTES_MAX,
 )
 from kvserver.member.password_hasher import PasswordHasher
 from kvserver.observability.logs import Logger
@@ -114,6 +114,21 @@ def call_reporter(
     return report
 
 
+def client_limits(limits: TransportLimits, config: Config) -> TransportLimits:
+    """Return the limits of the client port, given those that all ports share."""
+    affordable_bytes = int(available_memory_bytes() * MEMORY_BUDGET_SHARE)
+    default_bytes = min(affordable_bytes, MEMORY_BUDGET_BYTES_DEFAULT_MAX)
+    budget_bytes = config.memory_budget_bytes or default_bytes
+    return replace(
+        limits,
+        http_body_bytes_max=4 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES),
+        memory_budget_bytes=budget_bytes,
+        # A lower budget only makes more work wait. It must not get connections closed.
+        memory_ceiling_bytes=2 * max(budget_bytes, default_bytes),
+        memory_advice="check that client, or raise --memory-budget-bytes",
+    )
+
+
 class Services:
     """The gRPC and HTTP servers of one member, with their request handlers."""
 
@@ -159,11 +174,7 @@ class Services:
             log.info("pprof is enabled", path=PPROF_ROOT)
         app = self.monitoring_app = MonitoringApp(member, log, pprof)
         shares = self._shares = connections_max(raise_limit())
-        memory_bytes = available_memory_bytes()
         limits = TransportLimits(
-            all_requests_bytes_max=min(HELD_REQUESTS_BYTES_MAX, memory_bytes // 8),
-            all_responses_bytes_max=min(HELD_RESPONSES_BYTES_MAX, memory_bytes // 4),
-            all_connections_bytes_max=memory_bytes // 4,
             connections_max=shares.clients,
             concurrent_streams_max=min(config.max_concurrent_streams, 2**31 - 1),
             ping_interval_seconds_min=config.grpc_keepalive_min_time,
@@ -173,14 +184,7 @@ class Services:
         )
         self._tracing = Tracing(config, log) if config.enable_distributed_tracing else None
         methods = list(self._methods(interceptor, access))
-        self.clients = self._client_transport(
-            methods,
-            access,
-            app,
-            replace(
-                limits, http_body_bytes_max=4 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES)
-            ),
-        )
+        self.clients = self._client_transport(methods, access, app, client_limits(limits, config))
         raft = RaftHttp(network, self._snapshot_receiver, clock)
         peers = PeerApp(
             member,
@@ -198,9 +202,7 @@ class Services:
                 limits,
                 connections_max=shares.peers,
                 accepts_per_iteration=PEER_ACCEPTS_PER_ITERATION,
-                all_requests_bytes_max=HELD_REQUESTS_BYTES_MAX,
-                all_responses_bytes_max=HELD_REQUESTS_BYTES_MAX,
-                all_connections_bytes_max=PEER_CONNECTIONS_BYTES_MAX,
+                memory_ceiling_bytes=PEER_PORT_BYTES_MAX,
             ),
             self._transport_log,
             wants_body_stream=wants_body_stream,
@@ -214,9 +216,7 @@ class Services:
             replace(
                 limits,
                 connections_max=shares.metrics,
-                all_requests_bytes_max=HELD_METRICS_BYTES_MAX,
-                all_responses_bytes_max=HELD_METRICS_BYTES_MAX,
-                all_connections_bytes_max=HELD_METRICS_BYTES_MAX,
+                memory_ceiling_bytes=METRICS_PORT_BYTES_MAX,
             ),
             self._transport_log,
             turns=Turns(deps.scheduler),
@@ -243,6 +243,7 @@ class Services:
         peer_metrics.register_peers(registry, self._network, member.membership)
         process_metrics.register_process(registry)
         process_metrics.register_event_loop(registry, core.periodic, app.scrapes)
+        process_metrics.register_memory_budget(registry, self.clients.context.memory)
         grpc_metrics.register_grpc(registry, methods)
         if self._config.metrics == "extensive":
             grpc_metrics.register_handling_times(registry, methods)
@@ -264,7 +265,7 @@ class Services:
             report_all_calls(methods, call_reporter(config, self._clock, self._log, recent))
         queue = self._member.scheduler.gateway
         gateway = (
-            Gateway(methods, access, queue, self._transport_log)
+            Gateway(methods, access, queue, self._transport_log, config.max_txn_ops)
             if config.enable_grpc_gateway
             else None
         )

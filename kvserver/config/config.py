@@ -36,6 +36,7 @@ class Config(NamedTuple):
     author_log_bytes: int
     author_log_retention: float
     self_repair: bool
+    memory_budget_bytes: int
     quota_backend_bytes: int
     backend_bbolt_freelist_type: str
     backend_batch_interval: float

@@ -112,6 +112,9 @@ _group(
      "Defragment when most of the database is free or that resolves NOSPACE; clear that alarm."),
     ("scrub-interval", DURATION, "1h",
      "Time between two background checks of the whole database; 0 disables them."),
+    ("memory-budget-bytes", UINT, "0",
+     "Memory for large requests and unsent responses; while it is used up, they wait. 0 means a "
+     "quarter of the container's or machine's memory, at most 1 GiB."),
     ("quota-backend-bytes", INT, "0",
      "Database size in bytes above which writes fail; 0 means 2 GiB, a negative value no limit."),
     ("backend-bbolt-freelist-type", STRING, "map", "Freelist type of bbolt. (no effect)"),

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 from kvserver.config.config import Config
 from kvserver.config.errors import ConfigError
 from kvserver.config.values import URL_SCHEMES
+from kvserver.limits import MEMORY_BUDGET_BYTES_MIN
 from kvserver.observability.logs import LEVELS
 from kvserver.platform.durations import format_duration
 from kvserver.tls.ciphers import CIPHER_SUITES, HTTP2_REQUIRED
@@ -31,6 +32,11 @@ def validate(config: Config) -> None:
     _check_gates(config)
     _check_logging(config)
     _check_tracing(config)
+    _reject_if(
+        0 < config.memory_budget_bytes < MEMORY_BUDGET_BYTES_MIN,
+        f"--memory-budget-bytes must be at least {MEMORY_BUDGET_BYTES_MIN} (1 MiB), "
+        "or 0 for the default",
+    )
 
 
 def _reject_if(condition: object, message: str) -> None:

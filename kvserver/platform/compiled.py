@@ -53,19 +53,19 @@ MODULES = {
     "storage/bbolt": "importer reader writer",
     "storage/mvcc": """
         compaction compare deletion_history event index index_builder key_history key_tree
-        long_delete range_cursor range_query range_slices revision store txn txn_cost
-        txn_response validation
+        long_delete range_cursor range_query range_slices range_stream revision store txn
+        txn_cost txn_response validation
     """,
     "storage/wal": "encoder payload wal writer",
     "transport": """
-        context control_frame_limiter handler_turns limits memory_limit outbox paced_input traffic
-        turns
+        context control_frame_limiter handler_turns limits memory_budget memory_share outbox
+        paced_input traffic turns
     """,
     "transport/grpc": "deadlines framing method",
     "transport/http2": """
         connection continued_block control_frames frame_writer frames grpc_call hpack_decoder
-        hpack_encoder http_exchange huffman keepalive request_head request_reader stream
-        stream_table streaming_call unary_call
+        hpack_encoder http_exchange huffman keepalive request_head request_reader send_order
+        stream stream_table streaming_call unary_call
     """,
     "watch": """
         deletion_sender delivery encoded_events history_batch hub interval_tree long_revision stream

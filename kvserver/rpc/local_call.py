@@ -14,6 +14,7 @@ from typing import Any
 from kvserver.errors import Code, DamagedDatabase, RequestError, Stopped
 from kvserver.platform.scheduler import cancelled_future
 from kvserver.transport import Method, RpcError, StreamingCall, UnaryCall
+from kvserver.transport.memory_share import SMALL_BYTES
 from kvserver.transport.remote import Remote
 
 Metadata = Mapping[str, str | bytes]
@@ -24,7 +25,8 @@ Log = Callable[[str, str, dict[str, Any]], None]
 HIGH_WATER_BYTES = 256 * 1024
 """An in-process stream's handler must stop sending when this many response bytes are unread."""
 DEADLINE_TEXT = "context deadline exceeded"
-LOW_WATER_BYTES = HIGH_WATER_BYTES // 2
+RESPONSE_COPIES = 5
+"""The gateway holds a response encoded, parsed, and twice as JSON text, which is larger."""
 
 
 class FutureWaiter:
@@ -60,6 +62,8 @@ class LocalCall(FutureWaiter):
 
     __slots__ = ("cancelled", "deadline", "metadata", "method", "on_cancel", "remote")
 
+    response_copies = RESPONSE_COPIES
+
     def __init__(self, metadata: Metadata, remote: Remote, method: Method | None = None) -> None:
         super().__init__()
         self.metadata = metadata
@@ -72,6 +76,11 @@ class LocalCall(FutureWaiter):
     @property
     def done(self) -> bool:
         return self.future.done()
+
+    def reply(self, body: bytes) -> None:
+        if not self.done:  # the response counts until the caller's task has taken it
+            self.remote.responses.hold(self, len(body) * RESPONSE_COPIES)
+        super().reply(body)
 
     def cancel(self) -> None:
         """Cancel the call, because the caller no longer waits for the response."""
@@ -119,11 +128,13 @@ class LocalCall(FutureWaiter):
         except asyncio.CancelledError:
             self.cancel()
             raise
+        finally:
+            self.remote.responses.release(self)
 
 
 class LocalStream:
     """An in-process streaming RPC. Requests come from an iterator; `take` returns the responses.
-    They count as unread responses of the connection until they are taken or `close` is called."""
+    They count in the memory budget until they are taken or `close` is called."""
 
     def __init__(
         self,
@@ -145,6 +156,8 @@ class LocalStream:
         self._requests = requests
         self._replies: deque[list[bytes]] = deque()
         self._is_full = False
+        self._room_request = object()
+        """Identifies the stream in the memory budget's queue, apart from its unread responses."""
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._drained = asyncio.Event()
@@ -166,7 +179,21 @@ class LocalStream:
 
     @property
     def writable(self) -> bool:
-        return self.queued_bytes < HIGH_WATER_BYTES
+        return not self._is_full
+
+    @property
+    def batch_bytes_max(self) -> int:
+        return self.remote.streams.batch_bytes_max
+
+    def admit(self, size: int) -> bool:
+        account = self.remote.streams
+        if size <= SMALL_BYTES or self.done or account.fits(size * RESPONSE_COPIES):
+            return True
+        account.notify_room(self._room_request, size * RESPONSE_COPIES, self._notify_writable)
+        return False
+
+    def _high_water_bytes(self) -> int:
+        return min(HIGH_WATER_BYTES, self.batch_bytes_max // RESPONSE_COPIES)
 
     def send(self, body: bytes) -> None:
         self.send_parts([body])
@@ -177,10 +204,10 @@ class LocalStream:
         size = sum(map(len, parts))
         if self.method is not None:
             self.method.counters.sent(1, size)
-        self._replies.append(parts)  # not joined: many streams may get them before a limit can act
+        self._replies.append(parts)  # not joined: many streams may share them
         self.queued_bytes += size
-        self.remote.hold(self, self.queued_bytes)
-        self._is_full = self._is_full or not self.writable
+        self.remote.streams.hold(self, self.queued_bytes * RESPONSE_COPIES)
+        self._is_full = self._is_full or self.queued_bytes >= self._high_water_bytes()
         self._changed.set()
 
     def send_many(self, bodies: list[bytes]) -> None:
@@ -224,8 +251,8 @@ class LocalStream:
             await self._changed.wait()
         parts = self._replies.popleft()
         self.queued_bytes -= sum(map(len, parts))
-        self.remote.hold(self, self.queued_bytes)
-        if self._is_full and self.queued_bytes <= LOW_WATER_BYTES:
+        self.remote.streams.hold(self, self.queued_bytes * RESPONSE_COPIES)
+        if self._is_full and self.queued_bytes <= self._high_water_bytes() // 2:
             self._is_full = False
             self._drained.set()
             if self.on_writable is not None:
@@ -236,7 +263,7 @@ class LocalStream:
         """End the stream, because the caller no longer reads it."""
         self._cancel(RequestError("context canceled", Code.CANCELLED))
         self._replies.clear()
-        self.remote.hold(self, 0)
+        self.remote.streams.release(self)
 
     def _expire(self) -> None:
         self._cancel(RequestError(DEADLINE_TEXT, Code.DEADLINE_EXCEEDED))
@@ -273,6 +300,7 @@ class LocalStream:
         if self.method is not None:
             self.method.counters.ended(Code.OK if failure is None else code_of(failure))
         self.on_cancel = self.on_writable = None
+        self.remote.streams.release(self._room_request)
         self._changed.set()
         self._drained.set()
 

@@ -20,8 +20,8 @@ from kvserver.transport.http1.connection import Http1Connection
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.connection import Http2Connection
 from kvserver.transport.http2.request_head import HeadFactory
-from kvserver.transport.memory_limit import CONNECTION_BYTES, Usage
-from kvserver.transport.remote import Remote, address_of, common_name_of, host_of
+from kvserver.transport.memory_budget import CONNECTION_BYTES, Usage
+from kvserver.transport.remote import address_of, common_name_of, host_of
 from kvserver.transport.tls import TlsLayer, TlsRefused, TlsSource, server_name_of
 
 _TLS_HANDSHAKE = 0x16
@@ -81,7 +81,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._has_hello = False
         self._rejected = False
         self._host = ""
-        self.remote = Remote("", grew=self._context.memory.grew)
+        self.remote = self._context.memory.new_remote()
         self._tls: ssl.SSLObject | None = None
         """The session, once its handshake is complete."""
         self._server_name = ""
@@ -137,7 +137,10 @@ class ProtocolDetector(asyncio.Protocol):
             self._reject(_ENDED)
 
     def measure(self) -> Usage:
-        return Usage(len(self._data), 0, 0)
+        return Usage(len(self._data))
+
+    def transferred_bytes(self) -> int:
+        return 0  # the handshake has a deadline instead
 
     def abort(self) -> None:
         self._rejected = True
@@ -165,6 +168,9 @@ class ProtocolDetector(asyncio.Protocol):
                 transport, source.context(), self._context.turns, self._context.memory.grew
             )
             is_complete = layer.shake_hands(data)
+        except TlsRefused as refusal:
+            self._reject(str(refusal))
+            return
         except (OSError, ValueError) as error:
             self._reject(source.explain(error))
             return

@@ -10,11 +10,10 @@ from typing import Any, Protocol
 from kvserver.transport.admission import Evictable
 from kvserver.transport.errors import INTERNAL, RpcError
 from kvserver.transport.grpc.deadlines import DeadlineWheel
-from kvserver.transport.grpc.expansion_limit import ExpansionLimit
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.http_message import HttpError, HttpRequest, HttpResponse, text_response
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.memory_limit import Holder, MemoryLimit
+from kvserver.transport.memory_budget import Holder, MemoryBudget
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.turns import Turns
@@ -60,8 +59,7 @@ class ServerContext:
     connections: set[Connection]
     pending: set[Holder]
     """The accepted connections whose protocol isn't known yet."""
-    memory: MemoryLimit
-    expansion: ExpansionLimit
+    memory: MemoryBudget
     unused: Evictable = field(default_factory=Evictable)
     """The connections that have sent no request yet."""
     connection_closed: asyncio.Event = field(default_factory=asyncio.Event)

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvserver.transport.memory_share import UNLIMITED_BYTES
+
 
 @dataclass(frozen=True, slots=True)
 class TransportLimits:
@@ -16,8 +18,6 @@ class TransportLimits:
     connection_window_bytes: int = 16 * 1024 * 1024
     window_update_seconds: float = 1.0
     """While a request is arriving, the connection's window is restored at least this often."""
-    large_requests_bytes_max: int = 32 * 1024 * 1024
-    """Maximum size of a connection's unanswered large unary requests. Further ones wait."""
     concurrent_streams_max: int = 65_536
     header_list_bytes_max: int = 1024 * 1024 + 4096
     """Maximum decoded size of a request's headers, in HTTP/2 and HTTP/1.1."""
@@ -30,12 +30,12 @@ class TransportLimits:
 
     # Sending
     stream_high_water_bytes: int = 256 * 1024
-    """When a stream has this many bytes of queued output, its handler must stop sending."""
-    stream_low_water_bytes: int = 64 * 1024
+    """When a stream has this many bytes of queued output, its handler must stop sending until a
+    quarter is left. The mark is lower while memory is short."""
     flush_bytes: int = 256 * 1024
     """When this much output is pending, it is written to the socket before more input is parsed."""
     socket_high_water_bytes: int = 1024 * 1024
-    """Unsent output above which reading from the connection pauses."""
+    """Unsent output above which further output waits in the streams' queues."""
     sending_threads: int = 2
     """The number of threads that write large responses to sockets. 0 disables them."""
     thread_bytes_min: int = 512 * 1024
@@ -43,14 +43,15 @@ class TransportLimits:
     thread_bytes_max: int = 2 * 1024 * 1024
     """The maximum number of bytes that a background thread writes to a socket in one job."""
 
-    # All connections together (memory_limit.py)
-    all_requests_bytes_max: int = 256 * 1024 * 1024
-    all_responses_bytes_max: int = 1024 * 1024 * 1024
-    all_connections_bytes_max: int = 1024 * 1024 * 1024
-    """For the connections themselves, with their TLS sessions and their `own_bytes`."""
-    own_bytes: int = 64 * 1024
-    """This much of a connection's requests, and of its responses, counts as the connection's own
-    memory, so that large requests of other clients don't get it closed."""
+    # All connections together (memory_budget.py)
+    memory_budget_bytes: int = UNLIMITED_BYTES
+    """The memory for large requests and for responses. While it is used up, work waits."""
+    memory_ceiling_bytes: int = 256 * 1024 * 1024
+    """The memory for everything that connections hold. Above it, the largest ones are closed."""
+    memory_advice: str = ""
+    """What the log suggests when a connection is closed to free memory."""
+    stall_seconds: float = 15.0
+    """How long a client may make no progress while it holds memory that work waits for."""
     connections_max: int = 2**31 - 1
     """Maximum connections on all listeners of a server. At the limit, a new connection replaces one
     that hasn't sent a request yet, if there is one."""
@@ -84,6 +85,5 @@ class TransportLimits:
         assert 65_535 <= self.connection_window_bytes < 2**31
         assert 0 < self.stream_window_bytes <= self.connection_window_bytes
         assert self.header_list_bytes_max <= self.header_block_bytes_max
-        assert 0 <= self.stream_low_water_bytes < self.stream_high_water_bytes
         assert 0 < self.concurrent_streams_max < 2**32
         assert self.control_frames_burst > 0

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from kvserver.transport.memory_share import Account
 from kvserver.transport.tls import TlsLayer
 
 _IPV4_IN_IPV6 = "::ffff:"
@@ -29,27 +30,17 @@ class Remote:
     has_user: bool = field(default=False, compare=False)
     """Whether a call on this connection has had a valid token or a user's certificate."""
     request_bytes: int = 0
-    """Memory in which HTTP handlers keep parts of this connection's requests."""
-    responses: dict[int, int] = field(default_factory=dict, compare=False, repr=False)
-    """The bytes that HTTP handlers keep for responses, by the `id` of their owner; see `hold`."""
+    """Memory in which handlers keep parts of this connection's requests."""
+    requests: Account = field(default_factory=Account, compare=False, repr=False)
+    responses: Account = field(default_factory=Account, compare=False, repr=False)
+    streams: Account = field(default_factory=Account, compare=False, repr=False)
+    """The connection's accounts in the three shares of the memory budget (memory_budget.py)."""
     grew: Callable[[int], None] = field(default=lambda size: None, compare=False, repr=False)
-    """`MemoryLimit.grew` of the connection's server."""
+    """`MemoryBudget.grew` of the connection's server."""
 
     @property
     def host(self) -> str:
         return self.address.rpartition(":")[0]
-
-    def hold(self, owner: object, size: int) -> None:
-        """Count `size` bytes of responses for `owner`, instead of its previous size. The owner must
-        end with a size of 0."""
-        before = self.responses.pop(id(owner), 0)
-        if size:
-            self.responses[id(owner)] = size
-            self.grew(max(size - before, 0))
-
-    def unsent_bytes(self, transport: asyncio.Transport) -> int:
-        """Return the size of the output in `transport` and in HTTP handlers."""
-        return transport.get_write_buffer_size() + sum(self.responses.values())
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:

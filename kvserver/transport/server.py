@@ -19,10 +19,9 @@ from kvserver.transport.context import (
     WebSocketRefusal,
 )
 from kvserver.transport.grpc.deadlines import DeadlineWheel
-from kvserver.transport.grpc.expansion_limit import ExpansionLimit
 from kvserver.transport.grpc.method import Method
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.memory_limit import Holder, MemoryLimit
+from kvserver.transport.memory_budget import Holder, MemoryBudget
 from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.sockets import bound_socket
 from kvserver.transport.tls import TlsSource
@@ -74,8 +73,7 @@ class Server:
             sending_threads=threads,
             connections=traffic.connections,
             pending=pending,
-            memory=MemoryLimit(loop, limits, lambda: [*traffic.connections, *pending], log),
-            expansion=ExpansionLimit(loop.time),
+            memory=MemoryBudget(turns, limits, lambda: [*traffic.connections, *pending], log),
         )
         self._listeners: list[asyncio.Server] = []
         self._socket_files: list[str] = []

@@ -9,7 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import socket
+import sys
+import termios
+from contextlib import suppress
 
 ANY_ADDRESS = "::"
 _ANY_HOSTS = frozenset(("", "0.0.0.0", ANY_ADDRESS))
@@ -38,6 +42,20 @@ async def bound_socket(host: str, port: int, *, reuse_port: bool = False) -> soc
         if error.errno not in _NO_IPV6:
             raise
         return _bind(socket.AF_INET, "0.0.0.0", port, reuse_port)
+
+
+def undelivered_bytes(transport: asyncio.Transport) -> int:
+    """Return how much of the output that was written to `transport` the client hasn't received.
+
+    That includes the kernel's buffer where the system reports it. The buffer has megabytes, so it
+    would hide the progress of a slow client."""
+    size = transport.get_write_buffer_size()
+    connected = transport.get_extra_info("socket")
+    if connected is not None:
+        with suppress(OSError, ValueError):  # not supported, or closed
+            queued = fcntl.ioctl(connected.fileno(), termios.TIOCOUTQ, bytes(4))
+            size += int.from_bytes(queued, sys.byteorder)
+    return size
 
 
 def _bind(family: int, address: str, port: int, reuse_port: bool) -> socket.socket:

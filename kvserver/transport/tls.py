@@ -13,32 +13,24 @@ from kvserver.transport.paced_input import PacedInput
 from kvserver.transport.turns import Turns
 
 RECORD_BYTES = 16 * 1024
-SESSION_BYTES = 20 * 1024
-"""The memory of an established TLS session whose buffers are empty."""
-CONTEXT_BYTES = 16 * 1024
-"""The memory of a context without certificates."""
-HANDSHAKE_BYTES = 48 * 1024
-"""The memory that OpenSSL needs in addition during a handshake."""
-MESSAGE_BYTES = 176 * 1024
-"""The largest buffer that OpenSSL allocates for the size that a handshake message announces."""
-PARSED_FACTOR = 48
-"""How much more memory than their bytes a client's certificates and lists of names can need."""
-USUAL_HELLO_BYTES = 4 * 1024
-FINISHED_BYTES = 256
-"""The input after the ClientHello that isn't multiplied for a client without a certificate."""
-USUAL_CHAIN_BYTES = 6 * 1024
-"""The input that isn't multiplied for a client that has proved its identity."""
+HANDSHAKE_BYTES_MAX = 32 * 1024
+"""How much a client may send in a handshake. That is enough for about twenty certificates."""
+USUAL_HANDSHAKE_BYTES = 4 * 1024
+SESSION_BYTES = 96 * 1024
+"""The flat amount of memory that a session with a usual handshake is charged."""
+HANDSHAKING_BYTES = 256 * 1024
+"""The amount that is charged instead until the handshake is complete."""
 LINGER_SECONDS = 30.0
 """How long a client may take to read the last output of a closed connection, and to close it."""
 
 _CLIENT_HELLO = 1
-_SERVER_NAME, _STATUS_REQUEST, _CERTIFICATE_AUTHORITIES = 0, 5, 47
+_SERVER_NAME = 0
 _RECORD_AND_MESSAGE_BYTES = 5 + 4
 _VERSION_AND_RANDOM_BYTES = 2 + 32
 
 
 class TlsRefused(Exception):
-    """Raised when a client's certificate is rejected after the handshake."""
+    """Raised when a client's certificate or handshake is rejected by a check outside OpenSSL."""
 
 
 class TlsSource(Protocol):
@@ -78,51 +70,38 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         first = context if context.verify_mode == ssl.CERT_NONE else _with_own_cache(context)
         self.session = first.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.session.context = context
-        self._session_bytes = SESSION_BYTES + (first is not context) * CONTEXT_BYTES
-        self._usual_bytes = FINISHED_BYTES if first is context else USUAL_CHAIN_BYTES
-        self._hello = b""
-        """The ClientHello until it is complete."""
-        self._parsed_hello_bytes = 0
         self._protocol: Any = None
         self._linger: asyncio.TimerHandle | None = None
         self._is_established = False
         self._early = b""
         """The input that followed the handshake, until `start`."""
-        self._handshake_bytes = self._hello_bytes = self._largest_input = self._largest_output = 0
+        self._handshake_bytes = 0
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate: a session keeps what it has parsed; a `MemoryBIO` never shrinks."""
-        size = self._session_bytes + 2 * self._handshake_bytes + len(self._early)
-        size += len(self._hello) + self._parsed_hello_bytes * PARSED_FACTOR
-        size += self._input.held_bytes if self._input else 0
-        size += (self._largest_input + self._largest_output) * 4 // 3
-        after_hello = self._handshake_bytes - self._hello_bytes
-        if self._is_established:
-            return size + max(after_hello - self._usual_bytes, 0) * PARSED_FACTOR
-        size += HANDSHAKE_BYTES + max(after_hello, 0) * PARSED_FACTOR
-        # Only at the end of the ClientHello is it certain that no message is incomplete.
-        return size + bool(after_hello) * MESSAGE_BYTES
+        """The memory that the session is charged, with its buffered input. OpenSSL keeps what it
+        has parsed, so a handshake of twice the usual size counts as two sessions."""
+        sessions = 1 + self._handshake_bytes // USUAL_HANDSHAKE_BYTES
+        size = sessions * (SESSION_BYTES if self._is_established else HANDSHAKING_BYTES)
+        return size + len(self._early) + (self._input.held_bytes if self._input else 0)
 
     def shake_hands(self, data: bytes) -> bool:
-        """Process input of the handshake. Return whether it is complete. Raises `ssl.SSLError`."""
-        header = data[:_RECORD_AND_MESSAGE_BYTES]
-        size = _RECORD_AND_MESSAGE_BYTES + int.from_bytes(header[6:])
-        is_first_header = not self._handshake_bytes and len(header) == _RECORD_AND_MESSAGE_BYTES
-        if is_first_header and size == 5 + int.from_bytes(header[3:5]):  # one record
-            self._hello_bytes = size
-        if self._handshake_bytes < self._hello_bytes:
-            self._hello += data[: self._hello_bytes - self._handshake_bytes]
-            if len(self._hello) == self._hello_bytes:
-                self._parsed_hello_bytes, self._hello = _parsed_bytes(self._hello), b""
-        for at in range(0, len(data), RECORD_BYTES):
-            self._handshake_bytes += self._incoming.write(data[at : at + RECORD_BYTES])
+        """Process input of the handshake. Return whether it is complete. Raises `ssl.SSLError`, or
+        `TlsRefused` if the handshake is too large."""
+        while data and not self._is_established:
+            size = min(RECORD_BYTES, HANDSHAKE_BYTES_MAX - self._handshake_bytes)
+            if not size:
+                raise TlsRefused(
+                    f"tls: the handshake exceeds {HANDSHAKE_BYTES_MAX} bytes; "
+                    "the client must send a shorter certificate chain"
+                )
+            self._handshake_bytes += self._incoming.write(data[:size])
+            data = data[size:]
             with suppress(ssl.SSLWantReadError):
                 self.session.do_handshake()
-                self._is_established, self._early = True, data[at + RECORD_BYTES :]
-                self._largest_input = min(len(data), RECORD_BYTES)
+                self._is_established = True
+                self._early = data
                 self._handshake_bytes -= self._incoming.pending  # the first requests
-                break
         self._socket.write(self._outgoing.read())
         return self._is_established
 
@@ -150,14 +129,14 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         incoming = self._incoming
         parts: list[bytes] = []
         has_ended = False
-        self._largest_input = max(incoming.write(data), self._largest_input)
+        incoming.write(data)
         try:
             while incoming.pending:
                 parts.append(self.session.read(RECORD_BYTES))
                 if not parts[-1]:
                     raise ssl.SSLZeroReturnError
         except ssl.SSLWantReadError:
-            self._largest_input = RECORD_BYTES  # OpenSSL keeps the incomplete record
+            pass  # OpenSSL keeps the incomplete record
         except ssl.SSLZeroReturnError:
             has_ended = True
         except ssl.SSLError:
@@ -197,7 +176,6 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         try:
             while rest:
                 rest = rest[self.session.write(rest[:RECORD_BYTES]) :]
-                self._largest_output = max(self._outgoing.pending, self._largest_output)
                 records.append(self._outgoing.read())
         except ssl.SSLError:
             self.abort()
@@ -240,7 +218,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         return self._socket.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self.session if name == "ssl_object" else default
+        return self.session if name == "ssl_object" else self._socket.get_extra_info(name, default)
 
 
 def _with_own_cache(context: ssl.SSLContext) -> ssl.SSLContext:
@@ -262,16 +240,6 @@ def server_name_of(hello: bytes) -> str:
         return _server_name(memoryview(hello))
     except IndexError:
         return ""
-
-
-def _parsed_bytes(hello: bytes) -> int:
-    """Return how many bytes of a ClientHello OpenSSL may turn into an object for every few."""
-    lists = (_STATUS_REQUEST, _CERTIFICATE_AUTHORITIES)
-    try:
-        listed = sum([size for kind, _, size in _extensions(memoryview(hello)) if kind in lists])
-    except IndexError:
-        return len(hello)
-    return max(listed, len(hello) - USUAL_HELLO_BYTES)
 
 
 def _server_name(hello: memoryview) -> str:

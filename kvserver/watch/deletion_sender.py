@@ -44,6 +44,13 @@ class ResponseQueue:
     def writable(self) -> bool:
         return self._bytes < QUEUED_BYTES_MAX and len(self._revisions) < QUEUED_DELETIONS_MAX
 
+    @property
+    def batch_bytes_max(self) -> int:
+        return self._output.batch_bytes_max
+
+    def admit(self, size: int) -> bool:
+        return self._output.admit(size)
+
     def send(self, body: bytes) -> None:
         """Add a watch response to the queue. Also send up to two older responses, so that the queue
         shrinks even under constant load."""
@@ -94,7 +101,7 @@ class ResponseQueue:
             self._output.send(oldest)
             return 0
         watcher, header, events = oldest
-        if not events.is_complete:
+        if not events.is_complete or not self._output.admit(sum(map(len, events.entries))):
             return None
         self.responses.popleft()
         self._revisions.discard(events.next_revision)

@@ -39,7 +39,7 @@ def deliver(
     response_bytes = len(header) + _ID_BYTES_MAX + events_bytes
     if response_bytes > GROUP_BYTES_MAX or (len(entries) > 1 and response_bytes >= limit_bytes):
         for watcher in watchers:
-            if watcher.stream.sink.writable:
+            if watcher.stream.sink.writable and watcher.stream.sink.admit(events_bytes):
                 send_large(watcher.stream.sink, watcher, entries, header, limit_bytes, bodies)
             else:
                 blocked.append(watcher)

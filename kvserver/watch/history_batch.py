@@ -112,15 +112,18 @@ class HistoryBatch:
                     if count > WATCH_CATCH_UP_REVISIONS_MAX:
                         stop, next_revision, is_full = index, main, True
                         break
-        if watcher.options & PREV_KV or self._bytes > RESPONSE_BYTES_MAX // 2:
-            response = self._limited(found[begin:stop], watcher.options, next_revision)
+        bytes_max = min(watcher.stream.sink.batch_bytes_max, RESPONSE_BYTES_MAX)
+        if watcher.options & PREV_KV or self._bytes > bytes_max // 2:
+            response = self._limited(found[begin:stop], watcher.options, next_revision, bytes_max)
         else:
             entries = self._encoded.select(found[begin:stop], watcher.options)
             response = CachedResponse(entries, next_revision)
         response.is_full = is_full and response.next_revision == next_revision
         return response
 
-    def _limited(self, positions: list[int], options: int, end: int) -> CachedResponse:
+    def _limited(
+        self, positions: list[int], options: int, end: int, bytes_max: int
+    ) -> CachedResponse:
         """Like `response`, but end before the revision that would make the response too large."""
         if self._encoded.previous_bytes > 2 * BATCH_BYTES_MAX:
             self._encoded = EncodedEvents(self._events, self._history)
@@ -132,7 +135,7 @@ class HistoryBatch:
             for entry in self._encoded.select((position,), options):
                 entries.append(entry)
                 size += len(entry)
-            if earlier and size > RESPONSE_BYTES_MAX:
+            if earlier and size > bytes_max:
                 return CachedResponse(entries[:earlier], revision)
         return CachedResponse(entries, end)
 

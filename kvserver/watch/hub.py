@@ -34,7 +34,8 @@ MATCHES_MAX: Final = 100_000
 """The number of pairs of an event and a watched range above which the watchers of a revision get it
 in steps, like past events."""
 SENT_BYTES_MAX = 32 * 1024 * 1024  # not Final: tests change it
-"""When the responses for a revision would exceed this size, further watchers get it in steps."""
+"""When the responses for a revision would exceed this size, further watchers get it in steps,
+because sending more at once would block the event loop."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
@@ -225,6 +226,7 @@ class WatchHub:
         """End a watcher and free its id. An unknown id is ignored."""
         watcher = stream.watchers.pop(watch_id, None)
         if watcher is not None:
+            stream.key_bytes -= len(watcher.key) + len(watcher.end)
             self._stop(watcher)
             response = rpc_pb2.WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason)
             stream.sink.send(self.header(self.revision) + response.SerializeToString())

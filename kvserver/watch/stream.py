@@ -113,6 +113,7 @@ class WatchStream:
         watcher.wants_fragments = request.fragment
         watcher.wants_progress = request.progress_notify
         self.state.watchers[watcher.id] = watcher
+        self.state.key_bytes += len(key) + len(end)
         self._respond(rpc_pb2.WatchResponse(watch_id=watcher.id, created=True))
         self._hub.start(watcher, request.start_revision)
 

@@ -47,7 +47,7 @@ class UnsyncedWatchers:
         self._advance = advance
         self._batch: HistoryBatch | LongRevision | None = None
         self._pending: deque[Watcher] = deque()
-        self._responses: dict[tuple[bytes, bytes, int, int], CachedResponse] = {}
+        self._responses: dict[tuple[bytes, bytes, int, int, int], CachedResponse] = {}
         self._served_bytes = 0
         """An upper bound for the size of `_responses`."""
         self._is_sweep_turn = True
@@ -158,7 +158,8 @@ class UnsyncedWatchers:
         return work, True, response.event_count
 
     def _response(self, watcher: Watcher, current: HistoryBatch | LongRevision) -> CachedResponse:
-        shared_by = watcher.key, watcher.end, watcher.options, watcher.next_revision
+        bytes_max = watcher.stream.sink.batch_bytes_max
+        shared_by = watcher.key, watcher.end, watcher.options, watcher.next_revision, bytes_max
         if shared_by not in self._responses:
             if len(self._responses) >= SHARED_RANGES_MAX or self._served_bytes > BATCH_BYTES_MAX:
                 self._responses.clear()

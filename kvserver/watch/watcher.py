@@ -24,6 +24,14 @@ class Sink(Protocol):
     @property
     def writable(self) -> bool: ...
 
+    @property
+    def batch_bytes_max(self) -> int:
+        """The size that a response with several revisions should have at most."""
+
+    def admit(self, size: int) -> bool:
+        """Whether there is memory for a large response of `size` bytes. If not, the stream is
+        resumed when there is."""
+
     def send(self, body: bytes) -> None: ...
 
     def send_parts(self, parts: list[bytes]) -> None:
@@ -91,6 +99,8 @@ class StreamState:
         self.watchers: dict[int, Watcher] = {}
         self.blocked: dict[Watcher, None] = {}
         """Watchers that wait because the stream's output is full; a dict as an ordered set."""
+        self.key_bytes = 0
+        """The size of the keys and range ends of all `watchers`."""
         self.behind = 0
         """Number of watchers that are unsynced or wait for a future revision."""
         self.active = 0

@@ -19,10 +19,11 @@ async def test_more_concurrent_hash_requests_than_lmdb_reader_slots_all_succeed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path) as member:
-        step, reads = BackendHash.step, member.server._core.member.sliced_reads
+        step = BackendHash.step
+        method = member.server._services.clients.context.methods["/etcdserverpb.Maintenance/Hash"]
 
         def step_once_all_have_arrived(job: BackendHash) -> bool:
-            if reads._long_reads + sum(map(len, reads._waiting)) >= REQUESTS:
+            if method.counters.messages_received >= REQUESTS:
                 monkeypatch.setattr(BackendHash, "step", step)
             return False
 

@@ -35,16 +35,14 @@ class TwoSteps:
 @pytest.fixture(autouse=True)
 def range_takes_two_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.rpc.services.kv.open_range", lambda store, request: TwoSteps())
-    monkeypatch.setattr("kvserver.rpc.services.kv.is_long_range", lambda store, request: True)
 
 
 def begin(setup: AuthSetup) -> Callable[[], bytes]:
     """Start a range as user u. Return a function that gets its response."""
     answers: list[Callable[[], bytes]] = []
     sliced_reads: Any = SimpleNamespace(
-        run=lambda job, call, reply, is_long: answers.append(reply),
+        start=lambda job, call, reply: answers.append(reply),
         read_ahead=SimpleNamespace(is_active=False),
-        is_full=False,
     )
     member: Any = SimpleNamespace(
         store=None,

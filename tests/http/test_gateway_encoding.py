@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.errors import Code
-from kvserver.http.gateway.json_decoder import VALUES_MAX, BadJson, JsonSplitter, decode
+from kvserver.http.gateway.json_decoder import VALUES_PER_TXN_OP, BadJson, JsonSplitter, decode
 from kvserver.http.gateway.json_encoder import MESSAGES_PER_PAUSE, _pieces, encode_in_slices
 from kvserver.platform.scheduler import Scheduler
 from kvserver.proto import auth_pb2, rpc_pb2
@@ -263,9 +263,9 @@ def test_json_size_limit_applies_to_each_object_of_a_stream_separately() -> None
 
 
 def test_json_with_too_many_values_is_rejected() -> None:
-    text = '{"compare":[' + "{}," * VALUES_MAX + "{}]}"
+    text = '{"compare":[' + "{}," * VALUES_PER_TXN_OP * 128 + "{}]}"
     assert "values" in refused(rpc_pb2.TxnRequest, text)
-    assert "values" in refused(rpc_pb2.TxnRequest, "[" * (VALUES_MAX + 1))
+    assert "values" in refused(rpc_pb2.TxnRequest, "[" * (VALUES_PER_TXN_OP * 128 + 1))
 
 
 @pytest.mark.parametrize(
@@ -273,3 +273,11 @@ def test_json_with_too_many_values_is_rejected() -> None:
 )
 def test_text_that_is_not_base64_is_rejected(text: str) -> None:
     assert "not base64" in refused(rpc_pb2.PutRequest, json.dumps({"key": text}))
+
+
+def test_limit_on_json_values_follows_the_limit_on_operations() -> None:
+    put = '{"request_put":{"key":"YQ==","value":"YQ==","lease":1}}'
+    body = ('{"success":[' + ",".join([put] * 30_000) + "]}").encode()
+    with pytest.raises(BadJson, match="raise --max-txn-ops"):
+        decode(rpc_pb2.TxnRequest, body)
+    assert len(decode(rpc_pb2.TxnRequest, body, txn_ops_max=30_000).success) == 30_000

@@ -1,10 +1,10 @@
-"""What HTTP handlers keep in memory is counted by the memory limit, or dropped."""
+"""What HTTP handlers keep in memory is counted by the memory budget, or dropped."""
 
 import asyncio
 import json
 import re
 import tracemalloc
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -25,33 +25,42 @@ def traced() -> Iterator[None]:
     tracemalloc.stop()
 
 
-async def wait_for_watchers(member: Member, is_expected: Callable[[int], bool]) -> None:
+async def wait_for_watchers(member: Member, count: int) -> None:
     async with asyncio.timeout(120):
         while True:
             metrics = (await member.get("/metrics"))[1]
-            if is_expected(int(re.findall(r"\n\w+_mvcc_watcher_total (\d+)", metrics)[0])):
+            if count == (int(re.findall(r"\n\w+_mvcc_watcher_total (\d+)", metrics)[0])):
                 return
 
 
-async def test_unread_streams_are_closed_before_an_event_is_copied_for_each(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, traced: None
+async def read_events(reader: asyncio.StreamReader) -> None:
+    """Read and discard a watch's output until the end of its first events."""
+    tail = b""
+    while b"]}}\n" not in tail:
+        data = await reader.read(65_536)
+        assert data, "the connection was closed"
+        tail = tail[-4:] + data
+
+
+async def test_large_event_reaches_all_streams_without_being_copied_for_all_at_once(
+    tmp_path: Path, traced: None
 ) -> None:
-    monkeypatch.setattr(services, "HELD_RESPONSES_BYTES_MAX", 35 * len(VALUE))
     create = {"key": b64(b"k"), "range_end": b64(b"l"), "prev_kv": True}
     body = json.dumps({"create_request": create}).encode()
     request = b"POST /v3/watch HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n%b"
-    async with running(tmp_path) as member:
+    async with running(tmp_path, memory_budget_bytes=35 * len(VALUE)) as member:
         for number in range(8):  # more than a socket's buffers hold
             await member.kv.Put(rpc_pb2.PutRequest(key=b"k%d" % number, value=VALUE))
         host, _, port = member.address.rpartition(":")
-        writers = [(await asyncio.open_connection(host, port))[1] for _ in range(20)]
+        connections = [await asyncio.open_connection(host, port) for _ in range(20)]
+        writers = [writer for _, writer in connections]
         for writer in writers:
             writer.write(request % (len(body), body))
-        await wait_for_watchers(member, lambda count: count == len(writers))
+        await wait_for_watchers(member, len(writers))
         tracemalloc.start()
         await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"k", range_end=b"l"))
-        await wait_for_watchers(member, lambda count: count <= 5)
-        assert tracemalloc.get_traced_memory()[1] < 200 * len(VALUE)
+        await asyncio.gather(*[read_events(reader) for reader, _ in connections])
+        assert tracemalloc.get_traced_memory()[1] < 120 * len(VALUE)
         for writer in writers:
             writer.close()
 

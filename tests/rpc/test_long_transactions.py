@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +12,8 @@ import grpc
 import pytest
 
 from kvserver.client import CallFailed
-from kvserver.errors import RequestTooLarge, ResponseTooLarge, TooManyOps
+from kvserver.errors import ResponseTooLarge, TxnTooCostly
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.rpc.services.kv import KVService
-from kvserver.storage.mvcc import txn_cost
 from kvserver.storage.mvcc.range_cursor import Cursor
 from kvserver.storage.mvcc.txn import Choice, execute
 from kvserver.storage.mvcc.txn_cost import check_txn_cost
@@ -31,7 +29,7 @@ ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
 
 @pytest.fixture
 async def member(tmp_path: Path) -> AsyncIterator[Member]:
-    async with running(tmp_path / "data") as member:
+    async with running(tmp_path / "data", memory_budget_bytes=8 * 1024 * 1024) as member:
         yield member
 
 
@@ -55,7 +53,6 @@ async def test_response_may_have_all_data_but_not_repeat_much_of_it(
 async def test_reads_that_hold_too_much_together_start_again_at_their_revision(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvserver.member.sliced_reads.HELD_BYTES_MAX", 0)
     restart, restarted = Cursor.restart, set[type]()
     monkeypatch.setattr(Cursor, "restart", lambda c: (restarted.add(type(c)), restart(c)))
     for first in range(0, 200, 20):
@@ -124,41 +121,14 @@ async def test_watchers_get_a_long_deletion_with_the_other_changes_of_its_transa
 async def test_range_stream_fails_when_a_snapshot_replaces_the_store(
     member: Member, target: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = KVService._next_chunk
-
-    async def next_chunk(service: KVService, *arguments) -> bytes:
-        chunk = await real(service, *arguments)
-        service._sliced_reads.store_generation += 1
-        return chunk
+    async def replace_store(stream: StreamingCall) -> None:
+        member.server._core.member.sliced_reads.store_generation += 1
 
     await put(member, *KEYS[:50])
-    monkeypatch.setattr(KVService, "_next_chunk", next_chunk)
+    monkeypatch.setattr(StreamingCall, "drain", replace_store)
     with pytest.raises(grpc.aio.AioRpcError, match="leader changed"):
         async for _ in member.kv.RangeStream(Range(**ALL_KEYS, sort_target=target)):
             pass
-
-
-async def test_unread_sorted_streams_block_no_others_and_the_oldest_makes_room(
-    member: Member, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.rpc.services.kv.SORTED_KEYS_MAX", 100)
-    await put(member, *KEYS[:50])
-    drain, may_drain = StreamingCall.drain, asyncio.Event()
-
-    async def held_drain(stream: StreamingCall) -> None:
-        await may_drain.wait()
-        await drain(stream)
-
-    monkeypatch.setattr(StreamingCall, "drain", held_drain)
-    streams = []
-    for _ in range(3):
-        streams.append(member.kv.RangeStream(Range(**ALL_KEYS, sort_target="MOD"), timeout=30))
-        await streams[-1].read()
-    may_drain.set()
-    assert await streams[0].code() == grpc.StatusCode.UNAVAILABLE
-    for stream in streams[1:]:
-        while (chunk := await stream.read()).range_response.count != 50:
-            assert chunk.range_response.kvs
 
 
 @pytest.mark.parametrize(
@@ -186,47 +156,43 @@ def test_unfinished_read_keeps_no_records_that_it_has_only_examined(
     assert list(map(sys.getrefcount, records)) == references
 
 
-def compares(*ranges: tuple[bytes, bytes]) -> rpc.TxnRequest:
-    return txn(Put(key=b"a"), compare=[Compare(key=key, range_end=end) for key, end in ranges])
+def guarded_puts(count: int, guard: rpc.Compare) -> rpc.TxnRequest:
+    return txn(*[txn(Put(key=b"a%d" % number), compare=[guard]) for number in range(count)])
+
+
+async def test_transactions_that_visit_the_same_keys_many_times_are_served(member: Member) -> None:
+    await put(member, *KEYS)
+    unchanged = Compare(**ALL_KEYS, target="MOD", result="LESS", mod_revision=10**6)
+    for request in (
+        guarded_puts(127, Compare(key=KEYS[0], target="VALUE", value=b"")),
+        guarded_puts(127, unchanged),
+        txn(*[Range(key=key, range_end=b"l", limit=1, sort_order="ASCEND") for key in KEYS[:128]]),
+        txn(Put(key=b"a"), *[Range(**ALL_KEYS, count_only=True, revision=2)] * 127),
+        txn(*[txn(*[Put(key=b"%d/%d" % (group, n)) for n in range(64)]) for group in range(64)]),
+        txn(*[Delete(**ALL_KEYS)] * 128),
+    ):
+        assert len((await member.kv.Txn(request)).responses) == len(request.success)
+
+
+def copies(keys: list[bytes]) -> rpc.TxnRequest:
+    return txn(*[Put(key=key, ignore_value=True) for key in keys])
 
 
 @pytest.mark.parametrize(
-    ("request_", "error"),
+    ("build", "count_max", "advice"),
     [
-        (compares(*[(b"k", b"l")] * 4), None),
-        (compares(*[(b"k", b"l")] * 5), TooManyOps),
-        (compares(*[(b"k", b"\0")] * 5), TooManyOps),
-        (compares(*[(b"k%03d" % n, b"k%03d" % (n + 1)) for n in range(100)], (b"k", b"\0")), None),
-        (compares(*[(b"k", KEYS[70])] * 31, (b"k", b"l")), None),
-        (compares(*[(b"k", KEYS[80])] * 31, (b"k", b"l")), TooManyOps),
-        (compares(*[(b"not yet", b"o")] * 33), TooManyOps),
-        (txn(*[Delete(key=b"not yet", range_end=b"o")] * 257), TooManyOps),
-        (compares(*[(b"large", b"largf")] * 32), TooManyOps),
-        (txn(compare=[Compare(key=b"large", target="VALUE")] * 4), None),
-        (txn(compare=[Compare(key=b"large", target="VALUE")] * 32), TooManyOps),
-        (txn(compare=[Compare(key=b"large", target="VERSION")] * 128), None),
-        (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:5]]), None),
-        (txn(*[Put(key=key, ignore_value=True) for key in KEYS[:11]]), RequestTooLarge),
-        (txn(*[Put(key=b"%d" % n, ignore_value=True) for n in range(257)]), TooManyOps),
-        (txn(*[Range(**ALL_KEYS, sort_target="VALUE", limit=1)] * 20), None),
-        (txn(*[Range(**ALL_KEYS, min_mod_revision=9)] * 21), TooManyOps),
-        (txn(*[Range(**ALL_KEYS, count_only=True)] * 100), None),
-        (txn(*[Range(**ALL_KEYS, count_only=True, revision=2)] * 100), TooManyOps),
-        (txn(*[Range(**ALL_KEYS, count_only=True)] * 100, Put(key=b"a")), TooManyOps),
-        (txn(*[Delete(**ALL_KEYS)] * 256), None),
-        (txn(*[Delete(**ALL_KEYS)] * 257), TooManyOps),
-        (txn(*[Delete(key=key, range_end=key + b"0") for key in KEYS[:2000]]), None),
+        (lambda count: txn(compare=[Compare(**ALL_KEYS)] * count), 1670, "each range only once"),
+        (lambda count: txn(*[Delete(**ALL_KEYS)] * count), 1024, "raise --max-txn-ops"),
+        (lambda count: copies(KEYS[:count]), 256, "raise --max-txn-ops"),
+        (lambda count: copies([b"large%d" % n for n in range(count)]), 33, "bytes; split it"),
     ],
 )
-def test_transaction_is_refused_only_if_it_multiplies_the_work_for_its_keys(
-    request_: rpc.TxnRequest, error: type[Exception] | None, monkeypatch: pytest.MonkeyPatch
+def test_transaction_is_accepted_up_to_a_limit_and_refused_with_advice_above_it(
+    build: Callable[[int], rpc.TxnRequest], count_max: int, advice: str
 ) -> None:
-    monkeypatch.setattr(txn_cost, "COPIED_BYTES_MAX", 1000)
     kv_store = MemoryStore()
-    kv_store.txn(*[Put(key=key, value=bytes(100)) for key in KEYS])
-    kv_store.txn(Put(key=b"large", value=bytes(1_400_000)))
-    if error is None:
-        check_txn_cost(kv_store.store, request_, 128)
-    else:
-        with pytest.raises(error):
-            check_txn_cost(kv_store.store, request_, 128)
+    kv_store.txn(*[Put(key=key) for key in KEYS])
+    kv_store.txn(*[Put(key=b"large%d" % n, value=bytes(1_000_000)) for n in range(34)])
+    check_txn_cost(kv_store.store, build(count_max), 128)
+    with pytest.raises(TxnTooCostly, match=advice):
+        check_txn_cost(kv_store.store, build(count_max + 1), 128)

@@ -12,6 +12,7 @@ from tests.support.etcd_binaries import (
     SOURCE_TOOLS,
     VERSIONS,
     etcd_release,
+    go_load,
     robustness_suite,
     source_tool,
 )
@@ -33,6 +34,7 @@ def check_system_packages(tier: Tier) -> None:
 
 def install_programs(tier: Tier) -> None:
     etcd_release()
+    go_load()
     tools.seaweedfs_programs()
     if tier is Tier.SYSTEM:
         for name in VERSIONS:

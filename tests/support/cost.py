@@ -31,6 +31,10 @@ from tests.support.servers import KEYDECK_COMMAND, ServerProcess, wait_until
 BUSY_SECONDS_MAX = 0.5
 """Half of the default election timeout. It holds for uncompiled members on a slow machine."""
 GROWTH_BYTES_MAX = 150_000_000
+MEMORY_BYTES = 512 * 1024 * 1024
+"""The memory that a measured member sees."""
+BUDGET_BYTES = MEMORY_BYTES // 4
+CEILING_BYTES = 2 * BUDGET_BYTES
 
 USERS = ("anonymous", "reader", "writer", "root")
 """In ascending order of their permissions."""
@@ -125,12 +129,16 @@ class Meter:
 
     def __init__(self, process: ServerProcess) -> None:
         self._process = process
-        self._file = process.data_dir.with_name("probe")
+        self._file = process.data_dir.with_suffix(".probe")
         self._file.parent.mkdir(parents=True, exist_ok=True)
         self._file.write_bytes(bytes(8))
         self._own_bytes = self._mapped_bytes = 0
         search_path = os.pathsep.join(filter(None, [str(PROBE), os.environ.get("PYTHONPATH")]))
-        probe = {"PYTHONPATH": search_path, "KEYDECK_PROBE": str(self._file)}
+        probe = {
+            "PYTHONPATH": search_path,
+            "KEYDECK_PROBE": str(self._file),
+            "KEYDECK_PROBE_MEMORY": str(MEMORY_BYTES),
+        }
         process.environment = {**process.environment, **probe}
 
     def reset(self) -> None:
@@ -139,7 +147,7 @@ class Meter:
         self._take_busy_seconds()
 
     def read(self, held_bytes: int = 0) -> Cost:
-        """Return the cost since `reset`."""
+        """Return the cost since `reset`, or else since the start."""
         seconds = [self._take_busy_seconds()]
 
         def has_timer_run() -> bool:
@@ -252,6 +260,13 @@ def _is_up_to_date(member: ClusterMember) -> bool:
     except grpc.RpcError as error:
         return bool(error.code() == grpc.StatusCode.INVALID_ARGUMENT)
     return True
+
+
+def closed_connections(member: ServerProcess) -> int:
+    """Return how many connections a Keydeck member has closed to free memory."""
+    pattern = r"^keydeck_memory_budget_closed_connections_total\S+ (\d+)"
+    stalled, floods = re.findall(pattern, member.http_get("/metrics"), re.MULTILINE)
+    return int(stalled) + int(floods)
 
 
 def end_of(prefix: bytes) -> bytes:

@@ -5,6 +5,7 @@ The reference is 3.7. Older releases are for tests whose subject is how they dif
 
 from __future__ import annotations
 
+import hashlib
 import re
 import subprocess
 from dataclasses import dataclass
@@ -90,6 +91,15 @@ def source_tool(name: str) -> Path:
     version = SOURCE_TOOLS[name]
     programs = {name: f"go.etcd.io/etcd/v3/tools/{name}"}
     return from_go(f"{name}-{version}", [f"go.etcd.io/etcd/v3@v{version}"], programs) / name
+
+
+def go_load() -> Path:
+    """Return the path of the program in `go_load/`, which uses etcd's Go client."""
+    source = Path(__file__).with_name("go_load") / "main.go"
+    version = VERSIONS[REFERENCE]
+    name = f"go-load-{version}-{hashlib.sha256(source.read_bytes()).hexdigest()[:8]}"
+    modules = [f"go.etcd.io/etcd/client/v3@v{version}"]
+    return from_go(name, modules, {"load": str(source)}, Tier.INTEGRATION) / "load"
 
 
 def robustness_suite() -> Path:

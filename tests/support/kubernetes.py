@@ -29,6 +29,8 @@ class ControlPlane:
     binaries: Path
     kubeconfig: Path
     client: Client
+    port: int = 0
+    """The port on 127.0.0.1, if `api_server` has started it."""
 
     def kubectl(self, *arguments: str) -> str:
         """Run kubectl and return its output."""
@@ -71,7 +73,7 @@ def api_server(
     with log.open("wb") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output)
     client = Client(KubeConfig.from_file(str(files["kubeconfig"])), field_manager="tests")
-    plane = ControlPlane(binaries, files["kubeconfig"], client)
+    plane = ControlPlane(binaries, files["kubeconfig"], client, port)
     try:
         wait_until(lambda: _is_ready(plane, process, log), READY_SECONDS_MAX, "the API server")
         yield plane

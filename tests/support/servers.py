@@ -16,6 +16,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -136,6 +137,10 @@ class ServerProcess(MemberProcess):
                 self.host, self.client_port, timeout=REQUEST_SECONDS_MAX
             )
         context = ssl.create_default_context(cadata=self.tls["tls_ca"].decode())
+        if self.tls.get("tls_certificate"):
+            with tempfile.NamedTemporaryFile() as file:
+                Path(file.name).write_bytes(self.tls["tls_certificate"] + self.tls["tls_key"])
+                context.load_cert_chain(file.name)
         return http.client.HTTPSConnection(
             self.host, self.client_port, timeout=REQUEST_SECONDS_MAX, context=context
         )

@@ -124,7 +124,7 @@ def from_go(
 ) -> Path:
     """Build Go programs if necessary, and return their directory. `programs` maps names to Go
     packages, and `modules` are given as "path@version". A name that ends in ".test" stands for the
-    package's tests."""
+    package's tests. A package can also be the path of one Go file."""
 
     def build(target: Path) -> None:
         with tempfile.TemporaryDirectory() as work:

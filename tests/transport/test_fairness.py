@@ -14,6 +14,7 @@ from kvserver.transport.http2 import frames
 from kvserver.transport.http2.frame_writer import FrameWriter
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
+from kvserver.transport.remote import Remote
 from kvserver.transport.turns import Turns
 from tests.support.manual_loop import ManualLoop
 from tests.transport.raw import RawClient, block, replaced
@@ -96,6 +97,7 @@ class Waiting:
     """A stream with a closed window that counts reads of `send_window`."""
 
     window_reads = 0
+    is_streaming = True
 
     def __init__(self, stream_id: int) -> None:
         self.stream_id = stream_id
@@ -111,7 +113,7 @@ class Waiting:
 async def test_server_does_not_poll_streams_whose_flow_control_window_is_closed() -> None:
     loop = asyncio.get_running_loop()
     output = FrameWriter(
-        asyncio.Transport(), lambda: None, TransportLimits(), Outbox(loop), lambda size: None
+        asyncio.Transport(), lambda: None, TransportLimits(), Outbox(loop), Remote("")
     )
     Waiting.window_reads = 0
     for number in range(1000):

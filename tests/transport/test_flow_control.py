@@ -208,7 +208,7 @@ async def test_call_is_answered_while_a_huge_response_of_its_connection_is_unsen
 
 
 async def test_large_requests_get_their_windows_in_order_as_earlier_ones_end() -> None:
-    limits = TransportLimits(large_requests_bytes_max=200_000, window_update_seconds=math.inf)
+    limits = TransportLimits(memory_budget_bytes=3_200_000, window_update_seconds=math.inf)
     async with running(limits) as run:
         client = await RawClient.connect(run.port)
         client.send(frames.window_update(0, 2**30))
@@ -220,21 +220,24 @@ async def test_large_requests_get_their_windows_in_order_as_earlier_ones_end() -
         async def opened_windows(small_call: int) -> list[int]:
             client.call(small_call, b"x")
             await client.answered(small_call)
+            await run.until(lambda: not run.server.context.memory.requests.is_admitting)
+            client.call(small_call + 2, b"x")
+            await client.answered(small_call + 2)
             updates = [one for one in client.frames if one.kind == frames.WINDOW_UPDATE]
             return [one.stream_id for one in updates if one.payload == len(body).to_bytes(4)]
 
         assert await opened_windows(11) == [1, 3]
         client.send(frames.rst_stream(5, 8), frames.rst_stream(1, 8))
-        assert await opened_windows(13) == [1, 3, 7]
+        assert await opened_windows(15) == [1, 3, 7]
         for at in range(9000, len(body), 16_000):
             client.send(frames.frame(frames.DATA, 0, 3, body[at : at + 16_000]))
         client.send(frames.frame(frames.DATA, frames.END_STREAM, 3))
-        assert await opened_windows(15) == [1, 3, 7, 9]
+        assert await opened_windows(19) == [1, 3, 7, 9]
         await client.close()
 
 
 async def test_large_request_that_waits_in_a_task_does_not_block_later_ones() -> None:
-    async with running(TransportLimits(large_requests_bytes_max=1)) as run:
+    async with running(TransportLimits(memory_budget_bytes=8)) as run:
         client = await RawClient.connect(run.port)
         client.call(1, bytes(40_000), "/pkg.Svc/Slowly")
         client.send(frames.frame(frames.HEADERS, frames.END_HEADERS, 3, block()))
@@ -275,7 +278,7 @@ async def test_server_does_not_reopen_a_stream_window_while_the_handler_has_unre
 
 
 async def test_on_writable_is_called_once_when_the_queue_falls_below_the_low_watermark() -> None:
-    limits = TransportLimits(stream_high_water_bytes=1000, stream_low_water_bytes=100)
+    limits = TransportLimits(stream_high_water_bytes=1000)
     async with running(limits) as run:
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))
         client.send(opened(1, "Silent"))
@@ -286,11 +289,11 @@ async def test_on_writable_is_called_once_when_the_queue_falls_below_the_low_wat
         stream.send_many([b"a" * 495, b"b" * 495])
         assert not stream.writable
         assert stream.queued_bytes == 1000
-        client.send(frames.window_update(1, 800))
-        await client.until(lambda _: len(received(client, 1)) == 800)
+        client.send(frames.window_update(1, 700))
+        await client.until(lambda _: len(received(client, 1)) == 700)
         assert notifications == []
-        assert stream.queued_bytes == 200
-        client.send(frames.window_update(1, 150))
+        assert stream.queued_bytes == 300
+        client.send(frames.window_update(1, 250))
         await run.until(lambda: notifications)
         assert notifications == [50]
         client.send(frames.window_update(1, 50))
@@ -304,7 +307,7 @@ async def test_on_writable_is_called_once_when_the_queue_falls_below_the_low_wat
 @pytest.mark.parametrize("part_bytes", [400, 20_000])
 async def test_message_sent_in_parts_arrives_as_one_message(part_bytes: int) -> None:
     parts = [b"a" * part_bytes, b"", b"b" * part_bytes, b"c" * part_bytes, b""]
-    limits = TransportLimits(stream_high_water_bytes=1000, stream_low_water_bytes=100)
+    limits = TransportLimits(stream_high_water_bytes=1000)
     async with running(limits) as run:
         client = await RawClient.connect(run.port, frames.PREFACE + frames.settings([(4, 0)]))
         client.send(opened(1, "Silent"))

@@ -26,7 +26,7 @@ from kvserver.platform.scheduler import STEP_SECONDS, Scheduler
 from kvserver.transport.http2 import frames
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.server import ALPN_PROTOCOLS
-from kvserver.transport.tls import RECORD_BYTES, TlsLayer, server_name_of
+from kvserver.transport.tls import RECORD_BYTES, TlsLayer, TlsRefused, server_name_of
 from kvserver.transport.turns import Turns
 from tests.support.certificates import Authority
 from tests.transport.raw import RawClient
@@ -410,7 +410,7 @@ async def test_idle_connections_above_the_memory_limit_are_closed_but_not_those_
     context.verify_mode = ssl.CERT_OPTIONAL
     seconds = 2 * WAIT_SECONDS
     limits = TransportLimits(
-        all_connections_bytes_max=300_000, handshake_seconds=seconds, preface_seconds=seconds
+        memory_ceiling_bytes=400_000, handshake_seconds=seconds, preface_seconds=seconds
     )
     async with running(limits, ssl=context, accept_plain=True) as run:
         known = await served(run, client_context(certificates, ["h2"], with_certificate=True))
@@ -420,7 +420,7 @@ async def test_idle_connections_above_the_memory_limit_are_closed_but_not_those_
         for _ in range(40):
             with suppress(OSError):
                 idle.append(await RawClient.connect(run.port, sent.get(state, b""), ssl=tls))
-        await run.until(lambda: any("connections use too much" in text for _, text, _ in run.log))
+        await run.until(lambda: any("use too much memory" in text for _, text, _ in run.log))
         call = known.request("/pkg.Svc/Echo", message(b"x"))
         assert (await known.answer(call))[0]["grpc-status"] == "0"
         for client in (known, *idle):
@@ -512,7 +512,7 @@ async def test_unread_output_below_tls_counts_towards_the_memory_limit(
         [connection] = run.server.context.connections
         transport = connection.writer.transport if protocol == "h2" else connection.transport
         transport.write(bytes(30_000_000))
-        assert connection.measure().response_bytes > 10_000_000
+        assert connection.measure().response_bytes + connection.measure().stream_bytes > 10_000_000
         connection.abort()
         connection.measure()  # it is closed, but still listed
         client.writer.transport.abort()
@@ -572,71 +572,35 @@ def unconnected_layer(context: ssl.SSLContext) -> TlsLayer:
     return TlsLayer(Mock(), context, Mock(), Mock())
 
 
-@pytest.mark.parametrize("is_first", [True, False])
-def test_incomplete_handshake_message_counts_with_the_size_that_it_announces(
-    certificates: Certificates, is_first: bool
-) -> None:
-    client = client_context(certificates, ["h2"])
-    client.maximum_version = ssl.TLSVersion.TLSv1_2
-    layer = unconnected_layer(server_context(certificates, client_auth=True))
-    if not is_first:
-        layer.shake_hands(client_hello(client))
-        assert layer.memory_bytes < 100_000
-    message_type = b"\x01" if is_first else b"\x0b"  # ClientHello, Certificate
-    layer.shake_hands(b"\x16\x03\x03\x00\x04" + message_type + (100_000).to_bytes(3))
-    assert layer.memory_bytes > 200_000
+def shake_hands_with_chain(certificates: Certificates, chain: Path, chain_bytes: int) -> TlsLayer:
+    """Complete a handshake in which the client sends `chain_bytes` of further certificates."""
+    authority = certificates.ca.read_text()
+    count = chain_bytes // len(ssl.PEM_cert_to_DER_cert(authority))
+    chain.write_text(certificates.client_cert.read_text() + authority * count)
+    context = client_context(certificates, ["h2"])
+    context.load_cert_chain(chain, certificates.client_key)
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = context.wrap_bio(incoming, outgoing)
+    server = server_context(certificates, client_auth=True)
+    layer = TlsLayer(Mock(write=incoming.write), server, Mock(), Mock())
+    while not layer.shake_hands(outgoing.read()):
+        with suppress(ssl.SSLWantReadError):
+            client.do_handshake()
+    return layer
 
 
-def test_header_in_two_parts_doesnt_hide_an_incomplete_message(certificates: Certificates) -> None:
-    """Its first eight bytes look like a complete message of 511 bytes."""
-    layer = unconnected_layer(server_context(certificates))
-    layer.shake_hands(b"\x16\x03\x01\x02\x02\x01\x01\xff")
-    layer.shake_hands(bytes(511))
-    assert layer.memory_bytes > 200_000
-
-
-@pytest.mark.parametrize("names", [500, 15_000])
-@pytest.mark.parametrize("piece_bytes", [100, 100_000])
-def test_list_of_authorities_in_a_hello_counts_with_its_parsed_size(
-    certificates: Certificates, names: int, piece_bytes: int
-) -> None:
-    """OpenSSL keeps about 170 bytes for each name."""
-
-    def sized(data: bytes, width: int = 2) -> bytes:
-        return len(data).to_bytes(width) + data
-
-    body = client_hello(client_context(certificates, ["h2"]))[9:]
-    at = 35 + body[34]
-    at += 2 + int.from_bytes(body[at : at + 2]) + 2
-    extension = b"\0\x2f" + sized(sized(sized(b"\x30\0") * names))
-    message = b"\1" + sized(body[:at] + sized(body[at + 2 :] + extension), 3)
-    records = (message[first : first + 16384] for first in range(0, len(message), 16384))
-    hello = b"".join(b"\x16\3\1" + sized(record) for record in records)
-    layer = unconnected_layer(server_context(certificates))
-    empty_bytes = layer.memory_bytes
-    for first in range(0, len(hello), piece_bytes):
-        layer.shake_hands(hello[first : first + piece_bytes])
-    assert layer.memory_bytes - empty_bytes > 170 * names
-
-
-def test_long_certificate_chain_counts_with_its_parsed_size(
+def test_long_certificate_chain_is_accepted_and_counts_as_several_sessions(
     certificates: Certificates, tmp_path: Path
 ) -> None:
-    chain = tmp_path / "chain.pem"
-    chain.write_text(certificates.client_cert.read_text() + certificates.ca.read_text() * 100)
-    sizes = []
-    for certificate in (certificates.client_cert, chain):
-        context = client_context(certificates, ["h2"])
-        context.load_cert_chain(certificate, certificates.client_key)
-        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        client = context.wrap_bio(incoming, outgoing)
-        server = server_context(certificates, client_auth=True)
-        layer = TlsLayer(Mock(write=incoming.write), server, Mock(), Mock())
-        while not layer.shake_hands(outgoing.read()):
-            with suppress(ssl.SSLWantReadError):
-                client.do_handshake()
-        sizes.append(layer.memory_bytes)
-    assert sizes[0] < 50_000 and sizes[1] > 1_000_000
+    assert shake_hands_with_chain(certificates, tmp_path / "chain", 0).memory_bytes < 100_000
+    assert shake_hands_with_chain(certificates, tmp_path / "chain", 25_000).memory_bytes > 500_000
+
+
+def test_oversized_handshake_is_refused_with_advice(
+    certificates: Certificates, tmp_path: Path
+) -> None:
+    with pytest.raises(TlsRefused, match="shorter certificate chain"):
+        shake_hands_with_chain(certificates, tmp_path / "chain", 40_000)
 
 
 @pytest.mark.parametrize("setting", ["cipher", "version"])

@@ -225,7 +225,7 @@ def test_control_frame_limiter_credits_the_same_finished_work_only_once() -> Non
 
 def test_contradictory_transport_limits_are_rejected() -> None:
     with pytest.raises(AssertionError):
-        TransportLimits(stream_low_water_bytes=2, stream_high_water_bytes=1)
+        TransportLimits(header_list_bytes_max=2, header_block_bytes_max=1)
     with pytest.raises(AssertionError):
         TransportLimits(connection_window_bytes=1000)
 

@@ -97,6 +97,7 @@ class FakeSink:
 
     def __init__(self, room: int = 1_000_000) -> None:
         self.room = room
+        self.batch_bytes_max = 2**30
         self.queue: deque[bytes] = deque()
         self.was_full = False
 
@@ -105,6 +106,9 @@ class FakeSink:
         is_full = len(self.queue) >= self.room
         self.was_full = self.was_full or is_full
         return not is_full
+
+    def admit(self, size: int) -> bool:
+        return True
 
     def send_parts(self, parts: list[bytes]) -> None:
         self.send(b"".join(parts))

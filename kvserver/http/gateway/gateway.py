@@ -16,13 +16,14 @@ from kvserver.http.gateway import responses
 from kvserver.http.gateway.bindings import Binding, bindings
 from kvserver.http.gateway.json_decoder import JsonSplitter, decode
 from kvserver.http.gateway.metadata import metadata_of, timeout_of
-from kvserver.http.gateway.responses import JsonLines, ReplyConverter
+from kvserver.http.gateway.responses import JsonLines, to_json
 from kvserver.platform.scheduler import WorkQueue
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import LocalCall, LocalStream, Log, status_of
 from kvserver.transport import HttpRequest, HttpResponse, Method, RpcError
 from kvserver.transport.grpc.deadlines import TIMER_SECONDS
 from kvserver.transport.grpc.framing import too_large
+from kvserver.transport.memory_share import SMALL_BYTES
 
 JSON_BYTES_PER_BYTE = 2
 """Ratio of a message's JSON size to its binary size, due to base64 and field names."""
@@ -37,11 +38,16 @@ class Gateway:
     """The JSON gateway: translates HTTP requests for paths below /v3/ to gRPC handler calls."""
 
     def __init__(
-        self, methods: Iterable[Method], access: Access, queue: WorkQueue, log: Log
+        self,
+        methods: Iterable[Method],
+        access: Access,
+        queue: WorkQueue,
+        log: Log,
+        txn_ops_max: int,
     ) -> None:
         self._access = access
         self._queue = queue
-        self._converter = ReplyConverter(queue)
+        self._txn_ops_max = txn_ops_max
         self._bindings = bindings(methods)
         self._log = log
 
@@ -68,10 +74,17 @@ class Gateway:
     async def _unary(self, binding: Binding, request: HttpRequest) -> HttpResponse:
         seconds = _timer_seconds(request)
         call = LocalCall(metadata_of(request), request.remote, binding.method)
-        body = await self._request(binding, call, request.body)
-        if seconds is not None:
-            call.deadline = asyncio.get_running_loop().time() + seconds
-        json = await self._converter.json(binding.response, [await call.run(body)], request.remote)
+        # A task may wait for a later request, as in an election.
+        if len(request.body) > SMALL_BYTES and not binding.method.is_task:
+            request.remote.requests.hold(call, len(request.body))
+        try:
+            body = await self._request(binding, call, request.body)
+            if seconds is not None:
+                call.deadline = asyncio.get_running_loop().time() + seconds
+            reply = await call.run(body)
+        finally:
+            request.remote.requests.release(call)
+        json = await to_json(binding.response, [reply], request.remote.responses, self._queue)
         return HttpResponse(200, responses.OK_HEADERS, json)
 
     # -- streams
@@ -86,7 +99,7 @@ class Gateway:
         stream = LocalStream(
             metadata_of(request), request.remote, _chain(first, rest), binding.method
         )
-        lines = JsonLines(stream, binding.response, self._converter, self._log)
+        lines = JsonLines(stream, binding.response, self._queue, self._log)
         stream.start(binding.method.handler(stream), seconds)
         try:
             return await lines.response()
@@ -141,7 +154,7 @@ class Gateway:
         if len(json) > size_max * JSON_BYTES_PER_BYTE:
             raise too_large(len(json), size_max * JSON_BYTES_PER_BYTE)
         await self._access.admit_size(caller, len(json) // JSON_BYTES_PER_BYTE)
-        message: Message = decode(binding.request, json)
+        message: Message = decode(binding.request, json, self._txn_ops_max)
         body = message.SerializeToString()
         if len(body) > size_max:
             raise too_large(len(body), size_max)

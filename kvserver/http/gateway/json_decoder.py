@@ -16,6 +16,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from kvserver.errors import Code, RequestError
+from kvserver.limits import TXN_OPS_MAX
 from kvserver.proto.pool import is_repeated
 
 _INTEGERS = frozenset(
@@ -29,9 +30,9 @@ _INTEGERS = frozenset(
 _DECIMAL = re.compile(r"-?[0-9]{1,20}")
 
 
-VALUES_MAX = 32_768
-"""The maximum number of JSON values in a request. It limits the parsing time that an
-unauthenticated client can cause."""
+VALUES_PER_TXN_OP = 512
+"""A request may have this many JSON values times `--max-txn-ops`. That limits the time for which
+parsing it blocks the event loop."""
 
 _OUTSIDE_STRINGS = re.compile(rb'["{}\[\]]')
 _INSIDE_STRINGS = re.compile(rb'["\\]')
@@ -51,13 +52,16 @@ def _refuse_constant(name: str) -> NoReturn:
 _decoder = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
-def decode(kind: type[Message], body: bytes) -> Message:
+def decode(kind: type[Message], body: bytes, txn_ops_max: int = TXN_OPS_MAX) -> Message:
     """Decode the first JSON value of the body, ignoring the rest. An empty body is an empty
     message. Raises `BadJson`."""
     message = kind()
+    values_max = VALUES_PER_TXN_OP * max(txn_ops_max, TXN_OPS_MAX)
     # An upper bound: base64 has none of these characters, and other strings are short.
-    if sum(map(body.count, (b",", b"{", b"["))) > VALUES_MAX:
-        raise BadJson(f"the JSON has more than {VALUES_MAX} values")
+    if sum(map(body.count, (b",", b"{", b"["))) > values_max:
+        raise BadJson(
+            f"the JSON has more than {values_max} values; split the request, or raise --max-txn-ops"
+        )
     try:
         text = body.decode().lstrip(" \t\r\n")
         if text:

@@ -3,26 +3,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-from contextlib import nullcontext
 from typing import Any
 
 from google.protobuf.message import Message
 
 from kvserver.errors import Code
-from kvserver.http.gateway.json_encoder import BYTES_PER_PAUSE, encode_in_slices
+from kvserver.http.gateway.json_encoder import encode_in_slices
 from kvserver.platform.scheduler import WorkQueue
-from kvserver.rpc.local_call import LocalStream, Log, status_of
+from kvserver.rpc.local_call import RESPONSE_COPIES, LocalStream, Log, status_of
 from kvserver.transport import HttpResponse
 from kvserver.transport.http_message import JSON_HEADERS
-from kvserver.transport.remote import Remote
+from kvserver.transport.memory_share import Account
 from kvserver.wire.decoding import decode_trusted
 
-MEMORY_PER_REPLY_BYTE = 5
-"""A reply is held encoded, parsed, and twice as JSON text while it is converted."""
 IMMEDIATE_BYTES_MAX = 8 * 1024
-LARGE_CONVERSIONS_MAX = 2
 
 OK_HEADERS = JSON_HEADERS | {"Grpc-Metadata-Content-Type": "application/grpc"}
 
@@ -69,29 +64,20 @@ def _dump(value: Any) -> bytes:
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-class ReplyConverter:
-    """Converts replies to JSON, and counts their memory as unread responses meanwhile.
-
-    One event can wake thousands of streams. So all but small replies wait for a turn, which lets
-    the memory limit act between them, and only a few large ones are converted at a time."""
-
-    def __init__(self, queue: WorkQueue) -> None:
-        self._queue = queue
-        self._large = asyncio.Semaphore(LARGE_CONVERSIONS_MAX)
-
-    async def json(self, kind: type[Message], parts: list[bytes], remote: Remote) -> bytes:
-        """Convert the encoded reply in `parts`. The caller must pass the result to the transport
-        before it waits again, and must not keep it."""
-        size, owner = sum(map(len, parts)), object()
-        remote.hold(owner, size)
-        try:
-            async with self._large if size > BYTES_PER_PAUSE else nullcontext():
-                if size > IMMEDIATE_BYTES_MAX:
-                    await self._queue.next_turn()
-                remote.hold(owner, size * MEMORY_PER_REPLY_BYTE)
-                return await encode_in_slices(decode_trusted(kind, b"".join(parts))[0], self._queue)
-        finally:
-            remote.hold(owner, 0)
+async def to_json(
+    kind: type[Message], parts: list[bytes], account: Account, queue: WorkQueue
+) -> bytes:
+    """Convert the encoded reply in `parts`, and count its memory in `account` meanwhile. The caller
+    must pass the result to the transport before it waits again, and must not keep it."""
+    size = sum(map(len, parts))
+    owner = object()
+    account.hold(owner, size * RESPONSE_COPIES)
+    try:
+        if size > IMMEDIATE_BYTES_MAX:  # one event can wake thousands of streams
+            await queue.next_turn()
+        return await encode_in_slices(decode_trusted(kind, b"".join(parts))[0], queue)
+    finally:
+        account.release(owner)
 
 
 class JsonLines:
@@ -99,9 +85,9 @@ class JsonLines:
     cancels the call."""
 
     def __init__(
-        self, stream: LocalStream, response: type[Message], converter: ReplyConverter, log: Log
+        self, stream: LocalStream, response: type[Message], queue: WorkQueue, log: Log
     ) -> None:
-        self._converter = converter
+        self._queue = queue
         self._stream = stream
         self._response = response
         self._log = log
@@ -141,7 +127,7 @@ class JsonLines:
         self._stream.close()
 
     async def _line(self, parts: list[bytes]) -> bytes:
-        result = await self._converter.json(self._response, parts, self._stream.remote)
+        result = await to_json(self._response, parts, self._stream.remote.streams, self._queue)
         return b'{"result":%b}\n' % result
 
     def _status(self, error: Exception) -> tuple[int, str]:

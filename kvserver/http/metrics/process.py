@@ -8,6 +8,7 @@ import resource
 from kvserver.http.monitoring_app import ScrapeCounters
 from kvserver.member.periodic_tasks import PeriodicTasks
 from kvserver.observability.metrics import Registry
+from kvserver.transport.memory_budget import MemoryBudget
 
 PAGE_BYTES = resource.getpagesize()
 
@@ -75,6 +76,43 @@ def register_event_loop(
         "counter",
         "Scrapes by HTTP status.",
         lambda: [({"code": str(code)}, count) for code, count in scrapes.by_code.items()],
+    )
+
+
+def register_memory_budget(registry: Registry, budget: MemoryBudget) -> None:
+    def used_bytes() -> list[tuple[dict[str, str], int]]:
+        budget.refresh()
+        return [({"share": share.name}, share.used_bytes) for share in budget.shares]
+
+    registry.labelled(
+        "keydeck_memory_budget_bytes",
+        "gauge",
+        "The shares of --memory-budget-bytes: responses, streams and requests.",
+        lambda: [({"share": share.name}, share.limit_bytes) for share in budget.shares],
+    )
+    registry.labelled(
+        "keydeck_memory_budget_used_bytes",
+        "gauge",
+        "The memory that clients hold or have reserved.",
+        used_bytes,
+    )
+    registry.labelled(
+        "keydeck_memory_budget_waiting",
+        "gauge",
+        "Calls that are waiting for memory.",
+        lambda: [({"share": share.name}, share.waiting_count) for share in budget.shares],
+    )
+    registry.labelled(
+        "keydeck_memory_budget_waits_total",
+        "counter",
+        "How often a call had to wait for memory.",
+        lambda: [({"share": share.name}, share.waits_total) for share in budget.shares],
+    )
+    registry.labelled(
+        "keydeck_memory_budget_closed_connections_total",
+        "counter",
+        "Client connections that were closed to free memory: stalled ones, and floods.",
+        lambda: [({"reason": reason}, count) for reason, count in budget.closed_total.items()],
     )
 
 

@@ -26,7 +26,7 @@ from kvserver.member.applying.conf_changes import apply_conf_change
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
-from kvserver.member.proposals import Proposal, ProposalQueue
+from kvserver.member.proposals import Proposal, ProposalQueue, Waiter
 from kvserver.member.runtime import Runtime
 from kvserver.member.sliced_reads import Caller, SlicedReads
 from kvserver.platform import failpoints
@@ -36,8 +36,14 @@ from kvserver.raft.types import Entry, EntryType
 from kvserver.storage.author_log import LATE_SECONDS
 from kvserver.storage.mvcc.deletion_history import DeletionHistory
 from kvserver.storage.mvcc.txn import Choice
-from kvserver.storage.mvcc.txn_response import TxnResponse, txn_response, write_response
+from kvserver.storage.mvcc.txn_response import (
+    TxnResponse,
+    conflict_response,
+    txn_response,
+    write_response,
+)
 from kvserver.transport.http2.unary_call import reply_or_join
+from kvserver.transport.memory_share import SMALL_BYTES
 from kvserver.watch.hub import WatchHub
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 from kvserver.wire.response_header import ResponseHeaderEncoder
@@ -265,6 +271,9 @@ class ApplyLoop:
             ):
                 previous = write_response(self._store, request, body)
                 self._respond(cast(Caller, waiter), header, previous)
+            elif isinstance(request, PlainTxn) and not _has_room(waiter, body):
+                current = conflict_response(self._store, request.otherwise_get)
+                self._respond(cast(Caller, waiter), header, current)
             else:
                 waiter.reply(header + body)
         if self._notify() and self._authors.is_enabled:
@@ -301,7 +310,6 @@ class ApplyLoop:
             response,
             call,
             lambda: reply_or_join(call, response.response(header)),
-            response.is_long,
             is_write=True,
         )
 
@@ -310,3 +318,8 @@ class ApplyLoop:
         if self._store.index.deletions:
             self._deleting.wake(DELETION_PAUSE_SECONDS)
         return False
+
+
+def _has_room(waiter: Waiter, body: bytes) -> bool:
+    """Whether the memory budget has room for the response `body` to a client's call."""
+    return len(body) <= SMALL_BYTES or cast(Caller, waiter).remote.responses.has_room(len(body))

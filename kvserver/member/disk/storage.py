@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from kvserver.limits import (
+    CATCH_UP_MEMORY_SHARE,
     FLUSH_BYTES_MAX,
     FLUSH_INTERVAL_SECONDS,
     FLUSH_RECORDS_MAX,
@@ -380,7 +381,8 @@ class MemberStorage:
         §3). Large entries are kept only if sending them costs less than sending the database."""
         log = self._node.storage
         room = max(self._catch_up_entries, SNAPSHOT_CATCH_UP_ENTRIES) * LOG_BYTES_PER_ENTRY
-        room = max(room, min(self.database_bytes, LOG_HELD_BYTES_MAX))
+        affordable_bytes = int(self._memory_bytes * CATCH_UP_MEMORY_SHARE)
+        room = max(room, min(self.database_bytes, LOG_HELD_BYTES_MAX, affordable_bytes))
         last = index
         while last > max(index - self._catch_up_entries, log.offset):
             room -= len(log.entries[last - log.first_index].data)

@@ -9,6 +9,7 @@ from contextlib import closing
 from google.protobuf.message import Message
 
 from kvserver import errors
+from kvserver.limits import REQUEST_BYTES_MAX
 from kvserver.proto import election_pb2, kv_pb2, rpc_pb2
 from kvserver.rpc.concurrency.lock_queue import (
     LockQueue,
@@ -170,12 +171,14 @@ class ElectionService:
             key, revision = await self._send_first(stream, prefix)
             if key:
                 await self._follow(stream, key, revision)
+            else:
+                await stream.remote.streams.wait_for_room(REQUEST_BYTES_MAX)
 
     # No memory limit counts a parsed response, so each is dropped before the stream waits again.
 
     async def _send_first(self, stream: AnyStream, prefix: bytes) -> tuple[bytes, int]:
         """Wait for a leader and send it. Return its key and the revision; no key after a
-        compaction."""
+        compaction, or if the memory budget has no room."""
         response = await self._client.range_(stream, oldest_participant(prefix))
         header = response.header
         if response.kvs:
@@ -187,6 +190,8 @@ class ElectionService:
             kv = found
             header.revision = kv.mod_revision
         key = awaited_key(prefix, kv.key)
+        if not stream.admit(len(kv.value)):
+            return b"", 0
         _send_leader(stream, header, kv)
         return key, header.revision
 
@@ -209,21 +214,25 @@ class ElectionService:
             await stream.drain()
             request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
             with closing(self._client.watch(request)) as watch:
-                while revision := _send_values(stream, await anext(watch, None)):
-                    if not stream.writable:
-                        break
+                refused_bytes = 0
+                while revision and stream.writable and not refused_bytes:
+                    revision, refused_bytes = _send_values(stream, await anext(watch, None))
+            await stream.remote.streams.wait_for_room(refused_bytes)
 
 
-def _send_values(stream: AnyStream, response: rpc_pb2.WatchResponse | None) -> int:
-    """Send the new values in a watch response. Return the revision of the last one, or 0 if the key
-    or its watch has ended."""
+def _send_values(stream: AnyStream, response: rpc_pb2.WatchResponse | None) -> tuple[int, int]:
+    """Send the new values in a watch response. Return the revision up to which all are sent, or 0
+    if the key or its watch has ended. Also return the size in bytes of the next value if the memory
+    budget has no room for it, else 0."""
     if response is None:
-        return 0
+        return 0, 0
     for event in response.events:
         if event.type == kv_pb2.Event.DELETE:
-            return 0
+            return 0, 0
+        if not stream.admit(len(event.kv.value)):
+            return event.kv.mod_revision - 1, len(event.kv.value)
         _send_leader(stream, response.header, event.kv)
-    return response.events[-1].kv.mod_revision
+    return response.events[-1].kv.mod_revision, 0
 
 
 def _send_leader(stream: AnyStream, header: rpc_pb2.ResponseHeader, kv: kv_pb2.KeyValue) -> None:

@@ -105,6 +105,13 @@ class LocalWatch:
     def writable(self) -> bool:
         return len(self._responses) < WATCH_QUEUE_RESPONSES_MAX and self._bytes < HIGH_WATER_BYTES
 
+    @property
+    def batch_bytes_max(self) -> int:
+        return HIGH_WATER_BYTES
+
+    def admit(self, size: int) -> bool:
+        return True  # the reader is in this process, and takes each response at once
+
     def send_parts(self, parts: list[bytes]) -> None:
         self._responses.append(list(parts))
         self._bytes += sum(map(len, parts))

@@ -5,14 +5,14 @@ keeps the call and answers it when the Raft entry is applied."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Final
 
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.apply.quota import put_cost, txn_cost
 from kvserver.auth.identity import NOBODY
+from kvserver.limits import REQUEST_BYTES_MAX
 from kvserver.member.loop import MemberLoop
 from kvserver.member.maintenance.compaction_runner import PhysicalWaiter
 from kvserver.member.reads import answer_late
@@ -21,10 +21,10 @@ from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
-from kvserver.rpc.local_call import AnyCall, AnyStream
-from kvserver.storage.mvcc.range_cursor import is_long_range, open_range, read_range
-from kvserver.storage.mvcc.range_query import interval_end
-from kvserver.storage.mvcc.range_stream import range_stream
+from kvserver.rpc.local_call import AnyCall, AnyStream, LocalCall
+from kvserver.storage.mvcc.range_cursor import open_range, read_range
+from kvserver.storage.mvcc.range_slices import REVISION_BYTES
+from kvserver.storage.mvcc.range_stream import RangeStream, SortedKeys
 from kvserver.storage.mvcc.txn import Choice, check_revision, execute
 from kvserver.storage.mvcc.txn_cost import check_txn_cost
 from kvserver.storage.mvcc.txn_response import txn_response
@@ -39,15 +39,11 @@ from kvserver.storage.mvcc.validation import (
 )
 from kvserver.transport import Method
 from kvserver.transport.http2.unary_call import UnaryCall, reply_or_join
+from kvserver.transport.memory_share import SMALL_BYTES
 from kvserver.transport.turns import Turns
 from kvserver.wire.plain_requests import PlainTxn, plain_get, plain_put, plain_txn
 
 PREFIX: Final = "/etcdserverpb.KV/"
-SORTED_STREAMS_MAX: Final = 2
-"""The number of RangeStreams that sort their range at once."""
-SORTED_KEYS_MAX = 2_000_000  # not Final: tests change it
-"""The limit for the keys whose order all sorted RangeStreams hold while they send. Above it, the
-oldest streams fail, but never the newest `SORTED_STREAMS_MAX`."""
 
 
 class KVService:
@@ -74,8 +70,6 @@ class KVService:
         self._request_times = times.times
         self._quick_seconds = times.quick_seconds
         self._turns = turns
-        self._sorting = asyncio.Semaphore(SORTED_STREAMS_MAX)
-        self._sorted_keys: dict[asyncio.Task[Any], int] = {}
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary: dict[str, UnaryHandler] = {
@@ -172,7 +166,6 @@ class KVService:
             self._access.permit(call, request)
             # Also refuses an outdated token if the transaction is empty.
             auth_revision = self._access.identity(call).revision or self._auth.revision
-            check_txn_cost(store, request, self._txn_ops_max)
         except errors.RequestError as error:
             self._times.note_failure(request, arrived, error)
             raise
@@ -192,10 +185,10 @@ class KVService:
                 self._times.note_txn(request, arrived, sum(map(len, parts)))
                 return reply_or_join(call, parts)
 
-            self._sliced_reads.start(response, call, answer, response.is_long)
+            self._sliced_reads.start(response, call, answer)
             return None
 
-        self._sliced_reads.start(choice, call, read, lambda: False)
+        self._sliced_reads.start(choice, call, read)
         self._turns.check_clock()
         return None
 
@@ -211,7 +204,9 @@ class KVService:
             and not self._auth.is_enabled
             and not self._read_ahead.is_active
         ):
-            return self._get(key, body, arrived)
+            revision, found = self._store.get(key)
+            if len(found) <= SMALL_BYTES or call.remote.responses.has_room(len(found)):
+                return self._answer_get(revision, found, body, arrived)
         request = parse(rpc_pb2.RangeRequest, body)
         check_range(request)
         if request.serializable or member.node.is_read_index_applied():
@@ -220,9 +215,8 @@ class KVService:
             raise errors.NotSupportedForLearner
         return self._read(call, lambda: self._read_range(call, request, arrived))
 
-    def _get(self, key: bytes, body: bytes, arrived: float) -> bytes:
+    def _answer_get(self, revision: int, found: bytes, body: bytes, arrived: float) -> bytes:
         """Answer a simple single-key Range request. `body` is the encoded request."""
-        revision, found = self._store.get(key)
         reply = self._member.header(revision) + found
         took = self._times.now() - arrived
         if took < self._quick_seconds:
@@ -255,15 +249,10 @@ class KVService:
                 self._access.permit(call, request)
             if not request.range_end and not self._read_ahead.is_active:  # needs no cursor
                 revision, found = read_range(member.store, request)
-                reply = member.header(revision) + found
-                times.note_range(request, arrived, began, reply)
-                return reply
-            if self._sliced_reads.is_full and is_long_range(member.store, request):
-                self._sliced_reads.when_free(
-                    call,
-                    lambda: answer_late(call, lambda: self._read_range(call, request, arrived)),
-                )
-                return None
+                if len(found) <= SMALL_BYTES or call.remote.responses.has_room(len(found)):
+                    reply = member.header(revision) + found
+                    times.note_range(request, arrived, began, reply)
+                    return reply
             cursor = open_range(member.store, request)
         except errors.RequestError as error:
             times.note_failure(request, arrived, error)
@@ -276,12 +265,8 @@ class KVService:
             times.note_range(request, arrived, began, parts, cursor.kv_count)
             return reply_or_join(call, parts, cursor.kv_count)
 
-        is_complete = cursor.step()
+        self._sliced_reads.start(cursor, call, answer)
         self._turns.check_clock()  # such a read may have taken as long as a hundred others
-        if is_complete:
-            return answer()
-        is_long = is_long_range(member.store, request)
-        self._sliced_reads.run(cursor, call, answer, is_long=is_long)
         return None
 
     def _check_revision(self, revision: int) -> None:
@@ -301,53 +286,42 @@ class KVService:
             self._access.permit(stream, request)
             auth_revision = self._auth.revision
             await self._member.scheduler.requests.next_turn()  # many streams may begin at once
-            if request.sort_target == rpc_pb2.RangeRequest.KEY:
-                chunks = self._chunks(request)
-                chunk = await self._next_chunk(chunks, auth_revision)
-            else:
-                async with self._sorting:  # never held while waiting for the client
-                    chunks = self._chunks(request)
-                    self._count_sorted_keys(request)
-                    chunk = await self._next_chunk(chunks, auth_revision)
-            while chunk:
-                stream.send(chunk)
-                await stream.drain()
-                # A client that reads fast never makes `drain` wait.
-                await self._member.scheduler.requests.next_turn()
-                chunk = await self._next_chunk(chunks, auth_revision)
+            generation = self._sliced_reads.store_generation
+            read = RangeStream(self._store, request, self._member.header)
+            try:
+                if read.sorted_keys is not None:
+                    await self._sort(stream, read.sorted_keys)
+                    order_bytes = REVISION_BYTES * len(read.sorted_keys.revisions)
+                    stream.remote.responses.hold(read, order_bytes)
+                await self._send_chunks(stream, read, auth_revision, generation)
+            finally:
+                stream.remote.responses.release(read)
             return
 
-    def _chunks(self, request: rpc_pb2.RangeRequest) -> Iterator[bytes | list[bytes]]:
-        """Run a RangeStream. Like other long reads, it fails if a snapshot replaces the store."""
-        generation = self._sliced_reads.store_generation
-        for chunk in range_stream(self._store, request, self._member.header):
-            yield chunk
+    async def _sort(self, stream: AnyStream, keys: SortedKeys) -> None:
+        """Sort the keys of a RangeStream like any long read."""
+        call = LocalCall(stream.metadata, stream.remote)
+        await call.call_handler(lambda call, _: self._sliced_reads.start(keys, call, bytes), b"")
+
+    async def _send_chunks(
+        self, stream: AnyStream, read: RangeStream, auth_revision: int, generation: int
+    ) -> None:
+        """Send a RangeStream. Like other long reads, it fails if a snapshot replaces the store."""
+        chunks = read.chunks(lambda: stream.batch_bytes_max)
+        while True:
+            await stream.remote.streams.wait_for_room(REQUEST_BYTES_MAX)
             if self._sliced_reads.store_generation != generation:
                 raise errors.LeaderChanged
-
-    def _count_sorted_keys(self, request: rpc_pb2.RangeRequest) -> None:
-        """Count the keys of the current task's stream until it ends, and make room for them."""
-        task, held, index = asyncio.current_task(), self._sorted_keys, self._store.index
-        assert task is not None
-        end = interval_end(request.key, request.range_end)
-        keys = index.live.count(request.key, end)
-        if request.revision > 0:
-            keys += index.dead.count(request.key, end)
-        held[task] = min(keys, request.limit) if request.limit > 0 else keys
-        task.add_done_callback(lambda done: held.pop(done, 0))
-        while len(held) > SORTED_STREAMS_MAX and sum(held.values()) > SORTED_KEYS_MAX:
-            oldest = next(iter(held))
-            del held[oldest]
-            oldest.cancel()  # its client gets UNAVAILABLE
-
-    async def _next_chunk(self, chunks: Iterator[bytes | list[bytes]], auth_revision: int) -> bytes:
-        """Return the next response of a RangeStream, or b"" at its end."""
-        for chunk in chunks:
+            chunk = next(chunks, None)
+            if chunk is None:
+                return
             self._check_revision(auth_revision)
             await failpoints.wait("beforeRangeStreamChunk")
             if isinstance(chunk, list):
                 await self._read_ahead.wait(chunk)
             elif chunk:
-                return chunk
+                stream.send(chunk)
+                chunk = None  # only the stream's copy is counted
+                await stream.drain()
+            # A client that reads fast never makes `drain` wait.
             await self._member.scheduler.requests.next_turn()
-        return b""

@@ -6,8 +6,9 @@ For speed, the leader answers an ordinary keep-alive without creating a task or 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol
 
 from kvserver import errors
@@ -38,6 +39,8 @@ FORWARDS_AHEAD_MAX: Final = 64
 """Maximum number of keep-alives, of all streams, that a follower forwards while an earlier one of
 the same stream is unanswered."""
 LISTED_PER_STEP: Final = 500
+LISTED_LEASE_BYTES: Final = 12
+"""The size of one lease in the list of all leases."""
 
 Authorize = Callable[[AnyCall | AnyStream, str, Sequence[bytes]], None]
 """A function that checks whether a caller may "read" or "write" the keys of a lease, and raises
@@ -112,7 +115,8 @@ class LeaseService:
     def leases(self, call: AnyCall, body: bytes) -> None:
         """List the leases from this member's local state (spec/lease.md L1)."""
         parse(rpc_pb2.LeaseLeasesRequest, body)
-        self._tasks.start(call, self._list_leases, call)
+        size = LISTED_LEASE_BYTES * len(self._member.lessor)
+        self._tasks.start(call, _within_budget, call, size, partial(self._list_leases, call))
 
     async def _list_leases(self, call: AnyCall) -> bytes:
         member = self._member
@@ -135,7 +139,11 @@ class LeaseService:
         is_delayed = failpoints.is_armed("beforeLookupWhenLeaseTimeToLive")
         if member.lessor.is_primary and not (self._is_behind() or is_delayed or request.keys):
             return self._time_to_live(call, request)
-        self._tasks.start(call, self._time_to_live_later, call, request)
+        keys = member.lessor.keys(request.ID) if request.keys else ()
+        size = len(keys) * len(keys[0]) if keys else 0
+        self._tasks.start(
+            call, _within_budget, call, size, partial(self._time_to_live_later, call, request)
+        )
         return None
 
     def _time_to_live(self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest) -> bytes:
@@ -403,3 +411,15 @@ class LeaseService:
 def _read_error(task: asyncio.Task[bytes]) -> None:
     if not task.cancelled():
         task.exception()  # its stream may have ended, and an unread error stops the member
+
+
+async def _within_budget(
+    call: AnyCall, size: int, respond: Callable[[], Awaitable[bytes]]
+) -> bytes:
+    """Build a response of about `size` bytes when the memory budget has room for it."""
+    account = call.remote.responses
+    try:
+        await account.reserve(respond, size * call.response_copies)
+        return await respond()
+    finally:
+        account.release(respond)

@@ -6,6 +6,7 @@ Snapshot and Downgrade are in separate modules.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 
 from kvserver import errors
@@ -13,13 +14,12 @@ from kvserver.apply.alarms import alarm_name
 from kvserver.apply.command import Kind
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.loop import MemberLoop
-from kvserver.member.reads import answer_late
 from kvserver.membership import Member
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
-from kvserver.rpc.local_call import AnyCall
+from kvserver.rpc.local_call import AnyCall, LocalCall
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.services.health import HealthService
 from kvserver.storage.mvcc.hash_job import BackendHash, HashJob
@@ -49,6 +49,7 @@ class MaintenanceService:
         self._changes = changes
         self._defragmenting: list[AnyCall] = []
         self._tasks = CallTasks()
+        self._hashing = asyncio.Lock()
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary = {
@@ -142,9 +143,13 @@ class MaintenanceService:
 
     def hash(self, call: AnyCall, body: bytes) -> None:
         parse(rpc_pb2.HashRequest, body)
-        if self._reads.is_full:  # each hash takes one of LMDB's 126 reader slots
-            self._reads.when_free(call, lambda: answer_late(call, lambda: self.hash(call, body)))
-            return
+        self._tasks.start(call, self._hash_in_turn, call)
+
+    async def _hash_in_turn(self, call: AnyCall) -> bytes:
+        async with self._hashing:  # each hash takes one of LMDB's 126 reader slots
+            return await LocalCall(call.metadata, call.remote).call_handler(self._start_hash, b"")
+
+    def _start_hash(self, call: AnyCall, body: bytes) -> None:
         member = self._member
         job = BackendHash(self._storage.backend)
         started = member.clock.monotonic()

@@ -86,19 +86,29 @@ class WatchService:
         if stream.metadata.get("hasleader") == "true":
             self._guard.add(stream, ended.cancel)
         try:
-            await self._read(stream, watches)
-            if not stream.done:  # half-closed (W13): now only the guard or a cancel ends it
-                await ended
+            await self._read(stream, watches, ended)
         finally:
             self._guard.discard(stream)
             ticker.cancel()
             watches.close()
 
-    async def _read(self, stream: AnyStream, watches: WatchStream) -> None:
-        async for body in stream:
-            await self._handle(stream, watches, body)
-            if not stream.writable:
-                await stream.drain()
+    async def _read(
+        self, stream: AnyStream, watches: WatchStream, ended: asyncio.Future[None]
+    ) -> None:
+        """Handle the stream's requests. After the client's last one, wait for `ended`."""
+        # The watchers' keys count as requests, because compression makes long keys cheap to send.
+        counted_bytes = 0
+        try:
+            async for body in stream:
+                await self._handle(stream, watches, body)
+                stream.remote.request_bytes += watches.state.key_bytes - counted_bytes
+                counted_bytes = watches.state.key_bytes
+                if not stream.writable:
+                    await stream.drain()
+            if not stream.done:  # half-closed (W13): now only the guard or a cancel ends it
+                await ended
+        finally:
+            stream.remote.request_bytes -= counted_bytes
 
     async def _handle(self, stream: AnyStream, watches: WatchStream, body: bytes) -> None:
         """Handle one request. Its parsed form, which can be much larger, is freed on return."""

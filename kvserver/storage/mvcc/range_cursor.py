@@ -14,7 +14,7 @@ from kvserver.platform.scheduler import STEP_SECONDS
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.open_reads import OpenRead
 from kvserver.storage.mvcc.range_query import RangeQuery, has_filters
-from kvserver.storage.mvcc.range_slices import PAGE_KEYS, Answer, slices
+from kvserver.storage.mvcc.range_slices import Answer, slices
 from kvserver.storage.mvcc.revision import RevisionKey
 from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.responses import range_summary
@@ -43,7 +43,9 @@ class Cursor:
         self._slices = work(self.answer)
 
     def restart(self) -> None:
-        """Free what an incomplete read has collected. Its steps will give the same result."""
+        """Free what the read has collected. Its steps will give the same result. If the read is
+        complete, call this right after its last step."""
+        self.hold()
         self.answer = Answer()
         self._slices = self._work(self.answer)
 
@@ -123,15 +125,3 @@ def read_range(store: Store, request: rpc_pb2.RangeRequest) -> Result:
     ):
         return open_range(store, request).result()
     return store.get(request.key)
-
-
-def is_long_range(store: Store, request: rpc_pb2.RangeRequest) -> bool:
-    """Whether the Range reads too many keys to be answered in one event loop iteration."""
-    query = RangeQuery(request, 0)
-    stops_early = query.keys_needed is not None or query.wants_last
-    if query.count_only or (stops_early and query.limit <= PAGE_KEYS):
-        return False
-    keys = store.index.live.count(query.key, query.end)
-    if request.revision > 0:  # the keys may have been deleted since
-        keys += store.index.dead.count(query.key, query.end)
-    return keys > PAGE_KEYS

@@ -42,6 +42,8 @@ BYTES_PER_MICROSECOND: Final = 2000
 SORTED_AT_ONCE: Final = 10_000
 ROW_BYTES: Final = 150
 """The memory for each key while a Range sorts or filters."""
+REVISION_BYTES: Final = 72
+"""The memory for each key in a list of revision keys."""
 UNJOINED_PARTS_MAX: Final = 1200
 """If a Range response consists of more byte strings than this, they are concatenated to make
 sending faster."""
@@ -178,7 +180,7 @@ def _collect(
     if query.count_only or not query.reads_newest(store.revision) or index.pending_count(key, end):
         yield from count(store, query, answer)
         if answer.count and not query.count_only:
-            yield from _walk(store, query, query.key, revisions)
+            yield from _walk(store, query, query.key, revisions, answer)
         return
     keys_needed = answer.count = index.live.count(key, end)
     if query.wants_last and keys_needed > query.limit + 1:
@@ -190,11 +192,11 @@ def _collect(
     revisions += page
     yield len(page) // 2
     if following is not None and keys_needed > PAGE_KEYS:
-        yield from _walk(store, query, following, revisions)
+        yield from _walk(store, query, following, revisions, answer)
 
 
 def _walk(
-    store: Store, query: RangeQuery, key: bytes, revisions: list[RevisionKey]
+    store: Store, query: RangeQuery, key: bytes, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[int]:
     """Read the key index from `key` on, and append each key's revision key to `revisions`. Stop
     when the query has all the keys it needs."""
@@ -208,6 +210,8 @@ def _walk(
         revisions += page
         if query.wants_last:
             del revisions[: -query.limit - 1]
+        else:
+            answer.held_bytes += REVISION_BYTES * len(page)
         yield len(page) if following is None else limit
     if keys_needed is not None:
         del revisions[keys_needed:]

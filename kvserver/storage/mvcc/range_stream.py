@@ -13,12 +13,14 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import accumulate
 from typing import Final
 
 from kvserver.errors import Compacted
 from kvserver.limits import REQUEST_BYTES_MAX
 from kvserver.proto import rpc_pb2
+from kvserver.storage.mvcc.range_cursor import Cursor
 from kvserver.storage.mvcc.range_query import RangeQuery
 from kvserver.storage.mvcc.range_slices import (
     PAGE_KEYS_MIN,
@@ -44,35 +46,64 @@ CHUNK_BYTES_MAX: Final = 4 * REQUEST_BYTES_MAX
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 
 
-def range_stream(
-    store: Store, request: rpc_pb2.RangeRequest, header: Callable[[int], bytes]
+class SortedKeys(Cursor):
+    """Sorts the keys of a RangeStream, in steps. `revisions` then has their revision keys."""
+
+    def __init__(self, store: Store, query: RangeQuery) -> None:
+        self.revisions: list[RevisionKey] = []
+        super().__init__(store, query.revision, partial(select, store, query, self.revisions))
+
+    def restart(self) -> None:
+        self.revisions.clear()
+        super().restart()
+
+
+class RangeStream:
+    """A RangeStream at one revision. If `sorted_keys` isn't None, the caller must complete that
+    cursor before it reads the `chunks`."""
+
+    def __init__(
+        self, store: Store, request: rpc_pb2.RangeRequest, header: Callable[[int], bytes]
+    ) -> None:
+        """Raises `RequestError` for an invalid request, or a revision that can't be read."""
+        check_range_stream(request)
+        self._store = store
+        self._query = RangeQuery(request, store.readable_revision(request.revision))
+        self._header = header(store.revision)
+        self.sorted_keys = None if self._query.target == _KEY else SortedKeys(store, self._query)
+        store.counters.ranges += 1
+
+    def chunks(self, bytes_max: Callable[[], int]) -> Iterator[bytes | list[RevisionKey]]:
+        """Yield the encoded responses. The records of each have at most `bytes_max()` bytes, apart
+        from the last record.
+
+        Two other values may be yielded: b"" lets other requests run, and a list of revision keys
+        names records to preload from disk. Only the last response has `more`, `count` and the
+        header (S3). The header has the store's revision at the start of the stream."""
+        return _chunks(self._store, self._query, self._header, self.sorted_keys, bytes_max)
+
+
+def _chunks(
+    store: Store,
+    query: RangeQuery,
+    header: bytes,
+    sorted_keys: SortedKeys | None,
+    bytes_max: Callable[[], int],
 ) -> Iterator[bytes | list[RevisionKey]]:
-    """Yield the encoded responses of a RangeStream.
-
-    Two other values may be yielded: b"" lets other requests run, and a list of revision keys names
-    records to preload from disk. Only the last response has `more`, `count` and the header (S3).
-    The header has the store's revision at the start of the stream."""
-    check_range_stream(request)
-    query = RangeQuery(request, store.readable_revision(request.revision))
-    store.counters.ranges += 1
-    return _chunks(store, query, header(store.revision))
-
-
-def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | list[RevisionKey]]:
-    answer = Answer()
-    found: list[RevisionKey] = []
-    is_sorted = query.target != _KEY
-    for _ in select(store, query, found, answer) if is_sorted else count(store, query, answer):
-        yield answer.upcoming or b""
-        answer.upcoming = []
-        _check_revision(store, query)
+    _check_revision(store, query)
+    answer = Answer() if sorted_keys is None else sorted_keys.answer
+    found = [] if sorted_keys is None else sorted_keys.revisions
+    if sorted_keys is None:
+        for _ in count(store, query, answer):
+            yield b""
+            _check_revision(store, query)
     total = answer.count
     left = min(total, query.limit) if query.limit else total
     if query.count_only:
         left = 0
-    key: bytes | None = None if is_sorted else query.key
+    key: bytes | None = query.key if sorted_keys is None else None
     size = FIRST_CHUNK_KEYS
-    chunk = b""
+    records: list[bytes] = []
     while left:
         size = min(size, left)
         while len(found) < size and key is not None:
@@ -86,23 +117,27 @@ def _chunks(store: Store, query: RangeQuery, header: bytes) -> Iterator[bytes | 
         records = next(filter(None, fetch(store, found[:size], answer, size)))
         if query.keys_only:
             records = without_values(records, query)
-        # No limit counts a chunk before it is sent.
-        del records[bisect(list(accumulate(map(len, records))), CHUNK_BYTES_MAX) + 1 :]
+        chunk_bytes_max = min(bytes_max(), CHUNK_BYTES_MAX)
+        del records[bisect(list(accumulate(map(len, records))), chunk_bytes_max) + 1 :]
         size = len(records)  # fewer if they are large
         del found[:size]
         left -= size
-        chunk = b"".join(range_kvs_parts(records))
-        records.clear()
-        if len(chunk) < REQUEST_BYTES_MAX // 2:
+        chunk_bytes = sum(map(len, range_kvs_parts(records)))
+        if chunk_bytes < min(REQUEST_BYTES_MAX // 2, chunk_bytes_max):
             size = min(size * 2, CHUNK_KEYS_MAX)
-        elif len(chunk) > REQUEST_BYTES_MAX * 2:
+        elif chunk_bytes > REQUEST_BYTES_MAX * 2:
             size = max(size // 2, 1)
         if left:
-            chunk = range_stream_response(chunk)
-            yield chunk
+            yield _take_response(b"", records, b"")
     more = not query.count_only and 0 < query.limit < total
-    chunk = range_stream_response(header + chunk + range_summary(more, total))
-    yield chunk
+    yield _take_response(header, records, range_summary(more, total))
+
+
+def _take_response(header: bytes, records: list[bytes], summary: bytes) -> bytes:
+    """Encode a response and empty `records`, so that a stream holds nothing while it waits."""
+    parts = [header, *range_kvs_parts(records), summary]
+    records.clear()
+    return range_stream_response(b"".join(parts))
 
 
 def _check_revision(store: Store, query: RangeQuery) -> None:

@@ -12,9 +12,9 @@ from typing import Any, Final
 from kvserver.errors import ResponseTooLarge
 from kvserver.limits import REPEATED_RESPONSE_BYTES_MAX
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.range_cursor import LARGE_BYTES, Cursor, is_long_range
+from kvserver.storage.mvcc.range_cursor import LARGE_BYTES, Cursor
 from kvserver.storage.mvcc.range_query import RangeQuery
-from kvserver.storage.mvcc.range_slices import PAGE_KEYS, Answer, slices
+from kvserver.storage.mvcc.range_slices import Answer, slices
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn import DELETE, END, PUT, RANGE, TXN, Choice, Path
 from kvserver.wire.responses import (
@@ -30,7 +30,7 @@ from kvserver.wire.responses import (
 
 READ_COST: Final = 50
 """The estimated microseconds that a read takes in addition to those for its keys."""
-SMALL_BYTES: Final = 16 * 1024
+SMALL_BYTES: Final = 4 * 1024
 """The size up to which the result of an operation doesn't count as repeated."""
 
 
@@ -41,20 +41,7 @@ class TxnResponse(Cursor):
         self, store: Store, path: Path, changes: list[int], before: int, oldest: int
     ) -> None:
         # `before` is the revision before the operations; they read none below `oldest`.
-        self._store = store
-        self._path = path
-        self._changes = changes
         super().__init__(store, oldest, partial(_respond, store, path, changes, before))
-
-    def is_long(self) -> bool:
-        """Whether the response may be as large as that of a long Range."""
-        for kind, request in self._path:
-            read = _read_of(kind, request)
-            if read is None or not read.range_end:
-                continue
-            if self._changes[-1] > PAGE_KEYS or is_long_range(self._store, read):
-                return True
-        return False
 
     def response(self, header: bytes) -> list[bytes]:
         """Return the encoded response after `header`, in parts if it is large."""
@@ -75,6 +62,12 @@ def write_response(store: Store, request: Any, body: bytes) -> TxnResponse:
         kind, changes = DELETE, rpc_pb2.DeleteRangeResponse.FromString(body).deleted
     before = store.revision - 1
     return TxnResponse(store, [(kind, request)], [0, changes], before, before)
+
+
+def conflict_response(store: Store, key: bytes) -> TxnResponse:
+    """Start to read the response of a `PlainTxn` whose compare has just failed."""
+    path: Path = [(TXN, False), (RANGE, rpc_pb2.RangeRequest(key=key)), (END, None)]
+    return TxnResponse(store, path, [0, 0, 0], store.revision, store.revision)
 
 
 def _respond(
@@ -99,6 +92,7 @@ def _respond(
             continue
         earlier, own = changes[position], changes[position + 1] - changes[position]
         answer.reset(is_deleted=kind == DELETE)
+        answer.held_bytes = size  # what earlier operations needed for sorting is free again
         read = _read_of(kind, request) if kind == RANGE or own else None
         read_bytes = 0
         if read is not None:

@@ -17,6 +17,7 @@ from kvserver.errors import (
     LeaseProvided,
     RequestError,
     TooManyOps,
+    TxnTooCostly,
     ValueProvided,
 )
 from kvserver.proto import rpc_pb2
@@ -31,9 +32,9 @@ _VALUE: Final = rpc_pb2.RangeRequest.VALUE
 _IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.KEY)
 _PARSED_OP_BYTES: Final = 256
 
-NESTED_OPS_FACTOR: Final = 16
+NESTED_OPS_FACTOR: Final = 100
 """Limits the total number of operations, and that of compares, in a Txn and its nested Txns to this
-multiple of `--max-txn-ops`. In etcd, one request can keep every member busy for seconds."""
+multiple of `--max-txn-ops`. A transaction's changes are applied without a pause."""
 
 
 def check_range(request: rpc_pb2.RangeRequest) -> None:
@@ -100,6 +101,7 @@ class _LevelCheck:
 
     def __init__(self, ops_max: int) -> None:
         self.changes = 0
+        self._ops_max = ops_max
         self._ops_left = self._compares_left = ops_max
         self._deleted_from: list[bytes] = []
         """The start keys of the Txn's open-ended deletes that could run before the operation being
@@ -110,8 +112,13 @@ class _LevelCheck:
         count = max(len(compares), len(success), len(failure))
         self._ops_left -= len(success) + len(failure)
         self._compares_left -= len(compares)
-        if count > budget or self._ops_left < 0 or self._compares_left < 0:
+        if count > budget:
             raise TooManyOps
+        if self._ops_left < 0 or self._compares_left < 0:
+            raise TxnTooCostly(
+                f"keydeck: the transaction has more than {self._ops_max} nested operations or "
+                "compares; split it, or raise --max-txn-ops"
+            )
         for compare in compares[:]:  # copied: the end of a repeated field is a slow exception
             if not compare.key:
                 raise EmptyKey

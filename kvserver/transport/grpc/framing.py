@@ -103,6 +103,11 @@ class MessageReader:
     def held_bytes(self) -> int:
         return len(self._buffer)
 
+    @property
+    def is_compressed(self) -> bool:
+        """Whether the incomplete message is compressed."""
+        return bool(self._buffer) and self._buffer[0] == 1
+
     def feed(self, data: bytes) -> list[bytes | Compressed]:
         """Add received bytes, and return the gRPC messages that are now complete. Must not be
         called again after it has raised RpcError."""

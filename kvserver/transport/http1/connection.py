@@ -19,6 +19,7 @@ import httptools
 from kvserver.transport.body_stream import BodyStream
 from kvserver.transport.context import ServerContext
 from kvserver.transport.handler_turns import HandlerTurns
+from kvserver.transport.http1.metered_socket import MeteredSocket
 from kvserver.transport.http_message import (
     BODILESS,
     HttpRequest,
@@ -27,7 +28,8 @@ from kvserver.transport.http_message import (
     response_headers,
     text_response,
 )
-from kvserver.transport.memory_limit import Usage
+from kvserver.transport.memory_budget import Usage
+from kvserver.transport.memory_share import SMALL_BYTES
 from kvserver.transport.paced_input import PacedInput
 from kvserver.transport.remote import Remote
 from kvserver.transport.turns import CLOCK_CHECK_BYTES
@@ -48,6 +50,7 @@ class Http1Connection(asyncio.Protocol):
         self.context = context
         self.transport = transport
         self.remote = remote
+        self._socket = MeteredSocket(transport, remote)
         self._parser = httptools.HttpRequestParser(self)
         self._input = PacedInput(context.turns, transport, self._parse, self._parse_bytes_max)
         self._turns = HandlerTurns(context.loop, context.turns)
@@ -65,6 +68,8 @@ class Http1Connection(asyncio.Protocol):
         self._stream: BodyStream | None = None
         self._handshake: HttpRequest | None = None
         self._wants_upgrade = False
+        self._is_body_admitted = False
+        """Whether memory is reserved for the large body that is arriving."""
         self._head_bytes = 0
         """Bytes received since the parser last completed the headers or a part of the body."""
         self._reset_message()
@@ -88,8 +93,11 @@ class Http1Connection(asyncio.Protocol):
         requests = self._input.held_bytes + self._head_bytes + self._request_bytes()
         requests += sum(self._unanswered) + self.remote.request_bytes
         requests += 0 if self._stream is None else self._stream.memory_bytes
-        unsent = self.remote.unsent_bytes(self.transport)
-        return Usage(requests, unsent, unsent)
+        is_receiving = self._is_body_admitted and not self.open_streams
+        return self._socket.usage(requests, is_receiving=is_receiving)
+
+    def transferred_bytes(self) -> int:
+        return self._socket.transferred_bytes()
 
     def _request_bytes(self) -> int:
         """Estimate the memory of the request that was parsed last."""
@@ -102,7 +110,7 @@ class Http1Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._refused:
-            self.context.memory.grew(len(data))
+            self._socket.count_received(len(data))
             self._input.feed(data)
 
     def _parse_bytes_max(self) -> int:
@@ -112,7 +120,31 @@ class Http1Connection(asyncio.Protocol):
             return 0
         if self._stream is not None and self._stream.held_bytes > limits.stream_window_bytes:
             return 0
+        is_large = len(self._body) + self._body_left > SMALL_BYTES
+        if is_large and self._stream is None and not self._refused and not self._reserve_body():
+            return 0
         return max(self._body_left, CLOCK_CHECK_BYTES)
+
+    def _reserve_body(self) -> bool:
+        """Reserve memory for the large body that is arriving. Return False if it has to wait."""
+        if self._is_body_admitted:
+            return True
+        if self.open_streams:  # an earlier request may take any time
+            return False
+        size = self.context.limits.http_body_bytes_max
+        if self._body_left:  # a chunked body has no known size
+            size = len(self._body) + self._body_left
+        account = self.remote.requests
+        if account.has_room(size):
+            account.hold(self, size)
+            self._is_body_admitted = True
+        else:
+            account.wait(self, size, self._body_admitted)
+        return self._is_body_admitted
+
+    def _body_admitted(self) -> None:
+        self._is_body_admitted = True
+        self._input.resume()
 
     def _parse(self, data: bytes) -> None:
         if self._refused:
@@ -169,6 +201,7 @@ class Http1Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._queue.clear()
+        self.remote.requests.release(self)
         # Garbage collections are rare, so reference cycles would keep the TLS buffers for hours.
         self._input.close()
         self._parser = httptools.HttpRequestParser(None)
@@ -258,6 +291,7 @@ class Http1Connection(asyncio.Protocol):
         elif not self._refused:
             self._enqueue(self._request(bytes(self._body), None))
         self._body = bytearray()
+        self._is_body_admitted = False
 
     def _count_field(self, size: int) -> None:
         self._fields_bytes += size
@@ -352,6 +386,7 @@ class Http1Connection(asyncio.Protocol):
                 if not self._queue:
                     self._input.resume()
                 await self._turns.begin(item.body if isinstance(item, HttpRequest) else b"")
+                self.remote.requests.release(self)  # the handler counts what it keeps
                 if not await self._answer(item, keep_alive):
                     self._queue.clear()
                     self.transport.close()
@@ -360,6 +395,7 @@ class Http1Connection(asyncio.Protocol):
         finally:
             self._task = None
         self._arm_idle()
+        self._input.resume()  # a large body may have waited for these responses
 
     async def _answer(self, item: HttpRequest | HttpResponse, keep_alive: bool) -> bool:
         """Send the response for a queued item. Return whether the connection stays open."""
@@ -412,8 +448,7 @@ class Http1Connection(asyncio.Protocol):
         return "\r\n".join([*lines, "", ""]).encode("latin-1", "replace")
 
     def _write(self, data: bytes) -> None:
-        self.transport.write(data)
-        self.context.memory.grew(len(data))
+        self._socket.write(data, is_streaming=self._is_streaming)
 
     def _write_piece(self, piece: bytes) -> bool:
         """Write a chunk of a streamed response now. Return False if the socket is not ready."""

@@ -24,8 +24,9 @@ from kvserver.transport.body_stream import BodyStream
 from kvserver.transport.context import ServerContext
 from kvserver.transport.control_frame_limiter import ControlFrameLimiter
 from kvserver.transport.handler_turns import HandlerTurns
+from kvserver.transport.http1.metered_socket import MeteredSocket
 from kvserver.transport.http_message import HttpRequest, HttpResponse, close_body
-from kvserver.transport.memory_limit import Usage
+from kvserver.transport.memory_budget import Usage
 from kvserver.transport.paced_input import PacedInput
 
 PARSED_BYTES = 128
@@ -92,6 +93,8 @@ class WebSocketConnection(asyncio.Protocol):
         self._context = context
         self._transport = transport
         self.remote = request.remote
+        self._socket = MeteredSocket(transport, self.remote)
+        self._is_streaming = context.wants_body_stream("POST", request.path)
         self._request = as_post(request)
         self._request_bytes = len(request.query) + sum(map(len, self._request.headers.values()))
         self._input = PacedInput(context.turns, transport, self._parse, self._parse_bytes_max)
@@ -127,8 +130,10 @@ class WebSocketConnection(asyncio.Protocol):
     def measure(self) -> Usage:
         requests = self._input.held_bytes + len(self._protocol.reader.buffer) + len(self._fragments)
         requests += self._body.memory_bytes + self._request_bytes + self.remote.request_bytes
-        unsent = self.remote.unsent_bytes(self._transport)
-        return Usage(requests, unsent, unsent)
+        return self._socket.usage(requests, is_receiving=False)
+
+    def transferred_bytes(self) -> int:
+        return self._socket.transferred_bytes()
 
     def abort(self) -> None:
         self._transport.abort()
@@ -136,7 +141,7 @@ class WebSocketConnection(asyncio.Protocol):
     # asyncio.Protocol
 
     def data_received(self, data: bytes) -> None:
-        self._context.memory.grew(len(data))
+        self._socket.count_received(len(data))
         self._input.feed(data)
 
     def _parse_bytes_max(self) -> int:
@@ -228,7 +233,7 @@ class WebSocketConnection(asyncio.Protocol):
         """Build the POST request that represents this WebSocket. For a streaming RPC, the body
         consists of all received messages; for a unary RPC, of the first message only."""
         post = self._request
-        if self._context.wants_body_stream("POST", post.path):
+        if self._is_streaming:
             return post._replace(chunks=self._body)
         body = await anext(self._body, b"")
         self._request_bytes += len(body)
@@ -260,8 +265,7 @@ class WebSocketConnection(asyncio.Protocol):
     def _flush(self) -> None:
         for data in self._protocol.data_to_send():
             if data:
-                self._transport.write(data)
-                self._context.memory.grew(len(data))
+                self._socket.write(data, is_streaming=self._is_streaming)
             else:
                 self._transport.close()  # after sending the buffered output
         if self._protocol.close_expected() and self._closing is None:

@@ -4,7 +4,7 @@
 tracks the open streams, and `FrameWriter` sends the output.
 
 Frames are handled in order, a limited number at a time, so that other connections can run. No input
-is parsed while the socket is too full for output. The socket isn't read while complete frames are
+is parsed while its answers pile up unsent. The socket isn't read while complete frames are
 buffered. A client's protocol error is answered with RST_STREAM or GOAWAY and never raises an
 exception. Used only on the event loop."""
 
@@ -30,8 +30,9 @@ from kvserver.transport.http2.request_head import HeadFactory
 from kvserver.transport.http2.request_reader import RequestReader
 from kvserver.transport.http2.stream_table import StreamTable
 from kvserver.transport.http2.streaming_call import StreamingCall
-from kvserver.transport.memory_limit import Usage
+from kvserver.transport.memory_budget import Usage
 from kvserver.transport.remote import Remote
+from kvserver.transport.sockets import undelivered_bytes
 from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES, TASK_SECONDS
 
 LINGER_SECONDS: Final = 5.0
@@ -62,7 +63,7 @@ class Http2Connection(asyncio.Protocol):
             self._resume_input,
             limits,
             context.outbox,
-            remote.grew,
+            remote,
             context.sending_threads,
         )
         self.table = StreamTable(context, remote, self.writer, self._on_drained)
@@ -112,8 +113,10 @@ class Http2Connection(asyncio.Protocol):
         if self._held:
             data = self._held[self._handled :] + data
             self._handled = 0
-        if self.writer.write_paused or self._awaits_turn:
+        if self.writer.is_congested or self._awaits_turn:
             self._held = data
+            if self.writer.transport is not None:
+                self.writer.transport.pause_reading()
             return
         if not self._has_settings and len(data) > frames.TYPE_OFFSET:
             if data[frames.TYPE_OFFSET] != frames.SETTINGS:
@@ -161,9 +164,9 @@ class Http2Connection(asyncio.Protocol):
         if self._is_parsing or self._awaits_turn:
             return
         writer = self.writer
-        if self._held and not writer.write_paused:
+        if self._held and not writer.is_congested:
             self._parse(self._held, self._handled)
-        is_paused = writer.write_paused or self._awaits_turn or writer.closing
+        is_paused = writer.is_congested or self._awaits_turn or writer.closing
         if not is_paused and writer.transport is not None:
             writer.transport.resume_reading()
 
@@ -187,7 +190,7 @@ class Http2Connection(asyncio.Protocol):
             self._memory.grew(opened * STREAM_BYTES)
         if writer.closing:
             self._held, self._handled = b"", 0
-        elif self._awaits_turn or writer.write_paused:
+        elif self._awaits_turn or writer.is_congested:
             self._held, self._handled = data, position
         else:
             self._held, self._handled = data[position:], 0
@@ -227,7 +230,7 @@ class Http2Connection(asyncio.Protocol):
                 requests.on_data(stream_id, flags, payload)
                 if writer.pending_bytes > writer.limits.flush_bytes:
                     writer.flush()
-                if writer.write_paused:
+                if writer.is_congested:
                     break
             else:
                 self._control_frames.on_frame(kind, flags, stream_id, payload)
@@ -238,21 +241,34 @@ class Http2Connection(asyncio.Protocol):
         self.requests.decoder.trim()
         writer, block = self.writer, self.requests.continued_block
         if writer.transport is None:
-            return Usage(0, 0, 0)  # its calls are being cancelled
+            return Usage(0)  # its calls are being cancelled
         heads = {stream.head for stream in self.table.streams.values()}
         requests = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
         requests += len(self._held) + (0 if block is None else block.held_bytes)
         requests += self.requests.decoder.memory_bytes + getsizeof(self.table.half_open)
         requests += STREAM_TABLES * getsizeof(self.table.streams)
-        largest = max([0, *self.remote.responses.values()])
+        largest = 0
+        streamed = 0
         shared: list[tuple[int, int]] = []
         for stream in self.table.streams.values():
             requests += STREAM_BYTES + stream.request_bytes()
             largest = max(largest, stream.queued_bytes)
+            if stream.is_streaming:
+                streamed += stream.queued_bytes
             if stream.queued_bytes and isinstance(stream, StreamingCall):
                 shared += stream.uncopied_messages()
-        unsent = self.remote.unsent_bytes(writer.transport)
-        return Usage(requests, writer.unsent_bytes + writer.pending_bytes + unsent, largest, shared)
+        responses = writer.unsent_bytes - streamed
+        buffered = writer.pending_bytes + writer.transport.get_write_buffer_size()
+        if writer.is_streaming:
+            streamed += buffered
+        else:
+            responses += buffered
+        return Usage(requests, responses, streamed, largest, self.table.is_receiving, shared)
+
+    def transferred_bytes(self) -> int:
+        transport = self.writer.transport
+        undelivered = 0 if transport is None else undelivered_bytes(transport)
+        return self.bytes_received + self.writer.bytes_sent - undelivered
 
     # Shutdown
 

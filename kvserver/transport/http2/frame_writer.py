@@ -1,8 +1,8 @@
 """Sends the frames of an HTTP/2 connection, observing flow control.
 
 Frames are collected and sent with one `transport.write`, or by a thread if they are large. DATA
-that exceeds the peer's windows or the socket's buffer waits in its stream's queue. The queues are
-sent round robin, one frame per stream.
+that exceeds the peer's windows or the socket's buffer waits in its stream's queue. `SendOrder`
+chooses among the queues.
 
 Invariants: `send_window` is the connection's remaining window and is never exceeded; a stream is in
 `_sendable` exactly while it has queued output and an open window, so blocked streams cost nothing;
@@ -12,15 +12,17 @@ no frame of a stream follows its trailers. Used only on the event loop.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Final
 
 from kvserver.transport.http2 import frames, hpack_encoder
+from kvserver.transport.http2.send_order import SendOrder
 from kvserver.transport.http2.stream import Http2Stream
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
+from kvserver.transport.remote import Remote
 from kvserver.transport.sending_threads import PARTS_MAX, SendingThreads
 
 _RESPONSE: Final = hpack_encoder.GRPC_RESPONSE
@@ -44,12 +46,13 @@ class FrameWriter:
         on_writable: Callable[[], None],
         limits: TransportLimits,
         outbox: Outbox,
-        grew: Callable[[int], None],
+        remote: Remote,
         threads: SendingThreads | None = None,
     ) -> None:
         self.on_writable = on_writable
         self._outbox = outbox
-        self._grew = grew
+        self._remote = remote
+        self._grew = remote.grew
         self.limits = limits
         self.transport: asyncio.Transport | None = transport
         """The socket's transport; None once the connection is lost."""
@@ -74,7 +77,10 @@ class FrameWriter:
         self.is_thread_sending = False
         self._table_update_due = False
         self._encoder_table_bytes = 4096
-        self._sendable: OrderedDict[int, Http2Stream] = OrderedDict()
+        self._sendable = SendOrder()
+        self._output_at_pause = 0
+        self.is_streaming = True
+        """Whether the output that last left a queue belonged to a stream of messages."""
 
     # Frames out
 
@@ -225,11 +231,13 @@ class FrameWriter:
         size = sum(map(len, parts))
         stream.queued_bytes += size
         self.unsent_bytes += size
+        account = self._remote.streams if stream.is_streaming else self._remote.responses
+        account.add_unsent(size)
         self._grew(size)
         self.window_opened(stream)
 
     def discard_queue(self, stream: Http2Stream) -> None:
-        self._sendable.pop(stream.stream_id, None)
+        self._sendable.discard(stream)
         self.unsent_bytes -= stream.queued_bytes
         stream.queued_bytes = 0
         stream.queue = None
@@ -237,29 +245,34 @@ class FrameWriter:
     def window_opened(self, stream: Http2Stream) -> None:
         """Let the stream send again if it has queued output and its flow-control window is open."""
         if stream.queued_bytes and stream.send_window > 0:
-            self._sendable.setdefault(stream.stream_id, stream)
+            self._sendable.add(stream)
             self.pump()
 
     def pump(self) -> None:
-        """Send as much queued DATA as flow control allows, going round robin over the streams."""
+        """Send as much queued DATA as flow control allows."""
         sendable = self._sendable
         limits, frame_bytes = self.limits, self.frame_bytes_max
         is_large = self._threads is not None and self.unsent_bytes >= limits.thread_bytes_min
         flush_bytes = limits.thread_bytes_max if is_large else limits.flush_bytes
-        while sendable and self.send_window > 0 and not self.write_paused:
-            stream_id, stream = sendable.popitem(last=False)
-            count = 1 if sendable else max(flush_bytes - self.pending_bytes, 0) // frame_bytes + 1
+        while self.send_window > 0 and not self.write_paused:
+            stream = sendable.next()
+            if stream is None:
+                break
+            count = 1
+            if not sendable.is_alternating:
+                count += max(flush_bytes - self.pending_bytes, 0) // frame_bytes
             size = min(self.send_window, stream.send_window, count * frame_bytes)
             size = min(size, stream.queued_bytes)
             self.send_window -= size
             stream.send_window -= size
             self.unsent_bytes -= size
             self.output_seen = True
-            self._emit_data(stream_id, stream.take(size), size)
+            self.is_streaming = stream.is_streaming
+            self._emit_data(stream.stream_id, stream.take(size), size)
+            if not stream.queued_bytes or stream.send_window <= 0:
+                sendable.discard(stream)
             if not stream.queued_bytes:
                 stream.drained()
-            elif stream.send_window > 0:
-                sendable[stream_id] = stream
             if self.pending_bytes > flush_bytes:
                 self.flush()
 
@@ -296,9 +309,9 @@ class FrameWriter:
             if stream.send_window > frames.WINDOW_BYTES_MAX:
                 return False
             if stream.send_window <= 0:
-                self._sendable.pop(stream.stream_id, None)
+                self._sendable.discard(stream)
             elif stream.queued_bytes:
-                self._sendable.setdefault(stream.stream_id, stream)
+                self._sendable.add(stream)
         self.pump()
         return True
 
@@ -311,10 +324,19 @@ class FrameWriter:
 
     # Socket backpressure
 
+    @property
+    def is_congested(self) -> bool:
+        """Whether input must wait, because its answers pile up behind a full socket. A full socket
+        alone doesn't stop the input: lease renewals must not wait for large responses."""
+        if not self.write_paused:
+            return False
+        return (
+            self.bytes_sent + self.pending_bytes - self._output_at_pause > self.limits.flush_bytes
+        )
+
     def pause_writing(self) -> None:
         self.write_paused = True
-        if self.transport is not None:
-            self.transport.pause_reading()
+        self._output_at_pause = self.bytes_sent + self.pending_bytes
 
     def resume_writing(self) -> None:
         self.write_paused = False

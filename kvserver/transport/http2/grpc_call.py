@@ -47,7 +47,6 @@ class GrpcCall(Http2Stream):
     def _decompress(self, data: bytes) -> bytes:
         """Raises `RpcError`."""
         body = decompress(data, self.head.encoding, self.method.request_bytes_max)
-        self.context.expansion.charge(self.remote.host, len(data), len(body))
         self.context.memory.grew(len(body))
         return body
 

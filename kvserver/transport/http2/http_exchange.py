@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from kvserver.transport.body_stream import BodyStream
-from kvserver.transport.errors import INTERNAL_ERROR
-from kvserver.transport.http2 import hpack_encoder
+from kvserver.transport.errors import FLOW_CONTROL_ERROR, INTERNAL_ERROR
+from kvserver.transport.http2 import frames, hpack_encoder
 from kvserver.transport.http2.request_head import RequestHead
 from kvserver.transport.http2.stream import Http2Stream
 from kvserver.transport.http2.stream_table import StreamTable
@@ -19,11 +19,15 @@ from kvserver.transport.http_message import (
     response_headers,
     text_response,
 )
+from kvserver.transport.memory_share import SMALL_BYTES
 
 
 class HttpExchange(Http2Stream):
     _task: asyncio.Task[None] | None = None
     _chunks: BodyStream | None = None
+    _is_large = False
+    """Whether the request's body has memory reserved, or waits for it."""
+    _is_waiting = False
 
     def __init__(self, table: StreamTable, stream_id: int, head: RequestHead) -> None:
         super().__init__(stream_id, head, table.writer.initial_window)
@@ -37,8 +41,8 @@ class HttpExchange(Http2Stream):
         self._path, _, self._query = target.partition("?")
 
     def start(self, ended: bool) -> None:
-        self.table.widen_window(self)
         if self.context.wants_body_stream(self._method, self._path):
+            self.table.widen_window(self)
             self._chunks = BodyStream(lambda size: self.table.consumed(self, size))
             self._run(b"")
         if ended:
@@ -58,9 +62,24 @@ class HttpExchange(Http2Stream):
         if len(self._body) > limits.http_body_bytes_max:
             self._send_whole(text_response(413, "Request Entity Too Large"))
             return
-        self.table.consumed(self, len(payload))
-        if ended:
+        if self._is_waiting:
+            if len(self._body) > frames.WINDOW_BYTES_DEFAULT:
+                self.table.reset(self, FLOW_CONTROL_ERROR)
+        elif not self._is_large and len(self._body) > SMALL_BYTES:
+            self._is_large = True
+            self._is_waiting = True
+            size = self.head.content_length or limits.http_body_bytes_max
+            self.table.reserve(self, min(size, limits.http_body_bytes_max), self._admitted)
+        elif ended:
             self._run(bytes(self._body))
+
+    def _admitted(self) -> None:
+        self._is_waiting = False
+        if self.ended:
+            self._run(bytes(self._body))
+        else:
+            size = min(self.table.limits.http_body_bytes_max, frames.WINDOW_BYTES_MAX // 2)
+            self.table.writer.emit(frames.window_update(self.stream_id, size))
 
     def request_bytes(self) -> int:
         """The headers count again, because each HTTP request has a decoded copy."""
@@ -77,7 +96,7 @@ class HttpExchange(Http2Stream):
 
     def take(self, size: int) -> list[bytes | memoryview]:
         parts = super().take(size)
-        if self.queued_bytes <= self.table.limits.stream_low_water_bytes:
+        if self.queued_bytes <= self.table.high_water_bytes // 4:
             self._drained.set()
         return parts
 
@@ -86,6 +105,7 @@ class HttpExchange(Http2Stream):
             self.table.finish(self, self.trailers)
 
     def _settle(self) -> None:
+        self.table.end_reservation(self)
         self._body = bytearray()
         if self._chunks is not None:
             self._chunks.fail()
@@ -108,6 +128,7 @@ class HttpExchange(Http2Stream):
 
     async def _serve(self, request: HttpRequest) -> None:
         await self.table.handlers.begin(request.body)
+        self.table.end_reservation(self)  # the handler counts what it keeps
         response = await self.context.respond(request)
         if isinstance(response.body, bytes):
             self._send_whole(response)
@@ -124,12 +145,13 @@ class HttpExchange(Http2Stream):
         self._end()
 
     async def _send_stream(self, response: HttpResponse, body: AsyncIterator[bytes]) -> None:
+        self.is_streaming = True
         self._send_head(response)
         async for piece in body:
             if piece:
                 self.table.writer.enqueue(self, [piece])
             del piece  # no longer counted once it is sent
-            if self.queued_bytes > self.table.limits.stream_high_water_bytes:
+            if self.queued_bytes > self.table.high_water_bytes:
                 self._drained.clear()
                 await self._drained.wait()
 
@@ -149,6 +171,7 @@ class HttpExchange(Http2Stream):
         assert isinstance(body, bytes)
         self._send_head(response)
         if body and self._method != "HEAD" and response.status not in BODILESS:
+            self.has_large_response = len(body) > SMALL_BYTES
             self.table.writer.enqueue(self, [body])
         self._end()
 

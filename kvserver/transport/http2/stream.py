@@ -20,6 +20,10 @@ class Http2Stream:
     """Whether the response is complete. Further output of the handler is ignored."""
     cancelled = False
     headers_sent = False
+    is_streaming = False
+    """Whether the output is a stream of messages, not one response."""
+    has_large_response = False
+    """Whether the output is one large response. It must not change while output is queued."""
     queued_bytes = 0
     unacknowledged_bytes = 0
     """The number of received request bytes for which the server hasn't sent a WINDOW_UPDATE yet."""

@@ -17,9 +17,14 @@ from kvserver.transport.handler_turns import HandlerTurns
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.frame_writer import FrameWriter
 from kvserver.transport.http2.stream import Http2Stream
+from kvserver.transport.memory_share import SMALL_BYTES
 from kvserver.transport.remote import Remote
 
 HALF_OPEN_STREAMS_MAX: Final = 1000
+WAITING_REQUESTS_MAX: Final = 64
+NARROW_WINDOW_BYTES: Final = SMALL_BYTES + 1024
+"""A request that waits for memory still fills its initial window. If more than
+`WAITING_REQUESTS_MAX` wait, that window is reduced to what a small request needs."""
 
 
 class StreamTable:
@@ -45,10 +50,7 @@ class StreamTable:
         self.initial_window = min(frames.WINDOW_BYTES_DEFAULT, limits.stream_window_bytes)
         """How much the client may send on a new stream. It is small, because clients send on all
         their streams at once."""
-        self._waiting: OrderedDict[Http2Stream, int] = OrderedDict()
-        """The streams that wait for a window for their large request, and the request's size."""
-        self._reserved: dict[Http2Stream, int] = {}
-        self._reserved_bytes = 0
+        self._is_window_narrow = False
         self.calls_ended = 0
         self.on_drained = on_drained
         self._limiter = ControlFrameLimiter(
@@ -59,24 +61,39 @@ class StreamTable:
         """Whether the client has never opened this stream (RFC 9113 §5.1)."""
         return stream_id > self.last_stream_id or not stream_id & 1
 
-    def reserve(self, stream: Http2Stream, size: int) -> None:
-        """Open the stream's window for a whole request of `size` bytes, once the connection's
-        earlier large requests leave room. So a request never waits for a later one."""
-        self._waiting[stream] = size
-        self._open_windows()
+    @property
+    def high_water_bytes(self) -> int:
+        """The size of a stream's queued output at which its handler must stop sending."""
+        return min(self.limits.stream_high_water_bytes, self.remote.streams.batch_bytes_max)
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether memory is reserved for a request that hasn't arrived completely."""
+        owners = self.remote.requests.holds
+        return any(isinstance(owner, Http2Stream) and not owner.ended for owner in owners)
+
+    def reserve(self, stream: Http2Stream, size: int, start: Callable[[], None]) -> None:
+        """Reserve `size` bytes of the memory budget for a whole request, and then call `start`, at
+        once if there is room. So a request that is arriving never waits for another one."""
+        account = self.remote.requests
+        if account.has_room(size):
+            account.hold(stream, size)
+            start()
+            return
+        account.wait(stream, size, start)
+        if len(account.waiting) > WAITING_REQUESTS_MAX and not self._is_window_narrow:
+            self._is_window_narrow = True
+            self._announce_window(min(NARROW_WINDOW_BYTES, self.initial_window))
 
     def end_reservation(self, stream: Http2Stream) -> None:
-        self._waiting.pop(stream, None)
-        self._reserved_bytes -= self._reserved.pop(stream, 0)
-        self._open_windows()
+        account = self.remote.requests
+        account.release(stream)
+        if self._is_window_narrow and not account.waiting:
+            self._is_window_narrow = False
+            self._announce_window(self.initial_window)
 
-    def _open_windows(self) -> None:
-        while self._waiting and self._reserved_bytes < self.limits.large_requests_bytes_max:
-            stream, size = self._waiting.popitem(last=False)
-            self._reserved[stream] = size
-            self._reserved_bytes += size
-            if not stream.ended:
-                self.writer.emit(frames.window_update(stream.stream_id, size))
+    def _announce_window(self, size: int) -> None:
+        self.writer.emit(frames.settings([(frames.SETTING_INITIAL_WINDOW_SIZE, size)]))
 
     def widen_window(self, stream: Http2Stream) -> None:
         """Let the first WINDOW_UPDATE of a new stream raise its window to `stream_window_bytes`."""

@@ -2,7 +2,7 @@
 
 The client may be at most one flow-control window ahead of what the handler has read. Sending never
 blocks: output that the client can't accept yet is queued. The handler must keep that queue short,
-using `writable`, `on_writable` or `drain`."""
+using `writable`, `on_writable` or `drain`, and must ask `admit` before it sends a large message."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from kvserver.transport.grpc.framing import (
 )
 from kvserver.transport.http2 import hpack_encoder
 from kvserver.transport.http2.grpc_call import GrpcCall
+from kvserver.transport.memory_share import SMALL_BYTES
 from kvserver.transport.turns import TASK_SECONDS
 
 SECONDS_PER_BYTE: Final = 1e-7
@@ -54,6 +55,7 @@ class StreamingCall(GrpcCall):
     _messages: deque[bytes | Compressed]
 
     def start(self) -> None:
+        self.is_streaming = True
         self._messages = deque()
         self.table.widen_window(self)
         self._turn_end = self.context.turns.clock() + TASK_SECONDS
@@ -168,6 +170,20 @@ class StreamingCall(GrpcCall):
         """Whether the output queue is short enough for the handler to send more."""
         return not self._full
 
+    @property
+    def batch_bytes_max(self) -> int:
+        """The size that a message should have at most, if the handler can choose."""
+        return self.remote.streams.batch_bytes_max
+
+    def admit(self, size: int) -> bool:
+        """Whether the memory budget has room for a message of `size` bytes. If not, `on_writable`
+        is called when it has."""
+        account = self.remote.streams
+        if size <= SMALL_BYTES or self.done or account.fits(size):
+            return True
+        account.notify_room(self, size, self._notify_writable)
+        return False
+
     def send(self, body: bytes) -> None:
         """Sends one message, or queues it. Nothing happens once the stream has ended."""
         if self.done:
@@ -200,7 +216,7 @@ class StreamingCall(GrpcCall):
     def _queue_message(self, parts: list[bytes]) -> None:
         self._enqueued_bytes += sum(map(len, parts))
         self.table.writer.enqueue(self, parts)
-        if self.queued_bytes >= self.table.limits.stream_high_water_bytes:
+        if self.queued_bytes >= self.table.high_water_bytes:
             self._full = True
 
     def send_many(self, bodies: list[bytes]) -> None:
@@ -230,7 +246,7 @@ class StreamingCall(GrpcCall):
 
     def take(self, size: int) -> list[bytes | memoryview]:
         parts = super().take(size)
-        if self._full and self.queued_bytes <= self.table.limits.stream_low_water_bytes:
+        if self._full and self.queued_bytes <= self.table.high_water_bytes // 4:
             self._full = False
             self._release_drain()
             if self.on_writable is not None and not self.done:
@@ -265,5 +281,6 @@ class StreamingCall(GrpcCall):
         self._messages.clear()
         self._reader = None
         self.on_writable = None
+        self.remote.streams.release(self)
         self._wake()
         self._release_drain()

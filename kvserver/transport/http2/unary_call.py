@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from kvserver.transport.errors import INTERNAL, OK, RpcError
+from kvserver.transport.errors import FLOW_CONTROL_ERROR, INTERNAL, OK, RpcError
 from kvserver.transport.grpc.framing import (
     PREFIX_BYTES,
     Compressed,
@@ -13,8 +13,9 @@ from kvserver.transport.grpc.framing import (
     is_one_message,
     message_head,
 )
-from kvserver.transport.http2 import hpack_encoder
+from kvserver.transport.http2 import frames, hpack_encoder
 from kvserver.transport.http2.grpc_call import GrpcCall
+from kvserver.transport.memory_share import SMALL_BYTES
 
 
 class UnaryCall(GrpcCall):
@@ -23,6 +24,10 @@ class UnaryCall(GrpcCall):
     _is_compressed = False
     request = b""
     _is_large = False
+    """Whether the request has memory reserved, or waits for it."""
+    _is_waiting = False
+    response_copies = 1
+    """How many times the size of its response the call needs in memory."""
     _parsed_bytes = 0
     is_monitored = False
     """Whether the call will be reported when it ends, usually because it is slow
@@ -71,10 +76,13 @@ class UnaryCall(GrpcCall):
         if not more and writer.emit_reply(self, body):
             self.table.release(self)
             return
+        self.request = b""  # the response may be queued for long
         self.headers_sent = True
         writer.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, end_stream=False)
         parts = [body, *more]
-        writer.enqueue(self, [message_head(sum(map(len, parts))), *parts])
+        size = sum(map(len, parts))
+        self.has_large_response = size > SMALL_BYTES
+        writer.enqueue(self, [message_head(size), *parts])
         self.table.finish(self, hpack_encoder.GRPC_OK_TRAILERS)
 
     def data(self, payload: bytes, ended: bool) -> None:
@@ -99,20 +107,53 @@ class UnaryCall(GrpcCall):
                 raise RpcError(INTERNAL, "more than one message in a unary request")
             if ended and self._body is None:
                 raise RpcError(INTERNAL, "no message in a unary request")
-            if ended and self._body is not None and self._is_compressed:
-                self._body = self._decompress(self._body)
         except RpcError as error:
             self.fail(error.code, error.message)
-            self.context.turns.check_clock()
             return
-        if ended:
-            request_body, self._body, self._reader = self._body, None, None
-            assert request_body is not None
-            self.dispatch(request_body)
-            self.context.turns.check_clock()  # a short frame has completed a long request
-        elif not self._is_large and reader.bytes_needed * 2 > self.table.initial_window:
-            self._is_large = True  # the other half of the window is for padding
-            self.table.reserve(self, reader.bytes_needed)
+        if self._is_waiting:
+            if self.request_bytes() > frames.WINDOW_BYTES_DEFAULT:
+                self.table.reset(self, FLOW_CONTROL_ERROR)
+        elif ended:
+            self._dispatch_received()
+        elif not self._is_large and reader.bytes_needed > SMALL_BYTES:
+            # The size of a compressed request is known only after its decompression.
+            self._reserve(
+                self.method.request_bytes_max if reader.is_compressed else reader.bytes_needed
+            )
+
+    def _reserve(self, size: int) -> None:
+        self._is_large = True
+        self._is_waiting = True
+        self.table.reserve(self, size, self._admitted)
+
+    def _admitted(self) -> None:
+        self._is_waiting = False
+        if self.ended:
+            self._dispatch_received()
+        elif self._reader is not None:
+            self.table.writer.emit(frames.window_update(self.stream_id, self._reader.bytes_needed))
+
+    def _dispatch_received(self) -> None:
+        """Dispatch the complete request. If it has to wait for memory, it stays compressed."""
+        body = self._body
+        assert body is not None
+        try:
+            if self._is_compressed:
+                body = self._decompress(body)
+        except RpcError as error:
+            self.fail(error.code, error.message)
+        else:
+            account = self.remote.requests
+            if self._is_large or account.has_room(len(body)):
+                self._is_large = self._is_large or len(body) > SMALL_BYTES
+                if self._is_large:
+                    account.hold(self, len(body))
+                self._body = None
+                self._reader = None
+                self.dispatch(body)
+            else:
+                self._reserve(len(body))
+        self.context.turns.check_clock()  # a short frame has completed a long request
 
     def count_parsed(self, size: int) -> None:
         """Count `size` bytes that the parsed request takes beyond its encoding, until the call

@@ -12,7 +12,6 @@ from google.protobuf.json_format import MessageToJson
 from google.protobuf.message import Message
 
 from kvserver.http.gateway.bindings import PATHS
-from kvserver.member.sliced_reads import HELD_BYTES_MAX
 from kvserver.proto import (
     changes_pb2,
     clients_pb2,
@@ -24,6 +23,7 @@ from kvserver.proto import (
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.clusters import SECONDS_MAX
 from tests.support.cost import (
+    BUDGET_BYTES,
     LARGE,
     LARGE_KEYS,
     PREFIX,
@@ -43,7 +43,7 @@ HEALTH = "/grpc.health.v1.Health/"
 SCRATCH, LEASED = PREFIX + b"scratch/", PREFIX + b"leased/"
 ONE_LARGE = LARGE + b"000000"
 LEASE_ID, SESSION_ID = 1, 2
-TOO_MANY, REPEATS = "too many operations", "repeats too much data"
+TOO_MANY, REPEATS = "while other writes wait", "repeats too much data"
 FIELDS = {
     rpc.RangeRequest: "request_range",
     rpc.PutRequest: "request_put",
@@ -89,6 +89,12 @@ def txn(*success: Any, compare: Sequence[rpc.Compare] = ()) -> rpc.TxnRequest:
 
 def differs(**keys: Any) -> rpc.Compare:
     return rpc.Compare(**keys, target="VALUE", result="NOT_EQUAL", value=b"x")
+
+
+def nested_puts() -> rpc.TxnRequest:
+    puts = [rpc.PutRequest(key=b"%b%d" % (SCRATCH, number)) for number in range(12_000)]
+    groups = [txn(*puts[first::400]) for first in range(400)]
+    return txn(*[txn(*groups[first::20]) for first in range(20)])
 
 
 def fill_scratch(root: Caller) -> None:
@@ -214,7 +220,7 @@ CASES = [
             times=30,
         ),
         only_user="reader",
-        held_bytes=HELD_BYTES_MAX,
+        held_bytes=BUDGET_BYTES,
     ),
     unary(KV + "Txn", "reads of all data", txn(*[read(LARGE)] * 128), error=REPEATS),
     replace(
@@ -227,7 +233,7 @@ CASES = [
             times=10,
         ),
         only_user="writer",
-        held_bytes=HELD_BYTES_MAX,
+        held_bytes=BUDGET_BYTES,
     ),
     unary(KV + "Txn", "a put and reads", txn(PUT, *[read(LARGE)] * 127), "writer", REPEATS),
     unary(
@@ -247,12 +253,15 @@ CASES = [
         only_user="reader",
     ),
     unary(
-        KV + "Txn", "repeated compares", txn(compare=[differs(**span(SMALL))] * 80), error=TOO_MANY
+        KV + "Txn",
+        "a put and compares of ranges",
+        txn(PUT, compare=[differs(**span(SMALL))] * 32),
+        "writer",
     ),
     unary(
         KV + "Txn",
-        "a put and compares of ranges",
-        txn(PUT, compare=[differs(**span(SMALL))] * 128),
+        "a put and nested compares of ranges",
+        txn(PUT, *[txn(compare=[differs(**span(SMALL))] * 100)] * 6),
         "writer",
         TOO_MANY,
     ),
@@ -261,14 +270,8 @@ CASES = [
         "a put and nested compares of one value",
         txn(PUT, *[txn(compare=[differs(key=ONE_LARGE)] * 100)] * 15),
         "writer",
-        TOO_MANY,
     ),
-    unary(
-        KV + "Txn",
-        "64 times 64 compares",
-        txn(*[txn(compare=[differs(key=ONE_LARGE)] * 64)] * 64),
-        error=TOO_MANY,
-    ),
+    unary(KV + "Txn", "the most nested puts", nested_puts(), "writer"),
     unary(
         KV + "Txn",
         "a put and a large deletion",

@@ -10,13 +10,12 @@ from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
-from kvserver.http.gateway.json_decoder import VALUES_MAX
-from kvserver.limits import HELD_REQUESTS_BYTES_MAX
+from kvserver.http.gateway.json_decoder import VALUES_PER_TXN_OP
+from kvserver.limits import TXN_OPS_MAX
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.transport.grpc.expansion_limit import RATIO_MAX
 from kvserver.transport.http2 import frames, hpack_encoder
 from tests.support.clusters import SECONDS_MAX
-from tests.support.cost import LARGE, PREFIX, Caller, Case
+from tests.support.cost import CEILING_BYTES, LARGE, PREFIX, Caller, Case
 from tests.support.servers import wait_until
 from tests.support.wire import delimited
 
@@ -54,29 +53,40 @@ def sent(
         process, content = caller.process, data(caller.token)
         logged_before = process.log_path.stat().st_size
         port = process.peer_port if entrance.startswith("/raft") else process.client_port
+        unsent: dict[socket.socket, memoryview] = {}
         for _ in range(connections):
             connection = socket.create_connection((process.host, port), SECONDS_MAX)
-            with contextlib.suppress(ConnectionError):
-                caller.cleanup.enter_context(connection).sendall(content)
+            connection.setblocking(False)
+            unsent[caller.cleanup.enter_context(connection)] = memoryview(content)
         states: deque[str] = deque(maxlen=5)
 
         def is_idle() -> bool:
+            while send_more(unsent):
+                states.clear()
             states.append(Path(f"/proc/{process.pid}/stat").read_text().rpartition(") ")[2][0])
             return states.count("S") == states.maxlen
 
         wait_until(is_idle, SECONDS_MAX, "the member has processed the input")
         assert process.log_path.stat().st_size - logged_before < LOGGED_BYTES_MAX
 
-    held_bytes = HELD_REQUESTS_BYTES_MAX * fills_limit
+    held_bytes = CEILING_BYTES if fills_limit else 0
     return Case(entrance, name, send, None, only_user=user, held_bytes=held_bytes)
 
 
+def send_more(unsent: dict[socket.socket, memoryview]) -> bool:
+    """Send what the sockets accept without waiting. Return whether they accepted anything."""
+    sent_bytes = 0
+    for connection, rest in unsent.items():
+        with contextlib.suppress(ConnectionError, BlockingIOError):
+            size = connection.send(rest)
+            unsent[connection] = rest[size:]
+            sent_bytes += size
+    return sent_bytes > 0
+
+
 @cache
-def compressed(body: bytes, ratio: int = RATIO_MAX) -> bytes:
-    """Compress a message by at most `ratio`; a file name pads it. With the default, the member
-    decompresses any number of them."""
+def compressed(body: bytes) -> bytes:
     data = gzip.compress(body, 6)
-    data = data[:3] + b"\x08" + data[4:10] + b"x" * (len(body) // ratio) + b"\0" + data[10:]
     return b"\1" + len(data).to_bytes(4) + data
 
 
@@ -136,16 +146,16 @@ def one_large_value() -> bytes:
 
 
 def long_key() -> bytes:
-    return compressed(delimited(1, bytes(2_000_000)), 1000)
+    return compressed(delimited(1, bytes(2_000_000)))
 
 
 def long_watch_keys() -> bytes:
-    return compressed(delimited(1, delimited(1, PREFIX + bytes(2_000_000))), 1000) * 100
+    return compressed(delimited(1, delimited(1, PREFIX + bytes(2_000_000)))) * 300
 
 
 HPACK_BOMB = b"\x40\x01x\x7f\xa1\x1e" + b"v" * 4000 + b"\xbe" * 250
 """Adds a field of 4 kB to the table, and refers to it until the headers have a megabyte."""
-MANY_VALUES = b'{"compare":[' + b"{}," * (VALUES_MAX // 2 - 2) + b"{}]}"
+MANY_VALUES = b'{"compare":[' + b"{}," * (VALUES_PER_TXN_OP * TXN_OPS_MAX // 2 - 2) + b"{}]}"
 ONE, ANY = {"user": "anonymous"}, {"user": "anonymous", "fills_limit": True}
 
 CASES = [
@@ -158,7 +168,13 @@ CASES = [
         calls(KV + "Txn", 2, lambda: compressed(b"\x12\x00" * 1_000_000), True),
     ),
     sent(WATCH, "repeated compressed fields", calls(WATCH, 4, cancellations, False)),
-    sent(WATCH, "compressed keys", calls(WATCH, 1, long_watch_keys, False), user="reader"),
+    sent(
+        WATCH,
+        "compressed keys",
+        calls(WATCH, 1, long_watch_keys, False),
+        user="reader",
+        fills_limit=True,
+    ),
     sent(
         STREAMS[-1],
         "replaced fields",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
@@ -10,7 +11,7 @@ import pytest
 
 from kvserver.errors import Code, Compacted, EmptyKey, FutureRev, RequestError
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc.range_stream import range_stream
+from kvserver.storage.mvcc.range_stream import CHUNK_BYTES_MAX, RangeStream
 from tests.storage.mvcc.fakes import ALL, MemoryStore, Range
 
 TARGETS = (Range.VERSION, Range.CREATE, Range.MOD, Range.VALUE)
@@ -32,11 +33,18 @@ def header(revision: int) -> bytes:
     return b"\x0a" + bytes([len(fields)]) + fields
 
 
+def range_stream(kv_store: MemoryStore, request: rpc_pb2.RangeRequest) -> Iterator[Any]:
+    read = RangeStream(kv_store.store, request, header)
+    if read.sorted_keys is not None:
+        read.sorted_keys.finish()
+    return read.chunks(lambda: CHUNK_BYTES_MAX)
+
+
 def stream(kv_store: MemoryStore, **fields: Any) -> list[rpc_pb2.RangeResponse]:
     request = Range(**{**ALL, **fields})
     return [
         rpc_pb2.RangeStreamResponse.FromString(body).range_response
-        for body in range_stream(kv_store.store, request, header)
+        for body in range_stream(kv_store, request)
         if body and isinstance(body, bytes)
     ]
 
@@ -132,7 +140,7 @@ def test_count_only_stream_is_one_message(kv_store: MemoryStore) -> None:
 def test_all_chunks_are_read_at_the_revision_of_the_first_chunk(kv_store: MemoryStore) -> None:
     # spec/kv.md S2
     began_at = kv_store.store.revision
-    chunks = range_stream(kv_store.store, Range(**ALL), header)
+    chunks = range_stream(kv_store, Range(**ALL))
     seen = [next(chunks)]
     kv_store.delete(b"k050", b"\0")
     kv_store.put(b"k000")
@@ -145,7 +153,7 @@ def test_all_chunks_are_read_at_the_revision_of_the_first_chunk(kv_store: Memory
 
 def test_stream_ends_when_its_revision_is_compacted(kv_store: MemoryStore) -> None:
     """A slow client doesn't delay a compaction."""
-    chunks = range_stream(kv_store.store, Range(**ALL), header)
+    chunks = range_stream(kv_store, Range(**ALL))
     next(chunks)
     kv_store.put(b"z")
     kv_store.compact(kv_store.store.revision)
@@ -202,5 +210,5 @@ def test_range_stream_omits_keys_created_after_its_revision(kv_store: MemoryStor
 def test_stream_holds_no_later_chunk_while_its_client_reads_one(kv_store: MemoryStore) -> None:
     backend = kv_store.store.backend
     with patch.object(backend, "get_many", wraps=backend.get_many) as reads:
-        next(filter(None, range_stream(kv_store.store, Range(**ALL), header)))
+        next(filter(None, range_stream(kv_store, Range(**ALL))))
     assert sum(len(call.args[0]) for call in reads.call_args_list) == 10

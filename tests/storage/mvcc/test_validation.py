@@ -15,6 +15,7 @@ from kvserver.errors import (
     KeyNotFound,
     LeaseProvided,
     TooManyOps,
+    TxnTooCostly,
     ValueProvided,
 )
 from kvserver.storage.mvcc.validation import check_txn, txn_is_serializable
@@ -192,9 +193,11 @@ def test_transaction_is_classified_as_read_only_and_serializable(
 
 def test_total_operations_of_a_nested_transaction_are_limited() -> None:
     """The transaction is rejected although each of its paths is within the limit."""
-    wide = txn(*[txn(*[A] * 50)] * 50)
-    with pytest.raises(TooManyOps):
-        check_txn(wide, MAX)
+    check_txn(txn(*[txn(*[A] * 64)] * 64), MAX)
+    deep = txn(*[txn(*[txn(*[A] * 25)] * 25)] * 25)
+    with pytest.raises(TxnTooCostly, match="raise --max-txn-ops"):
+        check_txn(deep, MAX)
+    check_txn(deep, 2 * MAX)
 
 
 @given(st.lists(st.tuples(KEYS, KEYS, st.booleans()), max_size=12), KEYS)

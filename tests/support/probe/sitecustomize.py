@@ -1,7 +1,9 @@
 """Measures the event loop of a member that has this directory in its PYTHONPATH (../cost.py).
 
 A timer stores the most processor time that the loop's thread has used between two of its runs in
-the file `KEYDECK_PROBE`. Unlike elapsed time, this doesn't depend on the load of the machine."""
+the file `KEYDECK_PROBE`. Unlike elapsed time, this doesn't depend on the load of the machine.
+
+The member also sees only `KEYDECK_PROBE_MEMORY` bytes of memory, as in a container."""
 
 import asyncio
 import mmap
@@ -16,6 +18,13 @@ DATA_BYTES_MAX = 1024**3
 """A member that exceeds a bound by far ends with a MemoryError, before it harms the machine."""
 
 _new_event_loop = uvloop.new_event_loop
+_sysconf = os.sysconf
+
+
+def _limited_sysconf(name: str | int) -> int:
+    if name == "SC_PHYS_PAGES":
+        return int(os.environ["KEYDECK_PROBE_MEMORY"]) // mmap.PAGESIZE
+    return _sysconf(name)
 
 
 def _new_measured_loop() -> asyncio.AbstractEventLoop:
@@ -34,3 +43,4 @@ def _new_measured_loop() -> asyncio.AbstractEventLoop:
 
 resource.setrlimit(resource.RLIMIT_DATA, (DATA_BYTES_MAX, DATA_BYTES_MAX))
 uvloop.new_event_loop = _new_measured_loop  # type: ignore[assignment]
+os.sysconf = _limited_sysconf

@@ -44,6 +44,8 @@ class ServerCall:
         "remote",
     )
 
+    response_copies = 1
+
     def __init__(self, method: Any, answer: Callable[[Any], None], token: str | None) -> None:
         self.metadata: Mapping[str, str] = {"token": token} if token else {}
         self.remote = OPERATOR if token is None else CLIENT

@@ -1,4 +1,4 @@
-"""All connections together have a memory limit, which closes those that hold the most."""
+"""Memory that can't be made to wait has a ceiling, above which the largest holders are closed."""
 
 from __future__ import annotations
 
@@ -10,16 +10,15 @@ from typing import Any
 
 import pytest
 
-from kvserver.transport.errors import RpcError
-from kvserver.transport.grpc.expansion_limit import ALLOWANCE_BYTES, ExpansionLimit
+from kvserver.platform.scheduler import Scheduler
 from kvserver.transport.http2 import frames, hpack_encoder
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.memory_limit import MemoryLimit, Usage
+from kvserver.transport.memory_budget import MemoryBudget, Usage
 from kvserver.transport.remote import Remote
 from tests.transport.raw import RawClient, block, replaced
 from tests.transport.running import Running, message, running
 
-LIMITS = TransportLimits(all_requests_bytes_max=1_000_000, all_responses_bytes_max=1_000_000)
+LIMITS = TransportLimits(memory_ceiling_bytes=1_000_000)
 HELLO = frames.PREFACE + frames.settings([(frames.SETTING_INITIAL_WINDOW_SIZE, 0)])
 PART = bytes(16_000)
 BOMB = message(gzip.compress(bytes(400_000)), compressed=True)
@@ -141,27 +140,6 @@ async def test_repeated_references_to_one_header_count_once(run: Running) -> Non
     await client.close()
 
 
-async def test_expansion_beyond_the_allowance_is_refused(run: Running) -> None:
-    run.server.context.expansion = ExpansionLimit(lambda: 0.0)
-    run.server.context.expansion.charge("127.0.0.1", 0, ALLOWANCE_BYTES - 500_000)
-    client = await RawClient.connect(run.port, calls(2, "Refuse", BOMB, GZIP, end=1))
-    assert [(await client.answered(n))["grpc-status"] for n in (1, 3)] == ["9", "8"]
-    await client.close()
-
-
-def test_allowance_for_expansion_is_per_address_bounded_in_total_and_refilled() -> None:
-    now = 0.0
-    limit = ExpansionLimit(lambda: now)
-    for host in "abcd":
-        limit.charge(host, 0, ALLOWANCE_BYTES)
-    for host in "ae":
-        limit.charge(host, 1000, 16_000)
-        with pytest.raises(RpcError, match="without compression"):
-            limit.charge(host, 1000, 17_000)
-    now = 10.0
-    limit.charge("a", 2000, 2_000_000)
-
-
 async def closed_among(usages: dict[str, Usage]) -> list[str]:
     """Return the addresses of the connections that the limit closes."""
     closed: list[str] = []
@@ -172,37 +150,40 @@ async def closed_among(usages: dict[str, Usage]) -> list[str]:
         def measure(self) -> Usage:
             return usages[self.remote.address]
 
+        def transferred_bytes(self) -> int:
+            return 0
+
         def abort(self) -> None:
             closed.append(self.remote.address)
 
     connections: Any = [
         Connection(remote=Remote(address, has_user=address.endswith("user"))) for address in usages
     ]
-    MemoryLimit(asyncio.get_running_loop(), LIMITS, lambda: connections, lambda *_: None).grew(
-        10**9
-    )
+    loop = asyncio.get_running_loop()
+    queue = Scheduler(loop, loop.time).requests
+    MemoryBudget(queue, LIMITS, lambda: connections, lambda *_: None).grew(10**9)
     await asyncio.sleep(0)
     return closed
 
 
 async def test_largest_connection_of_the_address_that_holds_most_is_closed() -> None:
-    usages = {f"many:{port}": Usage(200_000, 0, 0) for port in range(3)}
-    usages |= {"many:9": Usage(400_000, 0, 0), "one:1": Usage(500_000, 0, 0)}
+    usages = {f"many:{port}": Usage(150_000) for port in range(3)}
+    usages |= {"many:9": Usage(400_000), "one:1": Usage(500_000)}
     assert await closed_among(usages) == ["many:9"]
 
 
 async def test_anonymous_connections_are_closed_before_those_of_users() -> None:
-    usages = {"a:user": Usage(800_000, 0, 0), "a:1": Usage(500_000, 0, 0)}
+    usages = {"a:user": Usage(800_000), "a:1": Usage(500_000)}
     assert await closed_among(usages) == ["a:1"]
 
 
 async def test_small_connections_are_not_closed_for_large_requests_of_others() -> None:
-    small = Usage(LIMITS.own_bytes, LIMITS.own_bytes, 0)
-    usages = {f"a:{port}": small for port in range(100)} | {"a:100": Usage(10**7, 0, 0)}
+    small = Usage(16_000, 16_000)
+    usages = {f"a:{port}": small for port in range(20)} | {"a:100": Usage(10**7)}
     assert await closed_among(usages) == ["a:100"]
 
 
 async def test_only_one_response_may_exceed_the_limit() -> None:
-    largest, large = Usage(0, 10**9, 10**9), Usage(0, 10**7, 10**7)
+    largest, large = Usage(0, 10**9, 0, 10**9), Usage(0, 10**7, 0, 10**7)
     assert await closed_among({"a:1": largest}) == []
     assert await closed_among({"a:1": largest, "b:1": large}) == ["b:1"]

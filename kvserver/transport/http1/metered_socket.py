@@ -1,0 +1,54 @@
+"""Counts the traffic of an HTTP/1.1 or WebSocket connection for the memory budget."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvserver.transport.memory_budget import Usage
+from kvserver.transport.remote import Remote
+from kvserver.transport.sockets import undelivered_bytes
+
+
+class MeteredSocket:
+    """Writes a connection's responses, and reports how much of them is unsent."""
+
+    def __init__(self, transport: asyncio.Transport, remote: Remote) -> None:
+        self._transport = transport
+        self._remote = remote
+        self._traffic_bytes = 0
+        self._largest_write_bytes = 0
+        """The largest write since the transport's buffer was empty."""
+        self._is_streaming = False
+
+    def count_received(self, size: int) -> None:
+        self._traffic_bytes += size
+        self._remote.grew(size)
+
+    def write(self, data: bytes, *, is_streaming: bool) -> None:
+        """Write a whole response, or with `is_streaming` a message of a stream."""
+        if not self._transport.get_write_buffer_size():
+            self._largest_write_bytes = 0
+        self._largest_write_bytes = max(self._largest_write_bytes, len(data))
+        self._is_streaming = is_streaming
+        self._traffic_bytes += len(data)
+        self._transport.write(data)
+        account = self._remote.streams if is_streaming else self._remote.responses
+        account.add_unsent(len(data))
+        self._remote.grew(len(data))
+
+    def usage(self, request_bytes: int, *, is_receiving: bool) -> Usage:
+        """Return the connection's usage, given that of its requests."""
+        unsent = self._transport.get_write_buffer_size()
+        if unsent:  # the transport keeps all of a write until its last byte is sent
+            unsent = max(unsent, self._largest_write_bytes)
+        return Usage(
+            request_bytes,
+            response_bytes=0 if self._is_streaming else unsent,
+            stream_bytes=unsent if self._is_streaming else 0,
+            largest_output_bytes=unsent,
+            is_receiving=is_receiving,
+        )
+
+    def transferred_bytes(self) -> int:
+        """Return how much the client has sent and received in total."""
+        return self._traffic_bytes - undelivered_bytes(self._transport)

@@ -1,0 +1,54 @@
+"""Chooses the stream of a connection that sends next.
+
+Large responses are sent one after another, the oldest first, because a client can use a response
+only when it is complete. They alternate with the other output, such as watch events and small
+responses, which is sent round robin."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import OrderedDict
+
+from kvserver.transport.http2.stream import Http2Stream
+
+
+class SendOrder:
+    """The streams that have queued output and an open flow-control window."""
+
+    def __init__(self) -> None:
+        self._large: dict[int, Http2Stream] = {}
+        self._large_ids: list[int] = []
+        """The keys of `_large` in ascending order."""
+        self._others: OrderedDict[int, Http2Stream] = OrderedDict()
+        self._is_turn_of_large = False
+
+    @property
+    def is_alternating(self) -> bool:
+        """Whether `next` would return different streams in turn."""
+        return len(self._others) > (0 if self._large else 1)
+
+    def add(self, stream: Http2Stream) -> None:
+        stream_id = stream.stream_id
+        if not stream.has_large_response:
+            self._others[stream_id] = stream
+        elif stream_id not in self._large:
+            self._large[stream_id] = stream
+            insort(self._large_ids, stream_id)
+
+    def discard(self, stream: Http2Stream) -> None:
+        stream_id = stream.stream_id
+        if not stream.has_large_response:
+            self._others.pop(stream_id, None)
+        elif self._large.pop(stream_id, None) is not None:
+            del self._large_ids[bisect_left(self._large_ids, stream_id)]
+
+    def next(self) -> Http2Stream | None:
+        """Return the stream whose turn it is, or None if no stream can send."""
+        self._is_turn_of_large = not self._is_turn_of_large
+        if self._large and (self._is_turn_of_large or not self._others):
+            return self._large[self._large_ids[0]]
+        if not self._others:
+            return None
+        stream_id, stream = self._others.popitem(last=False)
+        self._others[stream_id] = stream
+        return stream

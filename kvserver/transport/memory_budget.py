@@ -1,0 +1,248 @@
+"""The memory budget of all connections of a server. While it is used up, work waits.
+
+The budget has three shares (memory_share.py), so that no kind of work starves another:
+
+- `responses`: unary responses, from the start of the read until they are sent.
+- `streams`: the unsent messages of streams, such as watch events.
+- `requests`: large requests, from their flow-control window until they are answered.
+
+Connections report only that they have grown. They are all measured after enough growth, and
+repeatedly while work waits, so no code has to report that output was sent.
+
+A connection is closed if it holds memory that work waits for, and its client has stalled. Some
+memory can't be made to wait, such as that of headers and open calls. A flood of those is stopped at
+a ceiling far above the budget. Used only on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+from kvserver.platform.scheduler import WorkQueue
+from kvserver.transport.limits import TransportLimits
+from kvserver.transport.memory_share import SMALL_BYTES, Account, Share
+from kvserver.transport.remote import Remote
+
+CONNECTION_BYTES: Final = 10 * 1024
+"""The memory of an idle connection without TLS."""
+POLL_SECONDS: Final = 0.005
+POLL_FACTOR: Final = 10
+"""While work waits, the pause after a measurement is at least this many times its duration."""
+STALLED: Final = "closed a connection that holds memory and makes no progress"
+FLOODED: Final = "closed a connection because open connections and calls use too much memory"
+
+
+class Usage(NamedTuple):
+    """The memory in the buffers of one connection."""
+
+    request_bytes: int
+    """Headers, bodies and open calls, until they are answered."""
+    response_bytes: int = 0
+    """The unsent output of unary calls."""
+    stream_bytes: int = 0
+    """The unsent output of streams."""
+    largest_output_bytes: int = 0
+    is_receiving: bool = False
+    """Whether memory is reserved for a request that hasn't arrived completely."""
+    shared: Sequence[tuple[int, int]] = ()
+    """The messages that other streams may be sending too: the `id` of their content, and how much
+    of `stream_bytes` each one is."""
+
+
+class Holder(Protocol):
+    """A connection, as the memory budget sees it."""
+
+    @property
+    def remote(self) -> Remote: ...
+
+    def measure(self) -> Usage: ...
+
+    def transferred_bytes(self) -> int:
+        """Return how much the client has sent and received in total."""
+
+    def abort(self) -> None: ...
+
+
+class _Progress(NamedTuple):
+    """When a client last made progress, in monotonic seconds, and its traffic until then."""
+
+    at: float
+    transferred_bytes: int
+
+
+class MemoryBudget:
+    """Measures the connections of one server, and closes those that have stalled."""
+
+    def __init__(
+        self,
+        queue: WorkQueue,
+        limits: TransportLimits,
+        connections: Callable[[], list[Holder]],
+        log: Callable[[str, str, dict[str, Any]], None],
+    ) -> None:
+        eighth = limits.memory_budget_bytes // 8
+        self.responses = Share("responses", 4 * eighth, queue, self._poll)
+        self.streams = Share("streams", 3 * eighth, queue, self._poll)
+        # Parsing, the log and the store each copy a request, so this share is the smallest.
+        self.requests = Share("requests", eighth, queue, self._poll)
+        self.shares = [self.responses, self.streams, self.requests]
+        self.closed_total = {"stalled": 0, "flood": 0}
+        """The number of closed connections, by reason."""
+        self._loop = queue.scheduler.loop
+        self._clock = queue.clock
+        self._limits = limits
+        self._connections = connections
+        self._log = log
+        self._growth_bytes = 0
+        self._growth_bytes_max = min(2 * eighth, limits.memory_ceiling_bytes // 8)
+        self._is_due = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._measured_at = self._clock()
+        self._poll_seconds = POLL_SECONDS
+        self._progress: dict[Account, _Progress] = {}
+
+    def new_remote(self) -> Remote:
+        """Return the `Remote` for a new connection, with its accounts."""
+        return Remote(
+            "",
+            requests=Account(self.requests),
+            responses=Account(self.responses),
+            streams=Account(self.streams),
+            grew=self.grew,
+        )
+
+    def grew(self, size: int) -> None:
+        """Note that a connection may hold `size` more bytes than before."""
+        self._growth_bytes += size
+        if self._growth_bytes > self._growth_bytes_max and not self._is_due:
+            self._is_due = True
+            self._loop.call_soon(self._measure)  # the caller's connection may be closed
+
+    def refresh(self) -> None:
+        """Bring the shares' `used_bytes` up to date, unless they have just been measured."""
+        if self._clock() - self._measured_at >= self._poll_seconds:
+            self._measure()
+
+    def _poll(self) -> None:
+        if self._timer is None:
+            self._timer = self._loop.call_later(self._poll_seconds, self._measure)
+
+    def _measure(self) -> None:
+        began = self._clock()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._is_due = False
+        self._growth_bytes = 0
+        usages = {connection: connection.measure() for connection in self._connections()}
+        self._update_accounts(usages)
+        self._close_stalled(usages, began)
+        self._close_floods(usages)
+        self._measured_at = self._clock()
+        self._poll_seconds = max(POLL_SECONDS, POLL_FACTOR * (self._measured_at - began))
+        if any(share.waiting for share in self.shares):
+            self._poll()
+
+    def _update_accounts(self, usages: dict[Holder, Usage]) -> None:
+        counted: dict[int, int] = {}
+        remotes: list[Remote] = []
+        for connection, usage in usages.items():
+            remote = connection.remote
+            remotes.append(remote)
+            remote.responses.unsent_bytes = usage.response_bytes
+            remote.streams.unsent_bytes = usage.stream_bytes
+            for content, size in usage.shared:
+                before = counted.get(content, 0)
+                remote.streams.unsent_bytes -= min(size, before)
+                counted[content] = max(size, before)
+            for account in (remote.requests, remote.responses, remote.streams):
+                account.is_anonymous = not remote.has_user
+        self.requests.recount([remote.requests for remote in remotes])
+        self.responses.recount([remote.responses for remote in remotes])
+        self.streams.recount([remote.streams for remote in remotes])
+
+    def _close_stalled(self, usages: dict[Holder, Usage], now: float) -> None:
+        """Close the stalled connection that holds the most memory that work waits for, if there is
+        one. The next measurement shows whether that was enough."""
+        earlier = self._progress
+        self._progress = {}
+        largest: Holder | None = None
+        largest_bytes = SMALL_BYTES
+        for connection, usage in usages.items():
+            for account in _blocked_on_client(connection.remote, usage):
+                transferred = connection.transferred_bytes()
+                progress = earlier.get(account)
+                if progress is None or transferred - progress.transferred_bytes >= SMALL_BYTES:
+                    progress = _Progress(now, transferred)
+                self._progress[account] = progress
+                has_stalled = now - progress.at >= self._limits.stall_seconds
+                if has_stalled and account.share.waiting and account.used_bytes > largest_bytes:
+                    largest = connection
+                    largest_bytes = account.used_bytes
+        if largest is not None:
+            self.closed_total["stalled"] += 1
+            self._close(largest, STALLED, largest_bytes)
+
+    def _close_floods(self, usages: dict[Holder, Usage]) -> None:
+        """Close connections while they hold more than the ceiling: anonymous ones first, and among
+        those the largest ones of the address that holds the most."""
+        ceiling_bytes = self._limits.memory_ceiling_bytes
+        sizes = {holder: _total_bytes(holder.remote, usage) for holder, usage in usages.items()}
+        if sum(sizes.values()) <= ceiling_bytes:
+            return
+        # The budget admits a response of any size, so the largest one doesn't count.
+        outputs = {holder: _largest_bytes(holder.remote, usage) for holder, usage in usages.items()}
+        exempt = max(outputs, key=lambda holder: outputs[holder])
+        sizes[exempt] -= outputs[exempt]
+        total = sum(sizes.values())
+        by_host: Counter[str] = Counter()
+        for holder, size in sizes.items():
+            by_host[holder.remote.host] += size
+        ranked = sorted(
+            sizes, key=lambda one: (_anonymity(one.remote), by_host[one.remote.host], sizes[one])
+        )
+        while total > ceiling_bytes:
+            holder = ranked.pop()
+            total -= sizes[holder]
+            self.closed_total["flood"] += 1
+            self._close(holder, FLOODED, sizes[holder])
+
+    def _close(self, connection: Holder, message: str, size: int) -> None:
+        fields = {"remote-addr": connection.remote.address, "bytes": size}
+        if self._limits.memory_advice:
+            fields["advice"] = self._limits.memory_advice
+        self._log("warn", message, fields)
+        connection.abort()
+
+
+def _blocked_on_client(remote: Remote, usage: Usage) -> list[Account]:
+    """Return the accounts whose memory is freed only if the client reads or sends."""
+    accounts = []
+    if usage.is_receiving:
+        accounts.append(remote.requests)
+    # A stream can hold the result of a read until it has sent all of it.
+    if usage.response_bytes or (usage.stream_bytes and remote.responses.held_bytes):
+        accounts.append(remote.responses)
+    if usage.stream_bytes:
+        accounts.append(remote.streams)
+    return accounts
+
+
+def _total_bytes(remote: Remote, usage: Usage) -> int:
+    size = CONNECTION_BYTES + usage.request_bytes
+    size += remote.responses.used_bytes + remote.streams.used_bytes
+    if remote.tls is not None:
+        size += remote.tls.memory_bytes
+    return size
+
+
+def _largest_bytes(remote: Remote, usage: Usage) -> int:
+    """Return the size of a connection's largest response, whether it is being built or sent."""
+    holds = [*remote.responses.holds.values(), *remote.streams.holds.values()]
+    return max([usage.largest_output_bytes, *holds])
+
+
+def _anonymity(remote: Remote) -> int:
+    return 0 if remote.has_user else 1 if remote.certificate else 2
