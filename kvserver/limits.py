@@ -122,6 +122,9 @@ PEER_STREAM_MESSAGES_MAX: Final = 4096
 """Maximum raft messages queued for one peer stream. More are dropped."""
 PEER_STREAM_BYTES_MAX: Final = 32 * 1024 * 1024
 """Maximum bytes queued for one peer stream. Bounds the memory for a member that doesn't read."""
+PEER_PROPOSALS_BYTES_MAX: Final = PEER_STREAM_BYTES_MAX + MEMORY_BUDGET_BYTES_DEFAULT_MAX // 8
+"""The same limit for proposals. Raft doesn't send them again, so the queue must have room for all
+requests that the memory budget admits."""
 COMMIT_DELAY_SECONDS: Final = 0.002
 """How long a leader delays a new commit index, in the hope of sending it with later entries."""
 PEER_PIPELINE_MESSAGES_MAX: Final = 64

@@ -8,8 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 
-from kvserver.limits import PEER_STREAM_BYTES_MAX, PEER_STREAM_MESSAGES_MAX
-from kvserver.raft.types import Message
+from kvserver.limits import (
+    PEER_PROPOSALS_BYTES_MAX,
+    PEER_STREAM_BYTES_MAX,
+    PEER_STREAM_MESSAGES_MAX,
+)
+from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.frames import AppendWriter, MessageWriter
 from kvserver.rafthttp.stats import PeerStats
 
@@ -48,10 +52,9 @@ class PeerStreamWriter:
 
         A rejected message isn't encoded, so the encoder's state stays in step with the
         receiver's."""
-        is_full = (
-            self.queued_messages >= PEER_STREAM_MESSAGES_MAX
-            or self.queued_bytes >= PEER_STREAM_BYTES_MAX
-        )
+        is_proposal = message.type == MessageType.PROPOSE
+        bytes_max = PEER_PROPOSALS_BYTES_MAX if is_proposal else PEER_STREAM_BYTES_MAX
+        is_full = self.queued_messages >= PEER_STREAM_MESSAGES_MAX or self.queued_bytes >= bytes_max
         if is_full or self._is_closed:
             return False
         frame = self._writer.encode(message)

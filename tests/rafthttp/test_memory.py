@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import tracemalloc
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -13,7 +14,9 @@ from kvserver.limits import APPEND_BYTES_MAX, PEER_STREAM_BYTES_MAX
 from kvserver.membership import Member as ClusterMember
 from kvserver.membership.membership import ADD_LEARNER
 from kvserver.raft.types import Entry, EntryType, Message, MessageType
+from kvserver.rafthttp.frames import EntryCache, MessageWriter
 from kvserver.rafthttp.http_client import request_head
+from kvserver.rafthttp.stream_writer import PeerStreamWriter
 from tests.rafthttp.peer_port import UNKNOWN_ID, Port
 from tests.support.in_process import running
 
@@ -58,3 +61,11 @@ async def test_memory_buffered_for_a_peer_that_stops_reading_is_limited(
             tracemalloc.stop()
             writer.transport.abort()
         assert PEER_STREAM_BYTES_MAX / 2 < after - before < PEER_STREAM_BYTES_MAX + SLACK_BYTES
+
+
+def test_burst_of_forwarded_proposals_is_queued_although_appends_would_be_dropped() -> None:
+    stream = PeerStreamWriter(MessageWriter(EntryCache()), lambda stream, lost: None, Mock())
+    entries = [Entry(0, 0, EntryType.NORMAL, bytes(APPEND_BYTES_MAX))]
+    for _ in range(APPENDS):
+        assert stream.send(Message(MessageType.PROPOSE, 1, 2, 0, entries=entries))
+    assert not stream.send(Message(MessageType.APPEND, 1, 2, 1, entries=entries))
