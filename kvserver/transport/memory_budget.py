@@ -97,7 +97,7 @@ class MemoryBudget:
         self._log = log
         self._growth_bytes = 0
         self._growth_bytes_max = min(2 * eighth, limits.memory_ceiling_bytes // 8)
-        self._is_due = False
+        self.is_measurement_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._measured_at = self._clock()
         self._poll_seconds = POLL_SECONDS
@@ -116,8 +116,8 @@ class MemoryBudget:
     def grew(self, size: int) -> None:
         """Note that a connection may hold `size` more bytes than before."""
         self._growth_bytes += size
-        if self._growth_bytes > self._growth_bytes_max and not self._is_due:
-            self._is_due = True
+        if self._growth_bytes > self._growth_bytes_max and not self.is_measurement_due:
+            self.is_measurement_due = True
             self._loop.call_soon(self._measure)  # the caller's connection may be closed
 
     def refresh(self) -> None:
@@ -134,7 +134,7 @@ class MemoryBudget:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._is_due = False
+        self.is_measurement_due = False
         self._growth_bytes = 0
         usages = {connection: connection.measure() for connection in self._connections()}
         self._update_accounts(usages)
@@ -158,7 +158,7 @@ class MemoryBudget:
                 remote.streams.unsent_bytes -= min(size, before)
                 counted[content] = max(size, before)
             for account in (remote.requests, remote.responses, remote.streams):
-                account.is_anonymous = not remote.has_user
+                account.is_anonymous = not (remote.has_user or remote.certificate)
         self.requests.recount([remote.requests for remote in remotes])
         self.responses.recount([remote.responses for remote in remotes])
         self.streams.recount([remote.streams for remote in remotes])
@@ -197,13 +197,15 @@ class MemoryBudget:
         exempt = max(outputs, key=lambda holder: outputs[holder])
         sizes[exempt] -= outputs[exempt]
         total = sum(sizes.values())
+        if total <= ceiling_bytes:
+            return
         by_host: Counter[str] = Counter()
         for holder, size in sizes.items():
             by_host[holder.remote.host] += size
         ranked = sorted(
             sizes, key=lambda one: (_anonymity(one.remote), by_host[one.remote.host], sizes[one])
         )
-        while total > ceiling_bytes:
+        while total > ceiling_bytes - self._growth_bytes_max:  # room until the next measurement
             holder = ranked.pop()
             total -= sizes[holder]
             self.closed_total["flood"] += 1

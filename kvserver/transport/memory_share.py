@@ -39,7 +39,7 @@ class Share:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
         self.anonymous_bytes = 0
-        """The part of `used_bytes` that connections without a user hold."""
+        """The part of `used_bytes` that connections without credentials hold."""
         self.largest: Account | None = None
         """The account that held the most at the last measurement, if that was very much."""
         self.waiting: OrderedDict[Account, None] = OrderedDict()

@@ -165,3 +165,14 @@ async def test_long_list_of_the_keys_of_a_lease_waits(member: Member) -> None:
         call = member.lease.LeaseTimeToLive(rpc.LeaseTimeToLiveRequest(ID=1, keys=True))
         await until_metric(member, "waiting", 1)
     assert len((await call).keys) == len(KEYS)
+
+
+async def test_keys_of_watchers_count_as_memory_of_their_connection(member: Member) -> None:
+    """Compression makes long keys cheap to send."""
+    (connection,) = member.server._services.clients.context.connections
+    stream = await watch(member, *[{"key": VALUE}] * 10)
+    assert connection.measure().request_bytes > 10 * len(VALUE)
+    for watch_id in range(10):
+        await stream.write(rpc.WatchRequest(cancel_request={"watch_id": watch_id}))
+        await stream.read()
+    assert connection.measure().request_bytes < len(VALUE)

@@ -167,7 +167,7 @@ async def closed_among(usages: dict[str, Usage]) -> list[str]:
 
 
 async def test_largest_connection_of_the_address_that_holds_most_is_closed() -> None:
-    usages = {f"many:{port}": Usage(150_000) for port in range(3)}
+    usages = {f"many:{port}": Usage(100_000) for port in range(3)}
     usages |= {"many:9": Usage(400_000), "one:1": Usage(500_000)}
     assert await closed_among(usages) == ["many:9"]
 

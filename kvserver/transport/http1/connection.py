@@ -111,7 +111,9 @@ class Http1Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if not self._refused:
             self._socket.count_received(len(data))
-            self._input.feed(data)
+            # Otherwise one iteration of the event loop can read megabytes from every socket.
+            must_wait = self._is_body_admitted and self.context.memory.is_measurement_due
+            self._input.feed(data, must_wait)
 
     def _parse_bytes_max(self) -> int:
         """Return the maximum number of input bytes to parse in the next step."""

@@ -150,7 +150,8 @@ def long_key() -> bytes:
 
 
 def long_watch_keys() -> bytes:
-    return compressed(delimited(1, delimited(1, PREFIX + bytes(2_000_000)))) * 300
+    """As many requests as fit into a stream's first window."""
+    return compressed(delimited(1, delimited(1, PREFIX + bytes(2_000_000)))) * 25
 
 
 HPACK_BOMB = b"\x40\x01x\x7f\xa1\x1e" + b"v" * 4000 + b"\xbe" * 250
@@ -171,7 +172,7 @@ CASES = [
     sent(
         WATCH,
         "compressed keys",
-        calls(WATCH, 1, long_watch_keys, False),
+        calls(WATCH, 12, long_watch_keys, False),
         user="reader",
         fills_limit=True,
     ),
