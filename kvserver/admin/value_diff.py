@@ -71,15 +71,18 @@ def differences(before: str, after: str) -> list[Difference]:
         found = list(_changed_fields("", _parse(before), _parse(after)))
     except (ValueError, RecursionError, yaml.YAMLError):
         return list(_changed_words("", before, after))
-    if not found and _comments(before) != _comments(after):
+    if not found and (_is_json(before) != _is_json(after) or _comments(before) != _comments(after)):
         return list(_changed_words("", before, after))
     found.sort(key=lambda difference: difference.path.startswith("metadata."))
     return [one for one in found if not one.path.startswith(BOOKKEEPING)] or found
 
 
+def _is_json(text: str) -> bool:
+    return check("json", text) is None
+
+
 def _comments(text: str) -> list[str]:
-    is_json = check("json", text) is None
-    return [] if is_json else [comment.strip() for comment in COMMENT.findall(text)]
+    return [] if _is_json(text) else [comment.strip() for comment in COMMENT.findall(text)]
 
 
 def _parse(text: str) -> Tree:
@@ -87,7 +90,7 @@ def _parse(text: str) -> Tree:
     tree: Tree = text
     if text.lstrip().startswith(("{", "[")):
         # Broken JSON is often valid YAML, but breaking it is more than a change of formatting.
-        if check("json", text) is None:
+        if _is_json(text):
             tree = _from_json(json.loads(text, parse_int=_Literal, parse_float=_Literal))
     elif len(text) <= YAML_CHARACTERS_MAX and check("yaml", text) is None:
         documents = [_from_yaml(node, set()) for node in yaml.compose_all(text, Loader=YamlReader)]

@@ -5,12 +5,16 @@ The scan runs in steps. Each step reads a limited number of keys, all at the sam
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from console.domain.keys.view_options import bytes_of
 from console.domain.records import Key, ReadPart
 from console.domain.values.masking import MASK, masked
 from kvserver.client.key_ranges import KeyRange, after
+from kvserver.kubernetes.errors import ObjectError
+from kvserver.kubernetes.objects import MAGIC, decode
+from kvserver.kubernetes.yaml_text import to_yaml
 
 KEYS_PER_CALL, CALLS_PER_STEP = 5000, 4
 """etcd counts all remaining keys in each call, so a few large calls cost it less than many."""
@@ -51,7 +55,17 @@ class Needle:
         return cls(first, ignores_case, in_values, tuple(following))
 
     def find(self, key: Key) -> Excerpt | None:
-        haystack = (key.value or b"") if self.in_values else key.key
+        """Return the first match. A Kubernetes object is searched as YAML, and then as stored."""
+        if not self.in_values:
+            return self._excerpt(key.key)
+        value = key.value or b""
+        if value.startswith(MAGIC):
+            with suppress(ObjectError):
+                if excerpt := self._excerpt(to_yaml(decode(value)).encode()):
+                    return excerpt
+        return self._excerpt(value)
+
+    def _excerpt(self, haystack: bytes) -> Excerpt | None:
         span = self._span(haystack)
         if span is None:
             return None
@@ -151,6 +165,9 @@ def scan(
         revision = revision or part.newest
         total = scanned + part.count
         for key in part.keys:
+            is_slow = (key.value or b"").startswith(MAGIC)  # decoding takes milliseconds
+            if is_slow and scanned > before.scanned and is_out_of_time():
+                break
             scanned += 1
             read_bytes += key.size_bytes or 0
             last_key = key.key

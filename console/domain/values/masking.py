@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.objects import MAGIC, decode
@@ -23,7 +24,7 @@ MASK = "••••••••".encode()
 CHANGED = MASK + b" (changed)"
 
 _NAME = (
-    rb"(?:pass(?:words?|wd|phrase)|[_.-]pass|pwd|secrets?|token|credentials?|authorization"
+    rb"(?:pass(?:words?|wd|phrase)|[\"_.-]pass|pwd|secrets?|token|credentials?|authorization"
     rb"|(?:api|private|access|secret|signing|encryption|master)[_-]?key|key-data)"
 )
 _HINTS = re.compile(rb"pass|pwd|secret|token|credential|authorization|key|id_")
@@ -50,6 +51,7 @@ _FIELD = re.compile(
             "(?:[^"\\]|\\.)*+"? | \\"(?:(?!\\").)*+(?:\\")? | '[^']*+'?
           | \[(?:"(?:[^"\\]|\\.)*+"|[^]"])*+\]?
           | [|>][-+]?\r?\n(?P<indent>[ ]++).*+(?:\n(?P=indent).*+)*+   # a YAML block
+          | (?<=:)(?:\r?\n[ ]*+-[ ](?![\w.-]++:\s).*+)++                 # a YAML list of scalars
           | (?<=[":][:\ ])[\d.]++(?=[,}])                              # a JSON number
           | (?<=>)[^<]++
           | (?:[^\r\n"]|"(?![,}\]]|\r?$))++
@@ -124,19 +126,30 @@ def masked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
     """Mask two versions of a value so that their diff still shows which secrets have changed."""
     if isinstance(before, SecretValue) or isinstance(after, SecretValue):
         before, after = SecretValue(before), SecretValue(after)
-    known: dict[bytes, set[bytes]] = {}
+    earlier: dict[bytes, list[bytes]] = {}
+    later: dict[bytes, list[bytes]] = {}
 
-    def remember(label: bytes, secret: bytes) -> bytes:
-        known.setdefault(label, set()).add(secret)
+    def remember(secrets: dict[bytes, list[bytes]], label: bytes, secret: bytes) -> bytes:
+        secrets.setdefault(label, []).append(secret)
         return MASK
 
-    def compare(label: bytes, secret: bytes) -> bytes:
-        return CHANGED if label in known and secret not in known[label] else MASK
-
-    old, new = _masked(before, remember), _masked(after, compare)
+    old = _masked(before, partial(remember, earlier))
+    new = _masked(after, partial(remember, later))
+    if later:
+        masks = {label: iter(_masks(earlier.get(label, []), later[label])) for label in later}
+        new = _masked(after, lambda label, secret: next(masks.get(label, iter(())), MASK))
     if old == new and before != after:  # secrets have changed places
         new = new.replace(MASK, CHANGED)
     return old, new
+
+
+def _masks(earlier: list[bytes], later: list[bytes]) -> list[bytes]:
+    """Return the masks for the later secrets of one label. They are compared by position, unless
+    some were added or removed."""
+    if len(earlier) == len(later):
+        return [MASK if old == new else CHANGED for old, new in zip(earlier, later, strict=True)]
+    known = set(earlier)
+    return [CHANGED if known and secret not in known else MASK for secret in later]
 
 
 Replacement = Callable[[bytes, bytes], bytes]

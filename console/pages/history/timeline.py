@@ -24,6 +24,7 @@ from console.web.access import ConsoleRequest
 from console.web.change_filter import ChangeFilter
 from console.web.key_urls import BadAddress, number_of, page_url, pairs_url, query_url
 from console.web.revision_field import time_of
+from kvserver.admin.history import RECENT_REVISIONS
 from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
@@ -156,6 +157,8 @@ class Search:
         if has_more and self.unread >= self._recent:
             context["earlier_url"] = pairs_url(request.path, [*address, ("at", str(self.unread))])
         elif has_more:
+            is_shortened = self._recent > newest - RECENT_REVISIONS + 1
+            context["stops_at_large_change"] = is_shortened and self.unread == self._recent - 1
             context["older"] = older_search(
                 request, self.unread, newest, compacted, has_found=has_found, size=self._size
             )

@@ -75,3 +75,20 @@ def test_change_behind_masks_is_not_called_formatting() -> None:
     before = b'[{"password":"a"},{"password":"b"}]'
     assert compare_bytes(before, b'[{"password":"a"}, {"password":"b"}]').is_formatting
     assert not compare_bytes(before, b'[{"password":"b"}, {"password":"a"}]').is_formatting
+
+
+def test_secret_that_takes_the_value_of_another_is_reported() -> None:
+    before = b'{"a":{"password":"x"},"b":{"password":"y"},"n":1}'
+    after = b'{"a":{"password":"y"},"b":{"password":"y"},"n":2}'
+    assert [one.path for one in compare_bytes(before, after).differences] == ["a.password", "n"]
+
+
+@pytest.mark.parametrize(
+    "shape", [b'{"login":{"pass":"%b"}}', b"passwords:\n  - a\n  - %b\nn: 1\n"]
+)
+def test_short_field_names_and_yaml_lists_of_secrets_are_masked(shape: bytes) -> None:
+    assert "hunter" not in repr(compare_bytes(shape % b"hunter1", shape % b"hunter2"))
+
+
+def test_change_from_json_to_yaml_is_not_called_formatting() -> None:
+    assert not compare_bytes(b'{"a":1}', b"a: 1").is_formatting

@@ -99,3 +99,18 @@ def test_revisions_of_a_large_import_are_not_recent(as_viewer, store, prefix, mo
     later = store.put(prefix, b"")
     page = as_viewer.get("/c/one/history", {"prefix": show(prefix)})
     assert revisions(page.text) == [later] and "older" in states(page)
+    assert "Thousands of keys were added or deleted" in page.text
+
+
+def test_older_page_without_changes_does_not_deny_the_newer_ones(as_viewer, store, prefix) -> None:
+    store.put(prefix + b"other", b"")
+    revision = store.put(prefix + b"new", b"")
+    page = as_viewer.get("/c/one/history", {"prefix": show(prefix + b"new"), "at": revision - 1})
+    assert "No earlier changes" in page.text and "will appear here" not in page.text
+
+
+def test_emptied_value_is_named(as_viewer, store, prefix) -> None:
+    store.put(prefix, b"x")
+    store.put(prefix, b"")
+    page = as_viewer.get("/c/one/history", {"prefix": show(prefix)})
+    assert texts(page, ".what-changed")[0] == "Empty value"
