@@ -282,6 +282,7 @@ class Services:
             websocket_refusal=client_app.websocket_refusal,
             traffic=self._traffic,
             turns=self._turns,
+            is_valid_token=lambda token: bool(access.user_name({"token": token}, "")),
         )
 
     def _methods(self, interceptor: Interceptor, access: Access) -> Iterator[Method]:

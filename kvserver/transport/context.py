@@ -15,6 +15,7 @@ from kvserver.transport.http_message import HttpError, HttpRequest, HttpResponse
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.memory_budget import Holder, MemoryBudget
 from kvserver.transport.outbox import Outbox
+from kvserver.transport.remote import Remote
 from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.turns import Turns
 
@@ -60,6 +61,7 @@ class ServerContext:
     pending: set[Holder]
     """The accepted connections whose protocol isn't known yet."""
     memory: MemoryBudget
+    is_valid_token: Callable[[str], bool]
     unused: Evictable = field(default_factory=Evictable)
     """The connections that have sent no request yet."""
     connection_closed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -75,6 +77,12 @@ class ServerContext:
         self.unused.discard(connection)
         self.connections.discard(connection)
         self.connection_closed.set()
+
+    def identify(self, remote: Remote, token: str) -> None:
+        """Check the token of a request that has to wait for memory before its handler runs, so that
+        a user doesn't wait for anonymous clients. This grants no access."""
+        if token and not remote.has_user:
+            remote.has_user = self.is_valid_token(token)
 
     def status_of(self, error: BaseException, path: str) -> tuple[int, str]:
         """Convert a handler's exception to a gRPC status (code, message). An unexpected exception

@@ -2,7 +2,7 @@
 
 Empty DATA, PRIORITY, SETTINGS, PING, RST_STREAM, WINDOW_UPDATE and unknown frames are cheap to
 send, but must be parsed or answered. A client's allowance of such frames grows with time and with
-its useful traffic: completed calls, messages and response bytes."""
+its useful traffic: open and completed calls, messages and response bytes."""
 
 from __future__ import annotations
 
@@ -33,12 +33,10 @@ class ControlFrameLimiter:
         self._debt += cost
         return self._debt > self._burst
 
-    def exceeded(
-        self, now: float, bytes_sent: int, calls_ended: int, stream_messages: int = 0
-    ) -> bool:
+    def exceeded(self, now: float, bytes_sent: int, calls: int, stream_messages: int = 0) -> bool:
         """Whether the client sent too many control frames for its traffic and the elapsed time."""
-        earned = bytes_sent / BYTES_PER_FRAME + calls_ended + stream_messages * FRAMES_PER_MESSAGE
-        paid = min(self._debt, earned - self._spent)
+        earned = bytes_sent / BYTES_PER_FRAME + calls + stream_messages * FRAMES_PER_MESSAGE
+        paid = min(self._debt, max(0.0, earned - self._spent))
         self._spent += paid
         self._debt -= paid
         self._debt = max(0.0, self._debt - (now - self._checked_at) * self._rate)

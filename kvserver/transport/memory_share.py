@@ -1,8 +1,9 @@
 """A share of the memory budget, and the queue of the work that waits for it.
 
-Each connection has an `Account` in each `Share`. Work may start while its connection holds less
-than the share has free. So one connection takes at most half of a share, and a slow client leaves
-room for the others. The size of the work doesn't matter, so a response of any size can be served.
+Each connection has an `Account` in each `Share`. Its *room* is the share's free memory minus what
+it holds itself. So one connection takes at most half of a share, and a slow client leaves room for
+the others. While the room exceeds a quarter of the share, work of any size may start. The last
+quarter is only for work that is much smaller than the room, so a get doesn't wait for lists.
 Connections take turns, and the work of one connection starts in order.
 
 Work must release what it holds in a share before it waits for that share. Then only running work
@@ -20,8 +21,10 @@ from kvserver.platform.scheduler import WorkQueue, do_nothing
 SMALL_BYTES: Final = 16 * 1024
 """Requests, responses and stream messages up to this size never wait for memory."""
 UNLIMITED_BYTES: Final = 2**60
+ROOM_FACTOR: Final = 16
+"""In the last quarter of a share, work needs this many times its size as room."""
 BATCHES_PER_SHARE: Final = 64
-"""A stream's next batch of output may take one part in this many of the free memory."""
+"""A stream's next batch of output may take one part in this many of the room."""
 
 
 class Share:
@@ -114,19 +117,19 @@ class Account:
         """How much output a stream should produce at a time. It shrinks as the share fills, so that
         even thousands of lagging streams leave room. Streams share batches of equal size, so it is
         rounded to a power of two."""
-        size = max(self._free_bytes(0) // BATCHES_PER_SHARE, SMALL_BYTES)
+        size = max(self._room_bytes(0) // BATCHES_PER_SHARE, SMALL_BYTES)
         return 1 << (size.bit_length() - 1)
 
     def fits(self, size: int, released_bytes: int = 0) -> bool:
         """Whether there is room for `size`, if this account releases `released_bytes` first."""
-        free_bytes = self._free_bytes(released_bytes)
-        if free_bytes > 0:
+        room_bytes = self._room_bytes(released_bytes)
+        if room_bytes > min(ROOM_FACTOR * size, self.share.limit_bytes // 4):
             return True
         # One huge response can fill the share for long. Other connections keep half of it.
         largest = self.share.largest
         if largest is None or largest is self or largest.is_anonymous != self.is_anonymous:
             return False
-        return free_bytes + largest.used_bytes - size > self.share.limit_bytes // 2
+        return room_bytes + largest.used_bytes - size > self.share.limit_bytes // 2
 
     def has_room(self, size: int) -> bool:
         """Whether new work of this size may start now, without overtaking work that waits."""
@@ -200,7 +203,7 @@ class Account:
         if self.waiting and self.waiting.pop(owner, None) is not None and not self.waiting:
             del self.share.waiting[self]
 
-    def _free_bytes(self, released_bytes: int) -> int:
+    def _room_bytes(self, released_bytes: int) -> int:
         """Return by how much the share's free memory exceeds what this account uses."""
         share = self.share
         used_bytes = share.used_bytes - released_bytes

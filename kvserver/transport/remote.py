@@ -28,7 +28,7 @@ class Remote:
     writes (author_log.py)."""
     tls: TlsLayer | None = field(default=None, compare=False, repr=False)
     has_user: bool = field(default=False, compare=False)
-    """Whether a call on this connection has had a valid password, token or user's certificate."""
+    """Whether a call on this connection has had a valid token or a user's certificate."""
     request_bytes: int = 0
     """Memory in which handlers keep parts of this connection's requests."""
     requests: Account = field(default_factory=Account, compare=False, repr=False)

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import stat
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from kvserver.platform.scheduler import Scheduler
 from kvserver.transport.acceptor import Acceptor
@@ -49,6 +49,7 @@ class Server:
         websocket_refusal: WebSocketRefusal | None = None,
         turns: Turns | None = None,
         traffic: Traffic | None = None,
+        is_valid_token: Callable[[str], bool] = lambda token: False,
     ) -> None:
         """Create a server. It accepts WebSockets only if `websocket_refusal` is given."""
         loop = asyncio.get_running_loop()
@@ -73,6 +74,7 @@ class Server:
             sending_threads=threads,
             connections=traffic.connections,
             pending=pending,
+            is_valid_token=is_valid_token,
             memory=MemoryBudget(turns, limits, lambda: [*traffic.connections, *pending], log),
         )
         self._listeners: list[asyncio.Server] = []

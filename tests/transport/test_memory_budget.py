@@ -165,3 +165,36 @@ async def test_requests_are_read_while_a_large_response_fills_the_socket() -> No
         client.call(3, b"renewal")
         await run.until(lambda: run.service.calls)
         client.writer.transport.abort()
+
+
+async def test_every_open_call_may_send_a_window_update() -> None:
+    """grpcio does so, and calls can be open for long while they wait for memory."""
+    async with running(
+        TransportLimits(control_frames_burst=10, control_frames_per_second=0)
+    ) as run:
+        client = await RawClient.connect(run.port)
+        for stream_id in range(1, 100, 2):
+            client.call(stream_id, b"", "/pkg.Svc/Never")
+            client.send(frames.window_update(stream_id, 5))
+        client.call(101, b"x")
+        assert (await client.answered(101))["grpc-status"] == "0"
+        await client.close()
+
+
+async def test_first_request_with_a_valid_token_does_not_wait_for_anonymous_ones() -> None:
+    async with running(LIMITS) as run:
+        run.server.context.is_valid_token = lambda token: token == "valid"
+        anonymous = await RawClient.connect(run.port)
+        anonymous.send(begun(1))
+        await run.until(lambda: run.server.context.memory.requests.used_bytes)
+        user = await RawClient.connect(run.port)
+        head = block(*replaced(), ("token", "valid"))
+        user.send(frames.frame(frames.HEADERS, frames.END_HEADERS, 1, head))
+        user.send_message(1, bytes(40_000))
+        await user.answered(1)
+        post = b"POST / HTTP/1.1\r\nAuthorization: valid\r\nContent-Length: 40000\r\n\r\n"
+        web = await RawClient.connect(run.port, post + bytes(40_000))
+        await web.reader.readuntil(b"200 OK")
+        assert run.log == []
+        for client in (anonymous, user, web):
+            await client.close()

@@ -22,9 +22,18 @@ def test_one_connection_takes_at_most_half_of_a_share() -> None:
     greedy, other = accounts(2)
     while greedy.has_room(MB):
         greedy.hold(object(), MB)
-    assert greedy.used_bytes == 5 * MB
+    assert greedy.used_bytes == 4 * MB
     assert other.has_room(MB)
     assert greedy.has_room(SMALL_BYTES)
+
+
+def test_large_work_leaves_room_for_much_smaller_work() -> None:
+    *stalled, other = accounts(20)
+    for account in stalled:
+        while account.has_room(MB):
+            account.add_unsent(MB)
+        assert account.has_room(30_000)
+    assert other.has_room(100_000)
 
 
 def test_huge_response_leaves_room_for_others_but_not_for_a_second_huge_one() -> None:
@@ -62,7 +71,7 @@ def test_batches_shrink_so_that_lagging_streams_leave_room() -> None:
     for account in lagging:
         account.add_unsent(account.batch_bytes_max)
     assert lagging[0].used_bytes == 128 * 1024
-    assert other.has_room(MB)
+    assert other.has_room(100_000)
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(MB // 10, 30 * MB))), st.randoms())

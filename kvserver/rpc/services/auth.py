@@ -186,7 +186,6 @@ class AuthService:
             reply = await waiter.result()
             if store.revision == revision:
                 break
-        remote.has_user = True
         signed = await self._hasher.run(store.tokens.sign, request.name, revision)
         if signed is not None:
             reply += rpc_pb2.AuthenticateResponse(token=signed).SerializeToString()

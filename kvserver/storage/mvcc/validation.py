@@ -30,7 +30,7 @@ Interval = tuple[bytes, bytes]
 _DESCEND: Final = rpc_pb2.RangeRequest.DESCEND
 _VALUE: Final = rpc_pb2.RangeRequest.VALUE
 _IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.KEY)
-_PARSED_OP_BYTES: Final = 256
+_PARSED_OP_BYTES: Final = 512
 
 NESTED_OPS_FACTOR: Final = 100
 """Limits the total number of operations, and that of compares, in a Txn and its nested Txns to this

@@ -141,6 +141,7 @@ class Http1Connection(asyncio.Protocol):
             account.hold(self, size)
             self._is_body_admitted = True
         else:
+            self.context.identify(self.remote, self._headers.get("authorization", ""))
             account.wait(self, size, self._body_admitted)
         return self._is_body_admitted
 

@@ -21,7 +21,7 @@ from kvserver.transport.memory_share import SMALL_BYTES
 from kvserver.transport.remote import Remote
 
 HALF_OPEN_STREAMS_MAX: Final = 1000
-WAITING_REQUESTS_MAX: Final = 64
+WAITING_REQUESTS_MAX: Final = 8
 NARROW_WINDOW_BYTES: Final = SMALL_BYTES + 1024
 """A request that waits for memory still fills its initial window. If more than
 `WAITING_REQUESTS_MAX` wait, that window is reduced to what a small request needs."""
@@ -80,6 +80,9 @@ class StreamTable:
             account.hold(stream, size)
             start()
             return
+        fields = dict(stream.head.fields)
+        token = fields.get(b"token") or fields.get(b"authorization", b"")
+        self.context.identify(self.remote, token.decode("latin-1"))
         account.wait(stream, size, start)
         if len(account.waiting) > WAITING_REQUESTS_MAX and not self._is_window_narrow:
             self._is_window_narrow = True
@@ -169,7 +172,7 @@ class StreamTable:
         if self._limiter.add(cost) and self._limiter.exceeded(
             self.context.loop.time(),
             self.writer.bytes_sent,
-            self.calls_ended,
+            self.calls_ended + len(self.streams),
             self.writer.stream_messages,
         ):
             raise ConnectionFault(ENHANCE_YOUR_CALM, "too many control frames")

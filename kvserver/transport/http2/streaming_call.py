@@ -29,6 +29,8 @@ from kvserver.transport.turns import TASK_SECONDS
 SECONDS_PER_BYTE: Final = 1e-7
 """The longest time that it takes to parse a byte of a message."""
 COMPRESSION_RATIO_MAX: Final = 1000
+HANDLED_COPIES: Final = 4
+"""A handler holds a message encoded and parsed, and copies of its fields."""
 UNJOINED_BYTES_MIN: Final = 1024
 """A response given as several byte strings is concatenated before sending if their average size is
 below this."""
@@ -89,6 +91,7 @@ class StreamingCall(GrpcCall):
         self._release(1, size)
         body = self._decompress(received.data) if isinstance(received, Compressed) else received
         self._handled_bytes = len(body)
+        self.context.memory.grew(HANDLED_COPIES * len(body))
         self.method.counters.received(1, len(body))
         return body
 
@@ -152,7 +155,11 @@ class StreamingCall(GrpcCall):
             self._wake()
 
     def request_bytes(self) -> int:
-        return self._held_bytes + len(self._messages) * PIECE_BYTES + self._handled_bytes
+        return (
+            self._held_bytes
+            + len(self._messages) * PIECE_BYTES
+            + HANDLED_COPIES * self._handled_bytes
+        )
 
     def _credit(self, size: int) -> None:
         self._uncredited -= size

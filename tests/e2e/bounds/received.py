@@ -154,6 +154,11 @@ def long_watch_keys() -> bytes:
     return compressed(delimited(1, delimited(1, PREFIX + bytes(2_000_000)))) * 25
 
 
+def long_range_end() -> bytes:
+    request = rpc.RangeRequest(key=LARGE, range_end=LARGE + b"z" * 1_500_000, serializable=True)
+    return compressed(request.SerializeToString())
+
+
 HPACK_BOMB = b"\x40\x01x\x7f\xa1\x1e" + b"v" * 4000 + b"\xbe" * 250
 """Adds a field of 4 kB to the table, and refers to it until the headers have a megabyte."""
 MANY_VALUES = b'{"compare":[' + b"{}," * (VALUES_PER_TXN_OP * TXN_OPS_MAX // 2 - 2) + b"{}]}"
@@ -181,6 +186,13 @@ CASES = [
         "replaced fields",
         calls(STREAMS[-1], 400, lambda: compressed(b"\x2a\x00\x3a\x00" * 16_000), False),
         **ONE,
+    ),
+    sent(
+        STREAMS[1],
+        "compressed range ends",
+        calls(STREAMS[1], 250, long_range_end, True),
+        user="reader",
+        fills_limit=True,
     ),
     sent(WATCH, "many short messages", calls(WATCH, 2, lambda: plain(b"") * 10_000, False)),
     *(
