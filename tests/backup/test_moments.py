@@ -111,7 +111,7 @@ def test_every_listed_revision_of_an_ended_history_can_be_chosen(url: str, tmp_p
         assert "--backup" in call(*command.split(), "--history=1").err
     assert call("get", "k", f"--backup={url}", "--history=1").out == "k\nv4\n"
     assert call("get", "k", f"--backup={url}", "--history=1", "--rev=3").out == "k\nv3\n"
-    assert "-v4" in call("diff", "k", f"--backup={url}", "--history=1", "--to-rev=3").out
+    assert "v4 → v3" in call("diff", "k", f"--backup={url}", "--history=1", "--to-rev=3").out
     for command in "get", "export":
         assert call(command, "k", f"--backup={url}", "--rev=-1").code
     for words in ["verify", url], ["download", url, str(tmp_path / "file")]:

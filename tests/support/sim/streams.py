@@ -81,6 +81,9 @@ class End(asyncio.Transport):
         self._is_reading = True
         self._have_read()
 
+    def get_write_buffer_size(self) -> int:
+        return len(self._unsent)
+
     def write(self, data: Any) -> None:
         if self._is_closing or self._loop.is_dead:
             return
