@@ -75,6 +75,8 @@ def wait_for_lock(member: ServerProcess) -> None:
         request = lock_pb2.LockRequest(name=b"lock", lease=client.grant_lease(60).ID)
         with pytest.raises(grpc.RpcError):
             lock_pb2_grpc.LockStub(channel).Lock(request, timeout=0.1)
+        # The cancelled call may still win, and would hold the lock until its lease expires.
+        client.revoke_lease(request.lease)
 
 
 def fail_to_lock(member: ServerProcess) -> None:
