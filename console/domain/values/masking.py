@@ -51,7 +51,7 @@ _FIELD = re.compile(
             "(?:[^"\\]|\\.)*+"? | \\"(?:(?!\\").)*+(?:\\")? | '[^']*+'?
           | \[(?:"(?:[^"\\]|\\.)*+"|[^]"])*+\]?
           | [|>][-+]?\r?\n(?P<indent>[ ]++).*+(?:\n(?P=indent).*+)*+   # a YAML block
-          | (?<=:)(?:\r?\n[ ]*+-[ ](?![\w.-]++:\s).*+)++                 # a YAML list of scalars
+          | (?<=:)(?:\r?\n[ ]*+-[ ](?![\w.-]++:\s).*+)+                  # a YAML list of scalars
           | (?<=[":][:\ ])[\d.]++(?=[,}])                              # a JSON number
           | (?<=>)[^<]++
           | (?:[^\r\n"]|"(?![,}\]]|\r?$))++
@@ -207,6 +207,8 @@ def _replace_in_text(text: bytes, replacement: Replacement) -> bytes:
         label, secret = found["label"], found["secret"]
         if secret.strip(b"\\\"'") in (MASK, CHANGED):
             return found[0]
+        if secret.startswith((b"\n", b"\r")) and label.endswith(b":"):  # a YAML list
+            label += b" "
         # Quotes keep JSON valid.
         quote = b'\\"' if secret.startswith(b'\\"') else b""
         if secret.startswith(b'"') or label.rstrip().endswith(b'":'):

@@ -92,3 +92,8 @@ def test_short_field_names_and_yaml_lists_of_secrets_are_masked(shape: bytes) ->
 
 def test_change_from_json_to_yaml_is_not_called_formatting() -> None:
     assert not compare_bytes(b'{"a":1}', b"a: 1").is_formatting
+
+
+def test_field_after_a_masked_yaml_list_keeps_its_name() -> None:
+    diff = compare_bytes(b"passwords:\n- a\nx: 1\n", b"passwords:\n- a\nx: 2\n")
+    assert list(map(str, diff.differences)) == ["x: 1 → 2"]
