@@ -17,8 +17,8 @@ from django.utils.timezone import now
 
 from console import config
 from console.cluster_api import ClusterError, Denied, OutcomeUnknown, SignInRejected, Writer
-from console.commands.etcdctl import Etcdctl
 from console.domain.values import masking
+from console.equivalents.etcdctl import Etcdctl
 from console.models import Account, AuditRow, Cluster
 from console.monitoring.authors import record_author
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from django.contrib.auth.base_user import AbstractBaseUser, BaseUserManager
+from django.contrib.sessions.models import Session
 from django.db import models
 from django.utils.timezone import now
 
@@ -84,13 +85,23 @@ class Account(AbstractBaseUser):
         return [grant.cluster for grant in grants if not grant.is_suspended]
 
 
+class LinkRequest(models.Model):
+    """A single sign-on that was refused because `account` already has the person's name. An admin
+    decides whether it is the same person."""
+
+    account = models.ForeignKey(Account, on_delete=models.CASCADE, related_name="link_requests")
+    identity = models.CharField(max_length=400, unique=True)
+    email = models.CharField(max_length=254, blank=True)
+    at = models.DateTimeField(auto_now=True)
+
+
 LOCAL = "local"
 """The slug of the cluster connection that `manage.py serve` creates automatically."""
 
 
 @dataclass(frozen=True, slots=True)
 class PersonalCredentials:
-    """A person's own etcd user and password. They are kept in the session, not in a table."""
+    """A person's own etcd user and password."""
 
     user: str
     password: str = field(repr=False)
@@ -188,6 +199,21 @@ class ClusterGrant(models.Model):
     @property
     def is_suspended(self) -> bool:
         return not self.applies_to(self.cluster)
+
+
+class EtcdSignIn(models.Model):
+    """The etcd credentials that a person has entered in one session. They aren't part of the
+    session's data, because Django saves that as a whole: a slow request would undo a sign-out."""
+
+    session = models.ForeignKey(Session, on_delete=models.CASCADE, related_name="+")
+    cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="sign_ins")
+    credentials_encrypted = models.TextField(blank=True)
+    """The result of `personal_credentials.sealed`; empty after a sign-out."""
+
+    class Meta:
+        constraints: ClassVar = [
+            models.UniqueConstraint(fields=["session", "cluster"], name="one_sign_in_a_cluster")
+        ]
 
 
 class GettingStarted(models.Model):

@@ -78,7 +78,7 @@ MIDDLEWARE = [
 
 ROOT_URLCONF = "console.urls"
 APPEND_SLASH = False
-ASGI_APPLICATION = "console.serving.asgi.application"
+ASGI_APPLICATION = "console.asgi.application"
 
 TEMPLATES = [
     {
@@ -92,15 +92,10 @@ TEMPLATES = [
                 "django.contrib.messages.context_processors.messages",
                 "console.web.layout.context",
             ],
-            "libraries": {
-                "console": "console.web.template_tags",
-                "users": "console.pages.users.template_tags",
-                "django_htmx": "django_htmx.templatetags.django_htmx",
-            },
             "builtins": [
                 "django.templatetags.static",
-                "console.web.template_tags",
-                "console.web.key_rows",
+                "console.templatetags.console",
+                "console.templatetags.key_rows",
             ],
         },
     }
@@ -138,7 +133,6 @@ SESSION_COOKIE_AGE = int(positive_number("KEYDECK_SESSION_HOURS") * 3600)
 SESSION_COOKIE_NAME = "keydeck_session"
 SESSION_COOKIE_SAMESITE = "Lax"
 SESSION_COOKIE_SECURE = HTTPS
-SESSION_ENGINE = "console.web.sessions"
 CSRF_COOKIE_NAME = "keydeck_csrf"
 CSRF_COOKIE_HTTPONLY = True
 CSRF_COOKIE_SAMESITE = "Lax"

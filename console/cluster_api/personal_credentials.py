@@ -1,6 +1,6 @@
 """Stores the etcd user and password that a person enters to sign in to a cluster.
 
-They are kept encrypted in the person's web session and are deleted with that session. Credentials
+They are kept encrypted in the database and are deleted with the person's web session. Credentials
 that the console generated for a new account are kept with that account instead. They are never
 updated, because an etcd user of the same name may later be another person's."""
 
@@ -16,11 +16,15 @@ from django.contrib.auth import SESSION_KEY
 from console.encryption import SecretLost, decrypt, encrypt
 from console.models import Cluster, PersonalCredentials
 
-PREFIX = "etcd:"
-
 
 def remember(session: Any, cluster: Cluster, credentials: PersonalCredentials) -> None:
-    session[f"{PREFIX}{cluster.pk}"] = sealed(cluster, credentials)
+    _store(session, cluster, sealed(cluster, credentials))
+
+
+def _store(session: Any, cluster: Cluster, encrypted: str) -> None:
+    cluster.sign_ins.update_or_create(
+        session_id=session.session_key, defaults={"credentials_encrypted": encrypted}
+    )
 
 
 def sealed(cluster: Cluster, credentials: PersonalCredentials) -> str:
@@ -33,10 +37,11 @@ def sealed(cluster: Cluster, credentials: PersonalCredentials) -> str:
 def recall(session: Any, cluster: Cluster) -> PersonalCredentials | None:
     """Return the credentials with which this session signed in to the cluster, or else those that
     are attached to its account. None if there are none, or the session has signed out."""
-    stored = session.get(f"{PREFIX}{cluster.pk}")
-    if stored is None:
+    if sign_in := cluster.sign_ins.filter(session_id=session.session_key).first():
+        stored = sign_in.credentials_encrypted
+    else:
         grant = cluster.grants.filter(account_id=int(session.get(SESSION_KEY, 0))).first()
-        stored = grant and grant.sign_in_encrypted
+        stored = grant.sign_in_encrypted if grant else ""
     if stored:
         with suppress(SecretLost):
             user, password, endpoints, trust = json.loads(decrypt(stored))
@@ -52,7 +57,7 @@ def _trust(cluster: Cluster) -> list[str]:
 
 
 def forget(session: Any, cluster: Cluster) -> None:
-    session[f"{PREFIX}{cluster.pk}"] = ""
+    _store(session, cluster, "")
 
 
 def detach(cluster: Cluster, user: str) -> None:

@@ -1,25 +1,26 @@
-from __future__ import annotations
-
+import django.db.models.deletion
+import django.utils.timezone
 from django.conf import settings
 from django.db import migrations, models
-
-
-def primary_key() -> models.Field[int, int]:
-    return models.BigAutoField(
-        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
-    )
 
 
 class Migration(migrations.Migration):
     initial = True
 
-    dependencies = []
+    dependencies = [
+        ("sessions", "0001_initial"),
+    ]
 
     operations = [
         migrations.CreateModel(
             name="Account",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("password", models.CharField(max_length=128, verbose_name="password")),
                 (
                     "last_login",
@@ -40,9 +41,28 @@ class Migration(migrations.Migration):
             },
         ),
         migrations.CreateModel(
+            name="BackgroundLease",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                ("process", models.CharField(max_length=150)),
+                ("renewed_at", models.DateTimeField()),
+                ("key_digest", models.CharField(max_length=16)),
+            ],
+        ),
+        migrations.CreateModel(
             name="Cluster",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("slug", models.SlugField(unique=True)),
                 ("name", models.CharField(max_length=80, unique=True)),
                 (
@@ -60,8 +80,10 @@ class Migration(migrations.Migration):
                 ("colour", models.CharField(default="teal", max_length=16)),
                 (
                     "endpoints",
-                    models.TextField(help_text="One http:// or https:// address a line."),
+                    models.TextField(help_text="Enter one http:// or https:// address per line."),
                 ),
+                ("started_with", models.TextField(default="", editable=False)),
+                ("etcd_cluster_id", models.CharField(default="", editable=False, max_length=16)),
                 ("is_read_only", models.BooleanField(default=False)),
                 ("tls_ca", models.TextField(blank=True, default="")),
                 ("tls_certificate", models.TextField(blank=True, default="")),
@@ -72,19 +94,28 @@ class Migration(migrations.Migration):
                 ("asks_sign_in", models.BooleanField(default=False)),
                 ("snapshot_directory", models.CharField(editable=False, max_length=80)),
                 ("changed_at", models.DateTimeField(auto_now=True)),
-                (
-                    "reported_problem",
-                    models.CharField(blank=True, default="", editable=False, max_length=200),
-                ),
             ],
             options={
                 "ordering": ["name"],
             },
         ),
         migrations.CreateModel(
+            name="Heartbeat",
+            fields=[
+                ("task", models.CharField(max_length=50, primary_key=True, serialize=False)),
+                ("succeeded_at", models.DateTimeField(null=True)),
+                ("due_at", models.DateTimeField()),
+            ],
+        ),
+        migrations.CreateModel(
             name="LoginFailure",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("username", models.CharField(db_index=True, max_length=150)),
                 ("address", models.CharField(db_index=True, max_length=64)),
                 ("at", models.DateTimeField(db_index=True)),
@@ -93,20 +124,22 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="NotificationTarget",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("name", models.CharField(max_length=80)),
+                ("service", models.CharField(blank=True, default="", max_length=80)),
                 ("address_encrypted", models.TextField()),
                 (
                     "level_min",
                     models.PositiveSmallIntegerField(
-                        choices=[
-                            (1, "Warnings and critical problems"),
-                            (2, "Critical problems only"),
-                        ]
+                        choices=[(1, "All alerts"), (2, "Critical alerts only")]
                     ),
                 ),
                 ("base_url", models.CharField(max_length=200)),
-                ("has_failed", models.BooleanField(null=True)),
             ],
             options={
                 "ordering": ["name"],
@@ -115,7 +148,12 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="AuditRow",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("at", models.DateTimeField(auto_now_add=True, db_index=True)),
                 ("account_name", models.CharField(max_length=150)),
                 ("address", models.CharField(blank=True, default="", max_length=64)),
@@ -144,7 +182,7 @@ class Migration(migrations.Migration):
                     "account",
                     models.ForeignKey(
                         null=True,
-                        on_delete=models.SET_NULL,
+                        on_delete=django.db.models.deletion.SET_NULL,
                         to=settings.AUTH_USER_MODEL,
                     ),
                 ),
@@ -152,7 +190,7 @@ class Migration(migrations.Migration):
                     "cluster",
                     models.ForeignKey(
                         null=True,
-                        on_delete=models.SET_NULL,
+                        on_delete=django.db.models.deletion.SET_NULL,
                         to="console.cluster",
                     ),
                 ),
@@ -162,9 +200,158 @@ class Migration(migrations.Migration):
             },
         ),
         migrations.CreateModel(
+            name="Alert",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                ("key", models.CharField(max_length=120, unique=True)),
+                ("cluster_name", models.CharField(blank=True, max_length=80)),
+                ("scope", models.CharField(blank=True, max_length=20)),
+                ("kind", models.CharField(max_length=40)),
+                (
+                    "severity",
+                    models.PositiveSmallIntegerField(choices=[(1, "Warning"), (2, "Critical")]),
+                ),
+                ("title", models.CharField(max_length=200)),
+                ("text", models.TextField()),
+                ("path", models.TextField()),
+                ("resolution", models.TextField(blank=True, default="")),
+                ("checks", models.PositiveSmallIntegerField(default=0)),
+                ("clear_checks", models.PositiveSmallIntegerField(default=0)),
+                ("started_at", models.DateTimeField(default=django.utils.timezone.now)),
+                ("fired_at", models.DateTimeField(null=True)),
+                ("resolved_at", models.DateTimeField(db_index=True, null=True)),
+                (
+                    "cluster",
+                    models.ForeignKey(
+                        null=True,
+                        on_delete=django.db.models.deletion.SET_NULL,
+                        related_name="alerts",
+                        to="console.cluster",
+                    ),
+                ),
+            ],
+        ),
+        migrations.CreateModel(
+            name="ClusterGrant",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                (
+                    "role",
+                    models.PositiveSmallIntegerField(
+                        choices=[(1, "viewer"), (2, "editor"), (3, "operator"), (4, "admin")]
+                    ),
+                ),
+                ("sign_in_encrypted", models.TextField(blank=True, default="")),
+                ("needs_own_user", models.BooleanField(default=False)),
+                (
+                    "account",
+                    models.ForeignKey(
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="grants",
+                        to=settings.AUTH_USER_MODEL,
+                    ),
+                ),
+                (
+                    "cluster",
+                    models.ForeignKey(
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="grants",
+                        to="console.cluster",
+                    ),
+                ),
+            ],
+        ),
+        migrations.CreateModel(
+            name="ContinuousBackup",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                ("is_on", models.BooleanField(default=False)),
+                ("keep_days", models.PositiveIntegerField(default=7)),
+                ("changed_at", models.DateTimeField(auto_now=True)),
+                ("error", models.TextField(blank=True, default="")),
+                (
+                    "cluster",
+                    models.OneToOneField(
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="+",
+                        to="console.cluster",
+                    ),
+                ),
+            ],
+        ),
+        migrations.CreateModel(
+            name="EtcdSignIn",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                ("credentials_encrypted", models.TextField(blank=True)),
+                (
+                    "cluster",
+                    models.ForeignKey(
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="sign_ins",
+                        to="console.cluster",
+                    ),
+                ),
+                (
+                    "session",
+                    models.ForeignKey(
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="+",
+                        to="sessions.session",
+                    ),
+                ),
+            ],
+        ),
+        migrations.CreateModel(
+            name="GettingStarted",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                ("is_dismissed", models.BooleanField(default=False)),
+                ("sample_leases", models.JSONField(default=list)),
+                (
+                    "cluster",
+                    models.OneToOneField(
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="+",
+                        to="console.cluster",
+                    ),
+                ),
+            ],
+        ),
+        migrations.CreateModel(
             name="Job",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 (
                     "lane",
                     models.CharField(
@@ -184,8 +371,6 @@ class Migration(migrations.Migration):
                     "kind",
                     models.CharField(
                         choices=[
-                            ("defragment", "Defragmentation of one member"),
-                            ("rolling", "Rolling defragmentation"),
                             ("sizes", "Size scan"),
                             ("snapshot", "Snapshot"),
                             ("open", "Reading of a snapshot"),
@@ -194,6 +379,7 @@ class Migration(migrations.Migration):
                             ("restore", "Restore"),
                             ("copy", "Copy"),
                             ("delete", "Delete"),
+                            ("move", "Move"),
                             ("space", "Free up space"),
                         ],
                         max_length=16,
@@ -216,7 +402,6 @@ class Migration(migrations.Migration):
                     ),
                 ),
                 ("steps", models.JSONField(default=list)),
-                ("threshold_percent", models.PositiveSmallIntegerField(default=0)),
                 ("result", models.JSONField(default=dict)),
                 ("abort_asked", models.BooleanField(default=False)),
                 ("detail", models.TextField(blank=True, default="")),
@@ -226,14 +411,14 @@ class Migration(migrations.Migration):
                     "account",
                     models.ForeignKey(
                         null=True,
-                        on_delete=models.SET_NULL,
+                        on_delete=django.db.models.deletion.SET_NULL,
                         to=settings.AUTH_USER_MODEL,
                     ),
                 ),
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=models.CASCADE,
+                        on_delete=django.db.models.deletion.CASCADE,
                         related_name="jobs",
                         to="console.cluster",
                     ),
@@ -246,7 +431,12 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="LeaderChange",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("second", models.BigIntegerField()),
                 ("before", models.CharField(blank=True, default="", max_length=200)),
                 ("after", models.CharField(blank=True, default="", max_length=200)),
@@ -254,7 +444,7 @@ class Migration(migrations.Migration):
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=models.CASCADE,
+                        on_delete=django.db.models.deletion.CASCADE,
                         related_name="leader_changes",
                         to="console.cluster",
                     ),
@@ -265,9 +455,98 @@ class Migration(migrations.Migration):
             },
         ),
         migrations.CreateModel(
+            name="LinkRequest",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                ("identity", models.CharField(max_length=400, unique=True)),
+                ("email", models.CharField(blank=True, max_length=254)),
+                ("at", models.DateTimeField(auto_now=True)),
+                (
+                    "account",
+                    models.ForeignKey(
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="link_requests",
+                        to=settings.AUTH_USER_MODEL,
+                    ),
+                ),
+            ],
+        ),
+        migrations.CreateModel(
+            name="Delivery",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                ("recipient_name", models.CharField(max_length=80)),
+                (
+                    "event",
+                    models.CharField(
+                        choices=[("firing", "Firing"), ("resolved", "Resolved"), ("test", "Test")],
+                        max_length=10,
+                    ),
+                ),
+                ("severity", models.PositiveSmallIntegerField()),
+                ("title", models.CharField(max_length=200)),
+                ("payload", models.JSONField()),
+                (
+                    "state",
+                    models.CharField(
+                        choices=[
+                            ("pending", "Pending"),
+                            ("silenced", "Silenced"),
+                            ("delivered", "Delivered"),
+                            ("failed", "Failed"),
+                            ("cancelled", "Cancelled"),
+                        ],
+                        db_index=True,
+                        max_length=10,
+                    ),
+                ),
+                ("attempts", models.PositiveIntegerField(default=0)),
+                ("error", models.TextField(blank=True, default="")),
+                ("created_at", models.DateTimeField(default=django.utils.timezone.now)),
+                ("attempted_at", models.DateTimeField(null=True)),
+                ("next_at", models.DateTimeField(default=django.utils.timezone.now)),
+                (
+                    "alert",
+                    models.ForeignKey(
+                        null=True,
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="deliveries",
+                        to="console.alert",
+                    ),
+                ),
+                (
+                    "recipient",
+                    models.ForeignKey(
+                        null=True,
+                        on_delete=django.db.models.deletion.SET_NULL,
+                        related_name="deliveries",
+                        to="console.notificationtarget",
+                    ),
+                ),
+            ],
+            options={
+                "ordering": ["-id"],
+            },
+        ),
+        migrations.CreateModel(
             name="PrefixSize",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("prefix", models.BinaryField()),
                 ("live_keys", models.BigIntegerField(default=0)),
                 ("live_bytes", models.BigIntegerField(default=0)),
@@ -280,7 +559,7 @@ class Migration(migrations.Migration):
                 (
                     "job",
                     models.ForeignKey(
-                        on_delete=models.CASCADE,
+                        on_delete=django.db.models.deletion.CASCADE,
                         related_name="sizes",
                         to="console.job",
                     ),
@@ -290,7 +569,12 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="Sample",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("second", models.BigIntegerField()),
                 ("grain_seconds", models.PositiveIntegerField()),
                 ("member", models.CharField(max_length=16)),
@@ -301,15 +585,22 @@ class Migration(migrations.Migration):
                 ("db_in_use_bytes", models.BigIntegerField(default=0)),
                 ("db_quota_bytes", models.BigIntegerField(default=0)),
                 ("revision", models.BigIntegerField(default=0)),
+                ("applied_index", models.BigIntegerField(default=0)),
                 ("applied_lag", models.BigIntegerField(default=0)),
                 ("round_trip_ms", models.FloatField(default=0)),
                 ("fsync_ms", models.FloatField(null=True)),
                 ("commit_ms", models.FloatField(null=True)),
                 ("apply_ms", models.FloatField(null=True)),
+                ("peer_ms", models.FloatField(null=True)),
+                ("requests_per_second", models.FloatField(null=True)),
+                ("errors_per_second", models.FloatField(null=True)),
+                ("cpu_percent", models.FloatField(null=True)),
+                ("memory_bytes", models.FloatField(null=True)),
+                ("watchers", models.FloatField(null=True)),
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=models.CASCADE,
+                        on_delete=django.db.models.deletion.CASCADE,
                         related_name="samples",
                         to="console.cluster",
                     ),
@@ -317,10 +608,40 @@ class Migration(migrations.Migration):
             ],
         ),
         migrations.CreateModel(
+            name="Silence",
+            fields=[
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                ("kind", models.CharField(blank=True, max_length=40)),
+                ("title", models.CharField(default="All alerts", max_length=200)),
+                ("reason", models.CharField(blank=True, max_length=200)),
+                ("account_name", models.CharField(max_length=150)),
+                ("ends_at", models.DateTimeField()),
+                (
+                    "cluster",
+                    models.ForeignKey(
+                        null=True, on_delete=django.db.models.deletion.CASCADE, to="console.cluster"
+                    ),
+                ),
+            ],
+            options={
+                "ordering": ["ends_at"],
+            },
+        ),
+        migrations.CreateModel(
             name="Snapshot",
             fields=[
-                ("id", primary_key()),
-                ("file", models.CharField(max_length=200)),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
+                ("file", models.CharField(max_length=300)),
                 (
                     "state",
                     models.CharField(
@@ -346,7 +667,7 @@ class Migration(migrations.Migration):
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=models.CASCADE,
+                        on_delete=django.db.models.deletion.CASCADE,
                         related_name="snapshots",
                         to="console.cluster",
                     ),
@@ -359,25 +680,31 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="SnapshotSchedule",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("is_on", models.BooleanField(default=False)),
                 ("every_minutes", models.PositiveIntegerField(default=1440)),
                 ("keep_count", models.PositiveIntegerField(default=7)),
                 ("keep_days", models.PositiveIntegerField(default=0)),
                 ("next_at", models.DateTimeField(db_index=True, null=True)),
+                ("changed_at", models.DateTimeField(auto_now=True)),
                 ("account_name", models.CharField(max_length=150)),
                 (
                     "account",
                     models.ForeignKey(
                         null=True,
-                        on_delete=models.SET_NULL,
+                        on_delete=django.db.models.deletion.SET_NULL,
                         to=settings.AUTH_USER_MODEL,
                     ),
                 ),
                 (
                     "cluster",
                     models.OneToOneField(
-                        on_delete=models.CASCADE,
+                        on_delete=django.db.models.deletion.CASCADE,
                         related_name="schedule",
                         to="console.cluster",
                     ),
@@ -387,7 +714,12 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="VisitedKey",
             fields=[
-                ("id", primary_key()),
+                (
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
+                    ),
+                ),
                 ("key", models.TextField()),
                 ("is_prefix", models.BooleanField(default=False)),
                 ("is_favourite", models.BooleanField(default=False)),
@@ -395,7 +727,7 @@ class Migration(migrations.Migration):
                 (
                     "account",
                     models.ForeignKey(
-                        on_delete=models.CASCADE,
+                        on_delete=django.db.models.deletion.CASCADE,
                         related_name="visited_keys",
                         to=settings.AUTH_USER_MODEL,
                     ),
@@ -403,7 +735,7 @@ class Migration(migrations.Migration):
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=models.CASCADE,
+                        on_delete=django.db.models.deletion.CASCADE,
                         related_name="visited_keys",
                         to="console.cluster",
                     ),
@@ -411,39 +743,52 @@ class Migration(migrations.Migration):
             ],
         ),
         migrations.CreateModel(
-            name="ClusterGrant",
+            name="Authorship",
             fields=[
-                ("id", primary_key()),
                 (
-                    "role",
-                    models.PositiveSmallIntegerField(
-                        choices=[(1, "viewer"), (2, "editor"), (3, "operator"), (4, "admin")]
+                    "id",
+                    models.BigAutoField(
+                        auto_created=True, primary_key=True, serialize=False, verbose_name="ID"
                     ),
                 ),
-                (
-                    "account",
-                    models.ForeignKey(
-                        on_delete=models.CASCADE,
-                        related_name="grants",
-                        to=settings.AUTH_USER_MODEL,
-                    ),
-                ),
+                ("store_id", models.CharField(max_length=16)),
+                ("revision", models.BigIntegerField()),
+                ("at", models.DateTimeField(auto_now_add=True)),
+                ("account_name", models.CharField(max_length=150)),
+                ("puts", models.JSONField(default=list)),
+                ("deletes", models.JSONField(default=list)),
                 (
                     "cluster",
                     models.ForeignKey(
-                        on_delete=models.CASCADE,
-                        related_name="grants",
+                        on_delete=django.db.models.deletion.CASCADE,
+                        related_name="authorships",
                         to="console.cluster",
                     ),
                 ),
             ],
             options={
-                "constraints": [
-                    models.UniqueConstraint(
-                        fields=("account", "cluster"), name="one_role_a_cluster"
-                    )
-                ],
+                "indexes": [models.Index(fields=["cluster", "revision"], name="author_lookup")],
             },
+        ),
+        migrations.AddConstraint(
+            model_name="alert",
+            constraint=models.UniqueConstraint(
+                condition=models.Q(("resolved_at", None)),
+                fields=("scope", "kind"),
+                name="one_open_alert_a_kind",
+            ),
+        ),
+        migrations.AddConstraint(
+            model_name="clustergrant",
+            constraint=models.UniqueConstraint(
+                fields=("account", "cluster"), name="one_role_a_cluster"
+            ),
+        ),
+        migrations.AddConstraint(
+            model_name="etcdsignin",
+            constraint=models.UniqueConstraint(
+                fields=("session", "cluster"), name="one_sign_in_a_cluster"
+            ),
         ),
         migrations.AddConstraint(
             model_name="job",
@@ -457,6 +802,13 @@ class Migration(migrations.Migration):
             model_name="leaderchange",
             constraint=models.UniqueConstraint(
                 fields=("cluster", "term", "after"), name="one_change_a_term"
+            ),
+        ),
+        migrations.AddConstraint(
+            model_name="delivery",
+            constraint=models.UniqueConstraint(
+                fields=("alert", "recipient", "event", "severity", "title"),
+                name="one_message_a_change",
             ),
         ),
         migrations.AddConstraint(

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from channels.routing import get_default_application
 from django.conf import settings
 from django.core.management import CommandError
 from django.db import OperationalError
@@ -82,7 +83,6 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
     from twisted.internet import reactor
 
     from console.pages.watch.consumer import MESSAGE_BYTES_MAX
-    from console.serving.asgi import application
 
     tickers = (
         lease_renewal(),
@@ -99,7 +99,7 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
     for ticker in tickers:
         ticker.begin()
     server = ConsoleServer(
-        application=application,
+        application=get_default_application(),
         endpoints=build_endpoint_description_strings(host=host, port=port),
         server_name="keydeck",
         # daphne would call `ready` before the reactor handles signals.

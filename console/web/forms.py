@@ -1,7 +1,7 @@
 """The base class and the shared fields of the console's forms.
 
 A view never reads `request.POST`: it binds a `Form`. A template renders a field with its label,
-help and error as `{% field form.name %}` (template_tags.py).
+help and error as `{% field form.name %}` (templatetags/console.py).
 
 **Previews.** A page that shows the effect of an action before it is confirmed has two HTML forms
 and one `Form`, which the view binds with `Form.previewed(request)` for both GET and POST:

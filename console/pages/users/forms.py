@@ -14,11 +14,11 @@ from console.audit_log import etcdctl_for
 from console.cluster_api import ClusterError, Denied, auth
 from console.cluster_api.directory_cache import directories
 from console.cluster_api.identity import connection_user
-from console.commands.etcdctl import Etcdctl
 from console.domain.byte_text import range_words, show
 from console.domain.roles import Role
 from console.domain.users.directory import Directory, Permission, principals_with_access
 from console.domain.users.spans import SHAPES, Span, bounds, span_of
+from console.equivalents.etcdctl import Etcdctl
 from console.models import Cluster
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 
 from console.audit_log import recorded
 from console.cluster_api import Writer, auth
-from console.commands import users as commands
-from console.commands.command import Command
 from console.domain.byte_text import show
 from console.domain.users.directory import EtcdRole, Permission
+from console.equivalents import users as commands
+from console.equivalents.command import Command
 from console.pages.users.forms import bounds_text, ctl
 from console.web.access import ConsoleRequest, WriteRequest
 

@@ -19,10 +19,10 @@ from console.audit_log import Outcome, note, recorded
 from console.cluster_api import Denied, Reader, SignInRejected, auth
 from console.cluster_api.own_access import own_access
 from console.cluster_api.personal_credentials import with_stored_user
-from console.commands import users as commands
 from console.domain.roles import Role
 from console.domain.users.directory import ROOT, losses
 from console.encryption import encrypt
+from console.equivalents import users as commands
 from console.models import Cluster
 from console.pages.users import steps
 from console.pages.users.forms import (

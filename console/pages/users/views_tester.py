@@ -12,7 +12,6 @@ from django.shortcuts import render
 from console.audit_log import recorded
 from console.cluster_api import Denied, auth
 from console.cluster_api.identity import connection_user
-from console.commands.etcdctl import Unquoted
 from console.domain.roles import Role
 from console.domain.users.directory import EtcdRole, EtcdUser
 from console.domain.users.lint import LEVELS, lint
@@ -26,6 +25,7 @@ from console.domain.users.required_permissions import (
     sufficient_roles,
 )
 from console.domain.users.spans import Span
+from console.equivalents.etcdctl import Unquoted
 from console.monitoring.sampler import sampler
 from console.pages.users.forms import (
     NameField,

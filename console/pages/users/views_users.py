@@ -13,11 +13,11 @@ from console.cluster_api import Denied, auth
 from console.cluster_api.client_pool import clients
 from console.cluster_api.own_access import count_keys
 from console.cluster_api.personal_credentials import detach, remember
-from console.commands import users as commands
 from console.domain.byte_text import show
 from console.domain.roles import Role
 from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, reach
 from console.encryption import encrypt
+from console.equivalents import users as commands
 from console.models import Cluster, PersonalCredentials
 from console.pages.users import by_name, steps
 from console.pages.users.by_name import USER

@@ -1,38 +1,35 @@
-"""Requests of one session that run at the same time."""
+"""The etcd credentials of a session."""
 
 from __future__ import annotations
 
 import pytest
-from django.contrib.sessions.backends.base import UpdateError
 
+from console.cluster_api.personal_credentials import forget, recall, remember
+from console.models import Cluster, EtcdSignIn, PersonalCredentials
 from console.web.live import session_of
 
-pytestmark = pytest.mark.django_db
+CREDENTIALS = PersonalCredentials("vera", "a password")
 
 
 @pytest.fixture
-def key() -> str:
-    session = session_of("")
-    session.update({"etcd:1": "password", "cluster": "one", "message": "a", "state": "b"})
-    session.save()
+def key(cluster: Cluster) -> str:
+    """The key of a session that has signed in to the cluster."""
+    session = session_of(None)
+    session.create()
+    remember(session, cluster, CREDENTIALS)
     return str(session.session_key)
 
 
-def test_slow_request_does_not_undo_the_changes_of_another(key: str) -> None:
-    slow, fast = session_of(key), session_of(key)
-    slow["cluster"] = "two"
-    del slow["state"]
-    fast.update({"etcd:1": "", "etcd:2": "another password"})
-    del fast["message"]
-    fast.save()
-    slow.save()
-    assert session_of(key).load() == {"etcd:1": "", "etcd:2": "another password", "cluster": "two"}
-
-
-def test_slow_request_does_not_revive_a_deleted_session(key: str) -> None:
+def test_slow_request_does_not_undo_a_sign_out_of_etcd(key: str, cluster: Cluster) -> None:
     slow = session_of(key)
     slow["cluster"] = "two"
+    assert recall(slow, cluster) == CREDENTIALS
+    forget(session_of(key), cluster)
+    slow.save()
+    assert recall(session_of(key), cluster) is None
+
+
+def test_credentials_are_deleted_with_their_session(key: str) -> None:
+    assert EtcdSignIn.objects.exists()
     session_of(key).flush()
-    with pytest.raises(UpdateError):
-        slow.save()
-    assert not slow.exists(key)
+    assert not EtcdSignIn.objects.exists()

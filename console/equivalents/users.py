@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from console.commands.command import Command
-from console.commands.etcdctl import Etcdctl, Flag, Unquoted
 from console.domain.users.directory import Permission
 from console.domain.users.spans import shape_of
+from console.equivalents.command import Command
+from console.equivalents.etcdctl import Etcdctl, Flag, Unquoted
 from kvserver.client.key_ranges import FROM_NUL
 
 

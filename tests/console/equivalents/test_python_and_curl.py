@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from console.commands.command import Command
-from console.commands.etcdctl import Etcdctl
+from console.equivalents.command import Command
+from console.equivalents.etcdctl import Etcdctl
 from tests.console.support.store import Store
 from tests.support.servers import ServerProcess
 from tests.support.tools import system_program

@@ -21,7 +21,7 @@ from console.domain.keys.tree import Node
 from console.domain.records import Key
 from console.domain.values.value_summary import summary_of
 from console.monitoring.authors import Change
-from console.web.template_tags import (
+from console.templatetags.console import (
     age,
     highlight,
     key_url,

@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from textwrap import indent
 
-from console.commands.command import (
+from console.domain.byte_text import is_plain, show
+from console.equivalents.command import (
     Body,
     Call,
     Command,
     range_call,
     watch_call,
 )
-from console.domain.byte_text import is_plain, show
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
 from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Txn, unchanged
 

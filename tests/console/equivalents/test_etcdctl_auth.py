@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from console.commands import users as commands
-from console.commands.etcdctl import NO_SHELL_WORD, Etcdctl
 from console.domain.users.directory import Permission
+from console.equivalents import users as commands
+from console.equivalents.etcdctl import NO_SHELL_WORD, Etcdctl
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.shell import run
 from tests.support.auth import AuthAdmin

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from console.commands.etcdctl import NO_SHELL_WORD, Etcdctl, go_string, shell_word
+from console.equivalents.etcdctl import NO_SHELL_WORD, Etcdctl, go_string, shell_word
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from kvserver.client.txn import Put
 from tests.console.support.shell import run

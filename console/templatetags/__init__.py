@@ -1,0 +1,1 @@
+"""Template tags and filters. Only `users` needs `{% load %}`; the others are built in."""
