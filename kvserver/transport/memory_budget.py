@@ -182,6 +182,9 @@ class MemoryBudget:
                     largest = connection
                     largest_bytes = account.used_bytes
         if largest is not None:
+            # It may be measured again before the event loop has closed it.
+            for account in _blocked_on_client(largest.remote, usages[largest]):
+                del self._progress[account]
             self.closed_total["stalled"] += 1
             self._close(largest, STALLED, largest_bytes)
 

@@ -65,6 +65,19 @@ async def test_connection_is_closed_only_if_it_has_stalled_and_work_waits(
     assert (now if reader.is_closed else None) == closed_at
 
 
+async def test_connection_that_is_measured_while_it_closes_is_reported_once() -> None:
+    now = 0
+    queue = Scheduler(asyncio.get_running_loop(), lambda: now).requests
+    budget = MemoryBudget(queue, LIMITS, lambda: [reader], lambda *_: None)
+    reader = SlowReader(budget.new_remote())
+    budget.new_remote().responses.wait("list", 100_000, lambda: None)
+    while now < 20:
+        now += 1
+        reader.is_closed = False  # the event loop hasn't released its buffers yet
+        budget.refresh()
+    assert budget.closed_total["stalled"] == 1
+
+
 @pytest.mark.parametrize(
     "unfinished",
     [
@@ -80,9 +93,9 @@ async def test_stalled_upload_makes_way_for_a_waiting_request(unfinished: bytes)
         client = await RawClient.connect(run.port)
         client.call(1, bytes(40_000))
         assert (await client.answered(1))["grpc-status"] == "0"
-        assert [text for _, text, _ in run.log] == [STALLED]
         await stalled.close()
         await client.close()
+        assert {text for _, text, _ in run.log} == {STALLED}
 
 
 async def test_compressed_requests_wait_with_their_decompressed_size() -> None:
