@@ -30,7 +30,8 @@ BOOKKEEPING = (
 )
 """Fields in which Kubernetes repeats other changes. They are listed only if there are no others."""
 
-WORD = re.compile(r"[\w.-]+|\s+|.")
+WORD = re.compile(r"•+#\d+|[\w.-]+|\s+|.")
+"""A numbered mask (secret_masks.py) is one word."""
 PLAIN_NAME = re.compile(r"[\w-]+")
 COMMENT = re.compile(r"#.*")
 

@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 
 from console.domain.keys.view_options import bytes_of
 from console.domain.records import Key, ReadPart
-from console.domain.values.masking import MASK, masked
+from console.domain.values.masking import masked
+from kvserver.admin.secret_masks import MASK
 from kvserver.client.key_ranges import KeyRange, after
 from kvserver.kubernetes.errors import ObjectError
 from kvserver.kubernetes.objects import MAGIC, decode

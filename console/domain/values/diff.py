@@ -17,8 +17,9 @@ from console.domain.values.decoders import (
     visible,
 )
 from console.domain.values.encodings import INFLATED_BYTES_MAX, from_gzip
-from console.domain.values.masking import SecretValue, masked_pair
+from console.domain.values.masking import masked_pair
 from kvserver.admin.line_diff import changes, hunks
+from kvserver.admin.secret_masks import SecretValue
 from kvserver.admin.value_check import is_json
 from kvserver.admin.value_diff import Difference, differences
 
@@ -63,7 +64,7 @@ class Diff:
 
     @property
     def is_empty(self) -> bool:
-        return not self.added and not self.removed and not self.is_too_long
+        return not (self.added or self.removed or self.is_too_long or self.is_formatting)
 
 
 def compare(before: str, after: str) -> Diff:
@@ -138,12 +139,9 @@ def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
     sides = masked_pair(*contents)
     if not all(map(_is_readable, sides)):
         return _compare_lines(*(decode_hex(value).text + "\n" if value else "" for value in sides))
-    diff = compare(*map(_readable, sides))
-    if diff.is_formatting and sides != contents:
-        # The masks may hide a change, such as two secrets that have changed places.
-        is_same = all(map(_is_readable, contents)) and not differences(*map(_readable, contents))
-        return replace(diff, is_formatting=is_same)
-    return diff
+    if sides[0] == sides[1] and contents[0] != contents[1]:  # a secret's quotes or spacing
+        return Diff((), 0, 0, is_formatting=True)
+    return compare(*map(_readable, sides))
 
 
 def _is_readable(value: bytes) -> bool:

@@ -20,7 +20,6 @@ from console.domain.records import Key, Written
 from console.domain.roles import Role
 from console.domain.values.decoders import editable_text, line_endings_of, visible, why_not_editable
 from console.domain.values.diff import Diff, compare, merge
-from console.domain.values.masking import has_secrets
 from console.pages.keys.context import key_context, lease_of, usual_options
 from console.pages.keys.key_forms import NO_SUCH_LEASE, CheckForm, Draft, DraftForm, SeenForm
 from console.pages.keys.writes import new_lease, put_key, remove_key, toast
@@ -28,6 +27,7 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain
 from console.web.key_urls import bytes_of, key_of, key_url, list_url, number_of
 from console.web.layout import is_dialog, page_context
+from kvserver.admin.secret_masks import has_secrets
 from kvserver.admin.value_check import check, format_of, problem_of
 from kvserver.client.txn import Put
 

@@ -6,12 +6,12 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache, partial
-from hashlib import blake2s
 
 import click
 
 from kvserver.admin.batches import Leased
 from kvserver.admin.line_diff import hunks
+from kvserver.admin.secret_masks import labelled, masked_pair
 from kvserver.admin.value_diff import Difference, differences
 from kvserver.client.key_ranges import prefix_range
 from kvserver.kubernetes.errors import ObjectError
@@ -35,8 +35,6 @@ from kvserver.tools.kvctl.past_changes import ALL, PastChanges
 from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
 
 SHOWN_CHARACTERS = 60
-DIGEST_KEY = os.urandom(16)
-"""Random, so that a secret can't be guessed from its digest."""
 DELETE = kv_pb2.Event.DELETE
 
 
@@ -187,11 +185,12 @@ def difference(
     is_raw: bool,
 ) -> Iterator[str]:
     """Format the change of one key as its changed fields or words. With `is_raw`, and for a key
-    that was created or deleted, it is a unified diff."""
+    that was created or deleted, it is a unified diff. Secrets are masked."""
     present = before or after
     assert present is not None
     name = quoted(present.key)[1:-1]
-    values = [_readable(kv.value) if kv else b"" for kv in (before, after)]
+    stored = [labelled(kv.key, kv.value) if kv else b"" for kv in (before, after)]
+    values = [_readable(value) for value in masked_pair(*stored)]
     try:
         old, new = ([line.decode() for line in value.splitlines()] for value in values)
     except UnicodeDecodeError:
@@ -200,7 +199,7 @@ def difference(
         return
     yield f"--- {name}\trevision {from_rev}" if before is not None else "--- /dev/null"
     yield f"+++ {name}\trevision {to_rev}" if after is not None else "+++ /dev/null"
-    if before and after and old == new and before.value != after.value:
+    if before and after and old == new and values[0] != values[1]:
         yield "\\ Only the line endings differ"
     elif is_raw or not all(values):
         for hunk in hunks(old, new):
@@ -213,22 +212,11 @@ def difference(
 
 
 def _readable(value: bytes) -> bytes:
-    """A Kubernetes object as YAML, and any other value unchanged. A Secret's values are replaced by
-    digests, which show only whether they differ."""
-    if not value.startswith(MAGIC):
-        return value
-    try:
-        content = decode(value)
-    except ObjectError:
-        return value
-    if content.get("kind") == "Secret":
-        # kubectl copies the values into an annotation.
-        annotations = (content.get("metadata") or {}).get("annotations")
-        for fields in filter(None, (content.get("data"), content.get("stringData"), annotations)):
-            for name, text in fields.items():
-                digest = blake2s(str(text).encode(), key=DIGEST_KEY, digest_size=4)
-                fields[name] = f"(hidden {digest.hexdigest()})"
-    return to_yaml(content).encode()
+    """A Kubernetes object as YAML, and any other value unchanged."""
+    if value.startswith(MAGIC):
+        with suppress(ObjectError):
+            return to_yaml(decode(value)).encode()
+    return value
 
 
 # -- undelete

@@ -1,7 +1,10 @@
 import gzip
+import itertools
+import json
 
 import msgpack
 import pytest
+import yaml
 
 from console.domain.values.diff import LINES_MAX, compare, compare_bytes
 
@@ -68,7 +71,7 @@ def test_values_that_differ_only_in_compression_are_different() -> None:
 
 def test_changed_secret_is_named_but_masked() -> None:
     diff = compare_bytes(b'{"password":"old","a":1}', b'{"password":"new","a":1}')
-    assert list(map(str, diff.differences)) == ['password: "••••••••" → "•••••••• (changed)"']
+    assert list(map(str, diff.differences)) == ['password: "••••••••#1" → "••••••••#2"']
 
 
 def test_change_behind_masks_is_not_called_formatting() -> None:
@@ -97,3 +100,27 @@ def test_change_from_json_to_yaml_is_not_called_formatting() -> None:
 def test_field_after_a_masked_yaml_list_keeps_its_name() -> None:
     diff = compare_bytes(b"passwords:\n- a\nx: 1\n", b"passwords:\n- a\nx: 2\n")
     assert list(map(str, diff.differences)) == ["x: 1 → 2"]
+
+
+FORMATS = [
+    lambda content: json.dumps(content, separators=(",", ":")),
+    lambda content: json.dumps(content, indent=2, sort_keys=True),
+    yaml.safe_dump,
+]
+
+
+@pytest.mark.parametrize("changed", [["n"], ["token"], ["n", "password"], ["password", "token"]])
+def test_exactly_the_changed_fields_are_reported_in_any_formatting(changed: list[str]) -> None:
+    before = {"token": "hunter1", "password": "hunter2", "n": "a"}
+    later = {"token": "hunter2", "password": "hunter1", "n": "b"}
+    after = before | {name: later[name] for name in changed}
+    for first, second in itertools.product(FORMATS, FORMATS):
+        diff = compare_bytes(first(before).encode(), second(after).encode())
+        assert sorted(one.path for one in diff.differences) == changed
+        assert "hunter" not in repr(diff)
+
+
+def test_spacing_in_a_list_of_secrets_is_formatting() -> None:
+    before = b'{"passwords":["a","b"]}'
+    assert compare_bytes(before, b'{"passwords":["a", "b"]}').is_formatting
+    assert compare_bytes(before, b'{"passwords":["a"," b"]}').differences

@@ -9,8 +9,9 @@ import json
 import pytest
 
 from console.domain.values.diff import compare_bytes
-from console.domain.values.masking import CHANGED, MASK, has_secrets, labelled, masked, masked_pair
+from console.domain.values.masking import masked, masked_pair
 from console.domain.values.value_summary import summary_of
+from kvserver.admin.secret_masks import MASK, has_secrets, labelled
 from kvserver.kubernetes.objects import encode
 
 SECRETS = [
@@ -26,6 +27,10 @@ SECRETS = [
     b"db:\n  password: two words, hunter2\n  port: 1\n",
     b"api_key: |\n  first\n  hunter2\nport: 1\n",
     b"AWS_SECRET_ACCESS_KEY=hunter2\r\nREGION=eu\r\n",
+    b'{"dbPass":"hunter2"}',
+    b'{"passwords": {"al": "}", "bob": "hunter2"}}',
+    b"db:\n  passwords:\n    al: x\n\n    bob: hunter2\n  port: 1\n",
+    b"passwords:\n  # old\n  - a\n\n  - hunter2\n",
     b"<password>hunter2</password>",
     b"ghp_hunter2aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
     b"certificate\n-----BEGIN RSA PRIVATE KEY-----\nhunter2\n",
@@ -67,16 +72,24 @@ def test_value_of_a_key_with_a_secret_name_is_masked(key: bytes) -> None:
 
 
 def test_changed_secret_is_visible_as_a_change() -> None:
-    assert masked_pair(b"token=a\npwd=b", b"token=a\npwd=c")[1] == b"token=%s\npwd=%s" % (
-        MASK,
-        CHANGED,
-    )
-    assert masked_pair(labelled(b"/token", b"a"), b"b") == (MASK, CHANGED)
+    assert masked_pair(labelled(b"/token", b"a"), b"b") == (MASK + b"#1", MASK + b"#2")
     assert not compare_bytes(b"pwd=a\npwd=b\n", b"pwd=b\npwd=a\n").is_empty
     assert compare_bytes(b"pwd=a", b"pwd=a").is_empty
 
 
-@pytest.mark.parametrize("unit", [b"token ", b'token=\\"', b"://a:", b'pwd:["', b"token=|\n"])
+@pytest.mark.parametrize(
+    "unit",
+    [
+        b"token ",
+        b'token=\\"',
+        b"://a:",
+        b'pwd:["',
+        b"token=|\n",
+        b'"tokens":{"a',
+        b"tokens:\n ",
+        b"\n#pwd:",
+    ],
+)
 def test_hostile_value_is_masked_in_linear_time(unit: bytes) -> None:
     # Quadratic time would exceed the test's timeout.
     assert masked(b"pwd=a\n" + unit * 50_000).startswith(b"pwd=" + MASK)
