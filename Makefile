@@ -83,7 +83,8 @@ check: $(STAMP) ## Check formatting, lint, types, imports and the documentation
 	$(VENV)/bin/ruff format --check $(or $(ARGS),.)
 	$(VENV)/bin/ruff check $(or $(ARGS),.)
 	$(BIOME) format
-	$(VENV)/bin/mypy
+	$(VENV)/bin/mypy --platform linux
+	$(VENV)/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin
 	PYTHONPATH=. $(VENV)/bin/lint-imports --no-logo
 	$(VENV)/bin/deptry kvserver console
 	@$(MAKE) --no-print-directory docs ARGS=

@@ -5,10 +5,8 @@ restarted while the members keep running."""
 
 from __future__ import annotations
 
-import ctypes
 import math
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -19,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from console.serving.ports import accepts
+from kvserver.platform.system import end_with_parent
 
 NAME = "keydeck"
 HOST = "127.0.0.1"
@@ -26,7 +25,6 @@ START_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 20.0
 WATCH_SECONDS = 0.2
 RESTART_SECONDS = 1.0
-PR_SET_PDEATHSIG = 1
 PORTS_APART = 10
 LOG_LINES_SHOWN = 10
 
@@ -134,7 +132,7 @@ class Child:
                 stderr=output,
                 # Ctrl-C reaches the parent only, which then ends its children in order.
                 start_new_session=True,
-                preexec_fn=_die_with_parent,
+                preexec_fn=end_with_parent,
             )
 
     def log_tail(self) -> str:
@@ -193,7 +191,7 @@ def start_compiler() -> subprocess.Popen[bytes] | None:
         return None
 
     def prepare() -> None:
-        _die_with_parent()
+        end_with_parent()
         os.nice(19)
 
     return subprocess.Popen(
@@ -279,9 +277,3 @@ class Supervisor:
 
 def _name(member: LocalMember, cluster: Sequence[LocalMember]) -> str:
     return "the member" if len(cluster) == 1 else member.name
-
-
-def _die_with_parent() -> None:
-    """Have Linux send SIGTERM to this process when its parent thread exits. Called before exec."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

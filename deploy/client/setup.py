@@ -11,7 +11,7 @@ from setuptools import find_packages, setup
 ROOT = Path("../..")
 SERVER_REQUIREMENTS = {
     *("uvloop", "lmdb", "hpack", "sortedcontainers", "httptools", "websockets", "google-crc32c"),
-    *("bcrypt", "PyJWT", "cryptography", "PyYAML", "dnspython"),
+    *("bcrypt", "PyJWT", "cryptography", "PyYAML", "dnspython", "psutil"),
 }
 LEFT_OUT = ("kvserver.admin*", "kvserver.backup*", "kvserver.tools*")
 

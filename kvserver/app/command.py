@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any, NoReturn
 
 import uvloop
@@ -15,7 +16,6 @@ import uvloop
 from kvserver import guides
 from kvserver.app.convert import NotConverted
 from kvserver.app.listeners import Listeners
-from kvserver.app.memory_faults import restart_on_damage, restart_process
 from kvserver.app.repair import DAMAGE, SelfRepair
 from kvserver.app.server import MemberServer
 from kvserver.config import Config, load
@@ -23,6 +23,7 @@ from kvserver.errors import FatalError, KeydeckError
 from kvserver.http.repair_app import RepairApp, RepairProgress
 from kvserver.limits import GIL_SWITCH_SECONDS
 from kvserver.observability.logs import Logger
+from kvserver.platform import system
 from kvserver.platform.clock import SystemClock
 from kvserver.platform.memory import keep_freed_memory
 from kvserver.rafthttp.http_client import HttpClient
@@ -40,7 +41,7 @@ IGNORED_SIGNALS = (
     signal.SIGVTALRM,
     signal.SIGPROF,
     signal.SIGIO,
-    signal.SIGPWR,
+    *system.POWER_SIGNALS,
     signal.SIGXCPU,
 )
 """Signals that are ignored as in etcd, because scripts such as log rotation may send them."""
@@ -60,7 +61,6 @@ def main() -> None:
         sys.exit("kvserver: assertions are part of the server; start it without python -O")
     config, log = load(sys.argv[1:], os.environ)
     keep_freed_memory()
-    restart_on_damage(DataDir.at(config.data_dir).database, log)
     sys.setswitchinterval(GIL_SWITCH_SECONDS)
     try:
         config = with_discovered_members(config, log)
@@ -73,6 +73,15 @@ def main() -> None:
     if code is None:
         restart_process()  # frees all memory and files of the damaged member
     exit_process(code)
+
+
+def restart_process() -> NoReturn:
+    """Replace this process by a new one with the same ID and arguments."""
+    for name in os.listdir(system.OPEN_FILES_DIRECTORY):  # LMDB lets programs inherit its file
+        if int(name) > 2:
+            with suppress(OSError):  # the listing's own descriptor is closed by now
+                os.set_inheritable(int(name), False)
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
 def exit_process(code: int) -> NoReturn:

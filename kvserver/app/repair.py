@@ -21,6 +21,7 @@ from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES, WAL_SEGMENT_BYTES
 from kvserver.membership import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import Clock
+from kvserver.platform.system import BAD_SECTOR
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.joining import members_of
@@ -28,7 +29,6 @@ from kvserver.rafthttp.new_term import end_term, has_quorum
 from kvserver.storage.backend.intact_rows import scan_table
 from kvserver.storage.datadir import DataDir, data_directories, data_files
 from kvserver.storage.filesystem import (
-    BAD_SECTOR,
     FileSystem,
     closing_handle,
     file_bytes,

@@ -20,7 +20,7 @@ def notify_ready(environment: Mapping[str, str], log: Logger) -> None:
     if address.startswith("@"):  # Linux's abstract names
         address = "\0" + address[1:]
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as notifier:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
             notifier.sendto(READY, address)
     except OSError as error:
         log.error("failed to notify systemd for readiness", error=os.strerror(error.errno or 0))

@@ -16,6 +16,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from kvserver.backup.errors import Damaged, TargetError
 from kvserver.errors import BackupError
+from kvserver.platform import system
 from kvserver.platform.clock import SystemClock
 
 URL_OPTIONS = ("endpoint", "region")
@@ -119,7 +120,7 @@ class Directory:
                     self._hand_over(descriptor, path.parent)
                     shutil.copyfileobj(file, stored)
                     stored.flush()
-                    os.fsync(descriptor)
+                    system.sync(descriptor)
                 os.replace(partial, path)
             except BaseException:
                 os.unlink(partial)
@@ -217,6 +218,6 @@ class _TemporaryFile(io.FileIO):
 def _sync(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        system.sync(descriptor)
     finally:
         os.close(descriptor)

@@ -15,6 +15,7 @@ import shutil
 import threading
 from typing import NamedTuple
 
+from kvserver.platform import system
 from kvserver.platform.clock import Clock, SystemClock, local, utc
 
 _STAMP = r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}"
@@ -129,7 +130,7 @@ class FileSink:
                     with gzip.GzipFile(filename="", mode="wb", fileobj=target) as compressed:
                         shutil.copyfileobj(source, compressed)
                     target.flush()
-                    os.fsync(target.fileno())
+                    system.sync(target.fileno())
                 os.rename(partial, path + GZIP_SUFFIX)
                 os.unlink(path)
 

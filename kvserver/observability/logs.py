@@ -209,7 +209,7 @@ class JournalSink:
 
     def __init__(self, address: str = ADDRESS) -> None:
         self._address = address
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 
     def write(self, line: str) -> None:
         message = line.rstrip("\n").encode("utf-8", "backslashreplace")

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvserver.errors import FatalError
+from kvserver.platform import system
 
 RESERVED = 150
 
@@ -25,8 +26,9 @@ def raise_limit() -> int:
     """Try to raise the soft limit on open files to the hard limit. Return the new soft limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        soft = hard
+        highest = system.open_files_max()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (highest, hard))
+        soft = highest
     return soft if soft != resource.RLIM_INFINITY else 2**31 - 1
 
 
@@ -55,7 +57,7 @@ def connections_max(limit: int) -> ConnectionsMax:
 
 def available_cores() -> int:
     """Number of processors that this process may use, with regard to the limit of its container."""
-    cores = len(os.sched_getaffinity(0))
+    cores = system.processor_count()
     for names in CPU_LIMITS:
         try:
             text = " ".join(Path(CGROUPS, name).read_text() for name in names)

@@ -18,33 +18,22 @@ with one of `BAD_SECTOR`. Any other error says nothing about the file, and must 
 
 from __future__ import annotations
 
-import ctypes
 import errno
-import fcntl
 import os
 import shutil
 import stat
-import struct
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Protocol
 
 from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.observability.logs import NULL_LOGGER, Logger
+from kvserver.platform import system
 
-NOT_SUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.EPERM)
-"""The error numbers which mean that a system call or one of its flags isn't supported."""
-BAD_SECTOR = (errno.EIO, errno.EBADMSG, errno.EUCLEAN, errno.ENODATA)
-"""The error numbers with which disks and file systems report that stored data is lost."""
-PUNCH_HOLE = 0x03
-"""FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE."""
-F_OFD_SETLK = 37
-"""The same on all of Linux's architectures. `fcntl` lacks it if it was built for an old glibc."""
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 LOST_AND_FOUND = "lost+found"
 """The directory that a new volume may contain. It is ignored in checks for an empty directory."""
-_LIBC = ctypes.CDLL(None)
 
 
 class FileSystem(Protocol):
@@ -134,7 +123,7 @@ class RealFileSystem:
         """With `syncs=False` (`--unsafe-no-fsync`), files are never synced to disk."""
         self._syncs = syncs
         self._log = log
-        self._has_synced_writes = hasattr(os, "RWF_DSYNC")
+        self._sync_flag = system.synced_write_flag()
 
     def create(self, path: str) -> int:
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
@@ -157,14 +146,14 @@ class RealFileSystem:
 
     def write(self, handle: int, data: bytes, offset: int, *, sync: bool) -> None:
         sync = sync and self._syncs
-        if sync and self._has_synced_writes:
+        if sync and self._sync_flag:
             try:
-                _write_synced(handle, data, offset)
+                _write_synced(handle, data, offset, self._sync_flag)
                 return
             except OSError as error:
-                if error.errno not in NOT_SUPPORTED:
+                if error.errno not in system.NOT_SUPPORTED:
                     raise
-                self._has_synced_writes = False
+                self._sync_flag = 0
                 self._log.warn(
                     "pwritev2 with RWF_DSYNC is not supported here (Linux has it since 4.7); "
                     "using pwrite and fdatasync, which are slower",
@@ -174,45 +163,27 @@ class RealFileSystem:
         while written < len(data):
             written += os.pwrite(handle, memoryview(data)[written:], offset + written)
         if sync:
-            os.fdatasync(handle)
+            system.sync_data(handle)
 
     def sync(self, handle: int) -> None:
         if self._syncs:
-            os.fsync(handle)
+            system.sync(handle)
 
     def truncate(self, handle: int, size: int) -> None:
         os.ftruncate(handle, size)
 
     def allocate(self, handle: int, size: int) -> None:
-        if size <= self.size(handle):
-            return
-        try:
-            os.posix_fallocate(handle, 0, size)
-        except OSError as error:
-            if error.errno not in NOT_SUPPORTED:
-                raise
-            os.ftruncate(handle, size)  # musl does not write the zeroes itself, as glibc does.
+        if size > self.size(handle):
+            system.allocate(handle, size)
 
     def deallocate(self, handle: int, offset: int, size: int) -> bool:
-        span = ctypes.c_int64(offset), ctypes.c_int64(size)
-        return not _LIBC.fallocate(handle, PUNCH_HOLE, *span)
+        return system.deallocate(handle, offset, size)
 
     def lock(self, handle: int) -> bool:
-        # Use open file description locks, as etcd does. They exclude etcd, and also a second handle
-        # in this process.
-        request = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-        try:
-            fcntl.fcntl(handle, F_OFD_SETLK, request)
-        except (BlockingIOError, PermissionError):
-            return False
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-            return _flock(handle, fcntl.LOCK_EX)  # as etcd does on kernels before 3.15
-        return True
+        return system.lock(handle)
 
     def lock_shared(self, handle: int) -> bool:
-        return _flock(handle, fcntl.LOCK_SH)
+        return system.flock(handle, is_shared=True)
 
     def rename(self, source: str, target: str) -> None:
         os.rename(source, target)
@@ -251,7 +222,7 @@ class RealFileSystem:
             return
         handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(handle)
+            system.sync(handle)
         finally:
             os.close(handle)
 
@@ -281,7 +252,7 @@ def read_or_empty(fs: FileSystem, path: str, size_max: int = -1) -> bytes:
     try:
         return fs.read_file(path, size_max)
     except OSError as error:
-        if error.errno not in (errno.ENOENT, errno.ENOTDIR, *BAD_SECTOR):
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, *system.BAD_SECTOR):
             raise
         return b""
 
@@ -318,18 +289,10 @@ def replace_file(fs: FileSystem, path: str, content: bytes) -> None:
     fs.sync_dir(os.path.dirname(path))
 
 
-def _write_synced(handle: int, data: bytes, offset: int) -> None:
+def _write_synced(handle: int, data: bytes, offset: int, sync_flag: int) -> None:
     """Write `data` and sync it to disk with a single system call, so that the thread has to release
     the GIL only once."""
-    written = os.pwritev(handle, (data,), offset, os.RWF_DSYNC)
+    written = os.pwritev(handle, (data,), offset, sync_flag)
     while written < len(data):
         rest = memoryview(data)[written:]
-        written += os.pwritev(handle, (rest,), offset + written, os.RWF_DSYNC)
-
-
-def _flock(handle: int, kind: int) -> bool:
-    try:
-        fcntl.flock(handle, kind | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
+        written += os.pwritev(handle, (rest,), offset + written, sync_flag)

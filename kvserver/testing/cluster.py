@@ -119,8 +119,9 @@ class Member:
     def pause(self) -> None:
         """Freeze the member with SIGSTOP. Its connections stay open, but it doesn't respond."""
         assert self._process.running(), f"member {self._process.name} is not running"
-        self._process.send(signal.SIGSTOP)
-        os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        if not self._process.is_paused:
+            self._process.send(signal.SIGSTOP)
+            os.waitpid(self._process.pid, os.WUNTRACED)
         self._process.is_paused = True
 
     def resume(self) -> None:

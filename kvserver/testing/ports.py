@@ -15,11 +15,12 @@ import socket
 import tempfile
 from pathlib import Path
 
+from kvserver.platform import system
+
 FIRST = 10_240
 """The lowest port that is allocated. System services may take lower ports at any time."""
 ROOM_MIN = 2_000
 PORT_MAX = 65_535
-OUTGOING = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def free_port() -> int:
@@ -57,11 +58,8 @@ def _open_private(path: str, flags: int) -> int:
 
 def range_for_servers() -> range:
     """Return the ports below the ephemeral port range, if there are enough of them."""
-    try:
-        low, high = map(int, OUTGOING.read_text().split())
-    except OSError:
-        low, high = 32_768, 60_999
-    for ports in (range(FIRST, low), range(max(high + 1, FIRST), PORT_MAX + 1)):
+    outgoing = system.ephemeral_ports()
+    for ports in (range(FIRST, outgoing.start), range(max(outgoing.stop, FIRST), PORT_MAX + 1)):
         if len(ports) >= ROOM_MIN:
             return ports
     return range(FIRST, PORT_MAX + 1)

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvserver.platform import system
 from kvserver.platform.clock import utc
 from kvserver.tls.settings import TlsError
 
@@ -105,5 +106,5 @@ def _write(path: str, data: bytes, mode: int) -> None:
     with os.fdopen(descriptor, "wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(descriptor)
+        system.sync(descriptor)
     os.rename(temporary, path)

@@ -6,7 +6,8 @@ import socket
 import subprocess
 import sys
 
-from kvserver.testing.ports import OUTGOING, free_ports, is_free, range_for_servers
+from kvserver.platform.system import ephemeral_ports
+from kvserver.testing.ports import free_ports, is_free, range_for_servers
 from tests.support.etcd_binaries import REPOSITORY
 
 COUNT = 150
@@ -39,8 +40,7 @@ def test_port_allocation_skips_a_port_in_use() -> None:
 
 def test_allocated_ports_are_outside_the_ephemeral_range() -> None:
     """An outgoing connection could otherwise take the port of a member while it restarts."""
-    low, high = map(int, OUTGOING.read_text().split())
     ports = range_for_servers()
     if len(ports) < 50_000:  # this system uses nearly all ports for outgoing connections
-        assert not set(ports) & set(range(low, high + 1))
+        assert not set(ports) & set(ephemeral_ports())
     assert set(free_ports(3)) < set(ports)

@@ -2,56 +2,61 @@
 
 from __future__ import annotations
 
-import os
 import resource
+
+import psutil
 
 from kvserver.http.monitoring_app import ScrapeCounters
 from kvserver.member.periodic_tasks import PeriodicTasks
 from kvserver.observability.metrics import Registry
 from kvserver.transport.memory_budget import MemoryBudget
 
-PAGE_BYTES = resource.getpagesize()
-
 
 def register_process(registry: Registry) -> None:
-    def statm(field: int) -> int:
-        with open("/proc/self/statm") as file:
-            return int(file.read().split()[field]) * PAGE_BYTES
-
     def cpu() -> float:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         return usage.ru_utime + usage.ru_stime
 
     def open_files() -> int:
-        return len(os.listdir("/proc/self/fd"))
+        return psutil.Process().num_fds()
 
     def files_max() -> int:
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-
-    def network(direction: str) -> int:
-        """Read a byte counter of the network namespace: `InOctets` or `OutOctets`."""
-        with open("/proc/self/net/netstat") as file:
-            rows = [line.split() for line in file if line.startswith("IpExt:")]
-        return int(dict(zip(*rows, strict=True))[direction])
 
     def memory_max() -> float:
         limit = resource.getrlimit(resource.RLIMIT_AS)[0]
         return float(2**64 - 1 if limit == resource.RLIM_INFINITY else limit)
 
-    registry.gauge("process_resident_memory_bytes", "Resident memory.", lambda: statm(1))
-    registry.gauge("process_virtual_memory_bytes", "Virtual memory.", lambda: statm(0))
+    registry.gauge(
+        "process_resident_memory_bytes",
+        "Resident memory.",
+        lambda: psutil.Process().memory_info().rss,
+    )
+    registry.gauge(
+        "process_virtual_memory_bytes",
+        "Virtual memory.",
+        lambda: psutil.Process().memory_info().vms,
+    )
     registry.gauge("process_virtual_memory_max_bytes", "The limit of virtual memory.", memory_max)
     registry.counter("process_cpu_seconds_total", "User and system CPU time.", cpu)
-    registry.gauge("process_start_time_seconds", "Unix time of the start.", _start_time)
+    registry.gauge(
+        "process_start_time_seconds",
+        "Unix time of the start.",
+        lambda: psutil.Process().create_time(),
+    )
     registry.gauge("process_open_fds", "Open file descriptors.", open_files)
     registry.gauge("os_fd_used", "Open file descriptors.", open_files)
     registry.gauge("process_max_fds", "The limit of file descriptors.", files_max)
     registry.gauge("os_fd_limit", "The limit of file descriptors.", files_max)
     registry.counter(
-        "process_network_receive_bytes_total", "Received bytes.", lambda: network("InOctets")
+        "process_network_receive_bytes_total",
+        "Received bytes.",
+        lambda: psutil.net_io_counters().bytes_recv,
     )
     registry.counter(
-        "process_network_transmit_bytes_total", "Sent bytes.", lambda: network("OutOctets")
+        "process_network_transmit_bytes_total",
+        "Sent bytes.",
+        lambda: psutil.net_io_counters().bytes_sent,
     )
 
 
@@ -114,11 +119,3 @@ def register_memory_budget(registry: Registry, budget: MemoryBudget) -> None:
         "Client connections that were closed to free memory: stalled ones, and floods.",
         lambda: [({"reason": reason}, count) for reason, count in budget.closed_total.items()],
     )
-
-
-def _start_time() -> float:
-    with open("/proc/self/stat") as file:
-        ticks = int(file.read().rpartition(")")[2].split()[19])
-    with open("/proc/stat") as file:
-        boot = next(int(line.split()[1]) for line in file if line.startswith("btime"))
-    return boot + ticks / os.sysconf("SC_CLK_TCK")

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from itertools import chain
 from typing import NamedTuple
 
+from kvserver.platform.system import BAD_SECTOR
 from kvserver.storage.backend.checksums import (
     TOTALS,
     Totals,
@@ -18,7 +19,7 @@ from kvserver.storage.backend.checksums import (
 )
 from kvserver.storage.backend.pages import TREE, Pages, Tree, newest_meta
 from kvserver.storage.backend.tables import TABLES
-from kvserver.storage.filesystem import BAD_SECTOR, RealFileSystem
+from kvserver.storage.filesystem import RealFileSystem
 
 
 class Catalog(NamedTuple):

@@ -23,6 +23,7 @@ from typing import Final
 import lmdb
 
 from kvserver.errors import DamagedDatabase, FatalError
+from kvserver.platform import system
 from kvserver.storage.backend.checksums import TOTALS, damaged, decode_totals, empty_totals
 from kvserver.storage.backend.file_lock import write_lock
 from kvserver.storage.backend.pages import META_PAGES
@@ -216,6 +217,6 @@ def rename_over(new: str, old: str) -> None:
 def sync_directory(path: str) -> None:
     descriptor = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        system.sync(descriptor)
     finally:
         os.close(descriptor)

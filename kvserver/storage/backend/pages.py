@@ -19,9 +19,9 @@ from struct import Struct, unpack_from
 from typing import Final, NamedTuple
 
 from kvserver.errors import DamagedDatabase
+from kvserver.platform.system import BAD_SECTOR
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.checksums import RESTORE_HINT, damaged
-from kvserver.storage.filesystem import BAD_SECTOR
 
 MAGIC: Final = 0xBEEFC0DE
 META_PAGES: Final = 2

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
+from kvserver.platform import system
 from kvserver.storage.backend.api import Span, Upcoming
 from kvserver.storage.backend.environment import Environment, lmdb_errors
 
@@ -21,7 +22,7 @@ _MAJOR_FAULTS: Final = 7
 
 def major_faults() -> int:
     """How often this thread has waited for a page from the disk."""
-    return int(resource.getrusage(resource.RUSAGE_THREAD)[_MAJOR_FAULTS])
+    return int(resource.getrusage(system.THREAD_USAGE)[_MAJOR_FAULTS])
 
 
 class ReadAheadJob:

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from kvserver.limits import WAL_SEGMENT_BYTES
+from kvserver.platform import system
 from kvserver.storage.bbolt.tables import View, bucket_slices, storage_version
 from kvserver.storage.bbolt.writer import ImageWriter
 from kvserver.storage.filesystem import RealFileSystem, require_space
@@ -122,7 +123,7 @@ class SpoolFile:
 
     def complete(self, metas: bytes) -> None:
         self._write_at(metas, 0)
-        os.fdatasync(self._file.fileno())  # reports a failed write
+        system.sync_data(self._file.fileno())  # reports a failed write
         threading.Thread(target=self._watch_space, name="snapshot-space", daemon=True).start()
 
     def _watch_space(self) -> None:
@@ -150,7 +151,7 @@ class SpoolFile:
         while written < len(data):
             written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
         if offset // SYNC_BYTES != (offset + written) // SYNC_BYTES:
-            os.fdatasync(descriptor)
+            system.sync_data(descriptor)
 
     def read(self, size: int) -> bytes:
         """Read the next `size` bytes. Raises OSError if they had to make room."""

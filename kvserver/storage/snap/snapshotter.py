@@ -12,10 +12,11 @@ from google_crc32c import extend as extend_crc
 
 from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.platform import failpoints
+from kvserver.platform.system import BAD_SECTOR
 from kvserver.proto import raft_pb2, record_pb2
 from kvserver.raft.codec import snapshot_message, snapshot_value
 from kvserver.raft.types import Snapshot
-from kvserver.storage.filesystem import BAD_SECTOR, FileSystem, write_file
+from kvserver.storage.filesystem import FileSystem, write_file
 
 _SNAP = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
 _SNAP_DB = re.compile(r"([0-9a-f]{16})\.snap\.db")

@@ -17,9 +17,10 @@ from google.protobuf.message import DecodeError
 from google_crc32c import extend as extend_crc
 
 from kvserver.limits import SECTOR_BYTES
+from kvserver.platform.system import BAD_SECTOR
 from kvserver.proto import raft_pb2, record_pb2
 from kvserver.raft.types import Entry, HardState
-from kvserver.storage.filesystem import BAD_SECTOR, FileSystem
+from kvserver.storage.filesystem import FileSystem
 from kvserver.storage.wal.end_file import WalEnd
 from kvserver.storage.wal.errors import (
     RESTORE_ADVICE,

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
+from kvserver.platform.system import BAD_SECTOR
 from kvserver.storage.filesystem import (
-    BAD_SECTOR,
     LOST_AND_FOUND,
     FileSystem,
     closing_handle,

@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
+from kvserver.platform import system
+
 MODE = 0o600
 
 
@@ -59,7 +61,7 @@ def atomic_write(path: str) -> Iterator[BinaryIO]:
         with unwinding_on_signals(), os.fdopen(descriptor, "w+b") as file:
             yield file
             file.flush()
-            os.fsync(descriptor)
+            system.sync(descriptor)
         os.replace(partial, path)
     except BaseException:
         os.unlink(partial)

@@ -7,6 +7,7 @@ import os
 
 import click
 
+from kvserver.platform import system
 from kvserver.storage.bbolt.writer import ImageWriter
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.tools.cli.arguments import (
@@ -118,7 +119,7 @@ def write_compact_copy(path: str, output: str, *, is_synced: bool) -> None:
             elif isinstance(database, BboltDatabase):
                 _write_image(database, descriptor)
             if is_synced:
-                os.fsync(descriptor)
+                system.sync(descriptor)
         except BaseException:
             os.unlink(output)
             raise

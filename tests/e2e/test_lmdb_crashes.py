@@ -1,4 +1,4 @@
-"""Damage on which LMDB crashes doesn't end the member with a signal."""
+"""If damage makes LMDB crash a member, the next start reports the damage."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DAMAGES: dict[str, Callable[[Path], None]] = {
 
 
 @pytest.mark.parametrize("name", DAMAGES)
-def test_member_restarts_and_reports_the_damage_if_lmdb_crashes(tmp_path: Path, name: str) -> None:
+def test_start_after_a_crash_of_lmdb_reports_the_damage(tmp_path: Path, name: str) -> None:
     with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
         member, process = cluster[0], cluster[0].process
         for number in range(20):
@@ -32,13 +32,7 @@ def test_member_restarts_and_reports_the_damage_if_lmdb_crashes(tmp_path: Path, 
         with pytest.raises(grpc.RpcError) as caught:
             member.maintenance.HashKV(rpc.HashKVRequest(), timeout=SECONDS_MAX)
         assert caught.value.code() == grpc.StatusCode.UNAVAILABLE
+        assert process.wait_exit(SECONDS_MAX) == -signal.Signals[name]
+        process.spawn()
         assert process.wait_exit(SECONDS_MAX) == 1
-        before, _, after = process.log(500_000).partition("restarting after a fault")
-        assert before and name in after and "the member stops" in after
-
-
-def test_crash_with_an_intact_database_ends_the_member_with_its_signal(tmp_path: Path) -> None:
-    with cluster_of(tmp_path, KEYDECK_COMMAND) as cluster:
-        process = cluster[0].process
-        os.kill(process.pid, signal.SIGSEGV)
-        assert process.wait_exit(SECONDS_MAX) == -signal.SIGSEGV
+        assert "the member stops" in process.log(500_000)
