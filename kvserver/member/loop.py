@@ -23,6 +23,7 @@ from kvserver.member.consensus.leader_checks import HeartbeatTimer, SlowDiskTran
 from kvserver.member.consensus.raft_messages import Network, RaftInbox, RaftMessageQueue
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.entry_forms import EntryForms
+from kvserver.member.event_log import EventLog
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
@@ -173,6 +174,7 @@ class MemberLoop:
         self, runtime: Runtime, node: RawNode, state: StateMachines, storage: MemberStorage
     ) -> None:
         """Create the parts that process committed entries and received snapshots."""
+        self._events = EventLog(runtime.log, self._network.identity.cluster_id, node.id, state)
         self.apply_loop = ApplyLoop(
             runtime,
             node,
@@ -183,6 +185,7 @@ class MemberLoop:
             self.hub,
             self.sliced_reads,
             self.quota,
+            self._events,
         )
         self._installer = SnapshotInstaller(
             runtime, state, storage, self.sliced_reads, self.compactions
@@ -238,6 +241,7 @@ class MemberLoop:
                 return
             ready = self.node.ready()
             if ready.soft_state is not None:
+                self._events.raft_changed(ready.soft_state, self.node.term)
                 self._note_leader(ready.soft_state.leader)
             if ready.saves_commit_first:
                 self._is_saving_commit = True
@@ -317,6 +321,7 @@ class MemberLoop:
         self._installer.install(snapshot, lambda: self._installed(snapshot))
 
     def _installed(self, snapshot: Snapshot) -> None:
+        self._events.state_changed(is_history=True)
         self._follow_membership()
         self.apply_loop.installed(snapshot.index, snapshot.term)
         self.hub.history_replaced()
@@ -360,6 +365,7 @@ class MemberLoop:
         self._watch_catch_up.wake()
 
     def _conf_changed(self) -> None:
+        self._events.state_changed(is_history=self.applied_index <= self.node.history_index)
         self._follow_membership()
         if self._unsynced_hard_state is not None:
             # The commit index has to reach the disk now. A member that restarts without it would

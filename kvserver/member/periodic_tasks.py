@@ -92,6 +92,7 @@ class PeriodicTasks:
         self.lag = LagProbe(runtime.loop, runtime.clock, lag_probe_seconds)
         self._loop = runtime.loop
         self._clock = runtime.clock
+        self._log = runtime.log
         self._member = member
         self._storage = storage
         self._compactor = make_compactor(runtime.config, runtime.clock.monotonic())
@@ -125,6 +126,7 @@ class PeriodicTasks:
         # An error in a reader ends only that reader, but damage must stop the member.
         self._storage.backend.raise_damage()
         self._member.tick(self._clock.monotonic())
+        self._log.summarize_if_due()
 
     # -- leases (spec/lease.md §8)
 

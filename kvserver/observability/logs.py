@@ -17,8 +17,10 @@ import json
 import os
 import socket
 import sys
+import threading
 import traceback
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from datetime import datetime
 from enum import IntEnum
 from types import FrameType
@@ -27,10 +29,13 @@ from typing import Any, Protocol
 from kvserver.platform.clock import Clock, SystemClock, utc
 
 PACKAGE_DIRECTORY = os.path.dirname(os.path.abspath(__file__)) + os.sep
-LINES_PER_SECOND_FIRST = 100
-"""The same message is logged up to this many times per second. After that, only every hundredth
-occurrence is logged."""
-LINES_PER_SECOND_THEN = 100
+SUMMARY_SECONDS = 60
+WARNINGS_MAX = 10
+EQUAL_WARNINGS_MAX = 3
+"""How often a warning is written within `SUMMARY_SECONDS`: with any fields, and with equal ones.
+The others become one line with the field `repeated`. At level debug, all are written."""
+ID_FIELDS = ("to", "from", "sender")
+"""The fields that may hold a member's ID, besides those that end in `-id`."""
 
 
 class Level(IntEnum):
@@ -92,7 +97,12 @@ class Logger:
         self._sinks = sinks
         self._line = line
         self._clock = clock or SystemClock()
-        self._sampler = _Sampler()
+        self.member_names: dict[str, str] = {}
+        """The names of members by their hexadecimal IDs. A line with a known ID gets the name too:
+        `peer-id` is followed by `peer-name`."""
+        self._lock = threading.RLock()
+        self._warnings: dict[str, _Warning] = {}
+        self._summarized_at = self._clock.wall()
 
     def debug(self, msg: str, **fields: Any) -> None:
         self._emit(Level.DEBUG, msg, fields)
@@ -110,20 +120,49 @@ class Logger:
         """Log a message at level fatal. This doesn't exit; the caller must end the process."""
         self._emit(Level.FATAL, msg, fields)
 
+    def summarize_if_due(self) -> None:
+        """Report the omitted warnings, at most once in `SUMMARY_SECONDS`. Every new line does this
+        too, so only a program that may fall silent needs to call it."""
+        if abs(self._clock.wall() - self._summarized_at) >= SUMMARY_SECONDS:
+            self._summarize()
+
     def close(self) -> None:
+        self._summarize()
         for sink in self._sinks:
             sink.close()
+
+    def _summarize(self) -> None:
+        with self._lock:
+            warnings = self._warnings
+            self._warnings = {}
+            self._summarized_at = self._clock.wall()
+        for msg, warning in warnings.items():
+            if warning.omitted_count:
+                fields = warning.last_omitted | {"repeated": warning.omitted_count}
+                self._write(Level.WARN, warning.caller, msg, fields)
 
     def _emit(self, level: Level, msg: str, fields: dict[str, Any]) -> None:
         if level < self.level or not self._sinks:
             return
-        now = self._clock.wall()
-        if level < Level.ERROR and not self._sampler.passes(level, msg, int(now)):
-            return
-        named = {_field_name(name): value for name, value in fields.items()}
+        self.summarize_if_due()
+        caller = _caller(3)
+        if level is Level.WARN and self.level > Level.DEBUG:
+            with self._lock:
+                if not self._warnings.setdefault(msg, _Warning(caller)).admit(fields):
+                    return
         if level >= Level.ERROR:
-            named["stacktrace"] = _stack(3)
-        line = self._line(level, timestamp(now), _caller(3), msg, named)
+            fields["stacktrace"] = _stack(3)
+        self._write(level, caller, msg, fields)
+
+    def _write(self, level: Level, caller: str, msg: str, fields: dict[str, Any]) -> None:
+        named: dict[str, Any] = {}
+        for keyword, value in fields.items():
+            name = _field_name(keyword)
+            named[name] = value
+            is_id = name.endswith("-id") or name in ID_FIELDS
+            if is_id and isinstance(value, str) and value in self.member_names:
+                named[f"{name.removesuffix('-id')}-name"] = self.member_names[value]
+        line = self._line(level, timestamp(self._clock.wall()), caller, msg, named)
         for sink in self._sinks:
             sink.write(line)
 
@@ -133,21 +172,23 @@ def _field_name(name: str) -> str:
     return name.replace("__", "\0").replace("_", "-").replace("\0", "_")
 
 
-class _Sampler:
-    """Limits how often the same message is logged, so that it doesn't fill the disk."""
+@dataclass(slots=True)
+class _Warning:
+    """The occurrences of one message since the last summary."""
 
-    def __init__(self) -> None:
-        self._second = 0
-        self._counts: dict[tuple[Level, str], int] = {}
+    caller: str
+    written: list[dict[str, Any]] = field(default_factory=list)
+    last_omitted: dict[str, Any] = field(default_factory=dict)
+    omitted_count: int = 0
 
-    def passes(self, level: Level, msg: str, second: int) -> bool:
-        if second != self._second:
-            self._second = second
-            self._counts.clear()
-        count = self._counts.get((level, msg), 0) + 1
-        self._counts[level, msg] = count
-        excess = count - LINES_PER_SECOND_FIRST
-        return excess <= 0 or excess % LINES_PER_SECOND_THEN == 0
+    def admit(self, fields: dict[str, Any]) -> bool:
+        """Count an occurrence, and return whether to write it."""
+        if len(self.written) < WARNINGS_MAX and self.written.count(fields) < EQUAL_WARNINGS_MAX:
+            self.written.append(fields)
+            return True
+        self.last_omitted = fields
+        self.omitted_count += 1
+        return False
 
 
 def timestamp(wall_seconds: float) -> str:

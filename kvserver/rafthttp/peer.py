@@ -173,7 +173,11 @@ class Peer:
         if self.active_since is not None:
             self.active_since = None
             self.stats.disconnects += 1
-            self._log.warn("peer became inactive", peer_id=format_id(self.id), error=reason)
+            self._log.warn(
+                "peer became inactive (message send to peer failed)",
+                peer_id=format_id(self.id),
+                error=reason,
+            )
             return
         now = self._context.clock.monotonic()
         if now >= self._warned_until:

@@ -11,8 +11,7 @@ import pytest
 
 from kvserver.observability.logs import (
     LEVELS,
-    LINES_PER_SECOND_FIRST,
-    LINES_PER_SECOND_THEN,
+    SUMMARY_SECONDS,
     JournalSink,
     Level,
     Logger,
@@ -90,18 +89,23 @@ def test_messages_below_the_configured_log_level_are_dropped() -> None:
     assert set(LEVELS) == {"debug", "info", "warn", "error", "panic", "fatal"}
 
 
-def test_repeated_log_messages_are_limited_per_second() -> None:
+def test_repeated_warnings_are_summarized() -> None:
     lines, clock = Lines(), FixedClock(NOON)
     log = Logger((lines,), clock=clock)
-    for _ in range(LINES_PER_SECOND_FIRST + 2 * LINES_PER_SECOND_THEN):
-        log.info("flood")
-    assert len(lines) == LINES_PER_SECOND_FIRST + 2
-    log.info("other")
-    log.error("flood")
-    assert len(lines) == LINES_PER_SECOND_FIRST + 4
-    clock.now += 1
-    log.info("flood")
-    assert len(lines) == LINES_PER_SECOND_FIRST + 5
+    for number in range(200):
+        log.warn("equal", peer="a")
+        log.warn("different", number=number)
+        log.info("added a user")
+    log.warn("equal", peer="b")
+    assert len(lines) == 3 + 10 + 200 + 1
+
+    clock.now += SUMMARY_SECONDS
+    log.summarize_if_due()
+    log.warn("equal", peer="a")
+    equal, different, again = map(json.loads, lines[214:])
+    assert (equal["peer"], equal["repeated"]) == ("a", 197)
+    assert (different["number"], different["repeated"]) == (199, 190)
+    assert "repeated" not in again
 
 
 def test_log_lines_are_not_buffered() -> None:

@@ -99,7 +99,8 @@ async def test_stream_that_the_peer_does_not_read_is_closed_after_the_write_time
     assert peer.stats.sent_failures == 0
     peer.send_heartbeats()
     assert (peer.stats.sent_failures, peer.stats.disconnects, peer.active_since) == (1, 1, None)
-    assert [line["error"] for line in log.find("peer became inactive")] == ["write timeout"]
+    inactive = log.find("peer became inactive (message send to peer failed)")
+    assert [line["error"] for line in inactive] == ["write timeout"]
     peer.stop()
     assert [piece async for piece in body] == []
     async with asyncio.timeout(WAIT_SECONDS):

@@ -7,7 +7,7 @@ take several slices, during which nothing else is applied.
 
 An entry up to `RawNode.history_index` is history: a member that restarts, joins, repairs itself or
 was cut off applies it long after the others. It changes the replicated state like any entry, but it
-raises no alarm, and a token in it gets no new TTL."""
+raises no alarm, isn't logged, and a token in it gets no new TTL."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from kvserver.limits import COPIED_BYTES_MAX, UNAPPLIED_ENTRIES_MAX
 from kvserver.member.applying.apply_times import BATCH_SIZE, ApplyTimes
 from kvserver.member.applying.conf_changes import apply_conf_change
 from kvserver.member.disk.storage import MemberStorage
+from kvserver.member.event_log import LOGGED_KINDS, EventLog
 from kvserver.member.failpoint_delay import FailpointDelay
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
 from kvserver.member.proposals import Proposal, ProposalQueue, Waiter
@@ -87,6 +88,7 @@ class ApplyLoop:
         hub: WatchHub,
         sliced_reads: SlicedReads,
         quota: QuotaAlarm,
+        events: EventLog,
     ) -> None:
         self.queue: deque[Entry] = deque()
         """The committed entries that are not applied yet, oldest first."""
@@ -109,6 +111,7 @@ class ApplyLoop:
         self._times = ApplyTimes(runtime)
         self._sliced_reads = sliced_reads
         self._quota = quota
+        self._events = events
         self._scheduler = runtime.scheduler
         self._deleting = Job(runtime.scheduler.maintenance, self._step_deletions)
 
@@ -287,8 +290,11 @@ class ApplyLoop:
         if is_short and failure is None:
             times.batch_kind = kind
             times.batch.append((request, proposal))
-        else:
-            times.note(kind, request, proposal, failure)
+            return
+        is_history = index <= self._node.history_index
+        times.note(kind, request, proposal, failure, is_history)
+        if failure is None and kind in LOGGED_KINDS:
+            self._events.applied(kind, request, identity.username, is_history=is_history)
 
     def _notify(self) -> bool:
         """Send the watch events of the last applied command to the watchers. Return False if the

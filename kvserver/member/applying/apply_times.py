@@ -57,9 +57,10 @@ class ApplyTimes:
         request: Any,
         proposal: Proposal | None,
         error: errors.RequestError | None,
+        is_history: bool,
     ) -> None:
-        """Record how long one command took to apply, and log the command if it was slow or
-        failed."""
+        """Record how long one command took to apply, and log the command if it was slow, or if it
+        failed and isn't replayed."""
         began, now = self.clock_read_at, self.begin()
         took_seconds, operation = now - began, OPERATIONS[kind]
         is_success = error is None or isinstance(error, errors.Compacted)
@@ -69,7 +70,7 @@ class ApplyTimes:
             self._request_times.request(operation, True).observe(now - proposal.started_at)
         if took_seconds > self._warning_seconds:
             self._warn_of_slow_apply(kind, request, took_seconds)
-        if not is_success:
+        if not is_success and not is_history:
             self._log.warn(
                 "failed to apply request",
                 took=took_seconds,
