@@ -37,8 +37,9 @@ def dead(cluster: Cluster) -> Cluster:
 
 
 def test_cluster_list_shows_the_least_healthy_cluster_first(
-    cluster: Cluster, dead: Cluster
+    cluster: Cluster, dead: Cluster, monkeypatch
 ) -> None:
+    monkeypatch.setattr("console.monitoring.summary.WAIT_SECONDS", CALL_SECONDS_MAX)
     Snapshot.objects.create(cluster=cluster, state=Snapshot.State.VERIFIED, taken_at=now())
     text = plain(browser_of(make_account("root")).get(reverse("clusters")).text)
     assert text.index("No response.") < text.index("Healthy.")
