@@ -24,8 +24,9 @@ from console.monitoring.authors import record_author
 
 Outcome = AuditRow.Outcome
 
-REVEAL_INTERVAL = timedelta(minutes=1)
-"""A live page that shows secrets is recorded once per interval, not at every update."""
+REPEAT_INTERVAL = timedelta(minutes=1)
+"""A live page that shows secrets or is refused is recorded once per interval, not at every
+update."""
 
 REFUSALS = {
     "INVALID_ARGUMENT",
@@ -129,6 +130,14 @@ def note_read(request: HttpRequest, action: str, target: str, detail: str = "") 
     note(request, action, target, detail=detail, cluster=getattr(request, "cluster", None))
 
 
+def note_refusal(request: HttpRequest, reason: str, cluster: Cluster | None) -> None:
+    """Record that a signed-in account wasn't allowed to make this request."""
+    target = f"{request.method} {request.path[:500]}"
+    recent = AuditRow.objects.filter(account=request.user.pk, at__gt=now() - REPEAT_INTERVAL)
+    if request.method == "POST" or not recent.filter(action="request", target=target).exists():
+        note(request, "request", target, outcome=Outcome.REFUSED, detail=reason, cluster=cluster)
+
+
 def reveal(request: HttpRequest, target: str, action: str = "reveal secrets") -> None:
     """Record that the account sees secrets, and stop masking them for the rest of the request."""
     state = masking.current()
@@ -136,7 +145,7 @@ def reveal(request: HttpRequest, target: str, action: str = "reveal secrets") ->
         query = request.GET.copy()
         query.pop("q", None)  # a search text may be a secret
         detail = f"{request.path}?{query.urlencode(safe='/')}"
-        recent = AuditRow.objects.filter(account=request.user.pk, at__gt=now() - REVEAL_INTERVAL)
+        recent = AuditRow.objects.filter(account=request.user.pk, at__gt=now() - REPEAT_INTERVAL)
         if not recent.filter(action=action, target=target, detail=detail).exists():
             note_read(request, action, target, detail)
         state.is_revealed = True

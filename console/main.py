@@ -49,9 +49,16 @@ def manage() -> None:
     if sys.argv[1:2] and sys.argv[1] in COMMANDS:
         main()
         return
-    from django.core.management import execute_from_command_line
+    from django.conf import settings
+    from django.core.management import CommandError, execute_from_command_line
+
+    from console.serving.data_directory import create_files
 
     _load_settings()
+    try:
+        create_files(settings.DATA_DIR, settings.CONSOLE_DIR)
+    except CommandError as error:
+        sys.exit(f"Error: {error}")
     execute_from_command_line(sys.argv)
 
 

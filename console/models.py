@@ -15,11 +15,15 @@ from console.domain.roles import Role
 
 
 class AccountManager(BaseUserManager["Account"]):
-    def create(self, username: str, password: str, *, is_admin: bool = False) -> Account:  # type: ignore[override]
+    def create(self, username: str, password: str | None, *, is_admin: bool = False) -> Account:  # type: ignore[override]
         account = self.model(username=username, is_admin=is_admin)
         account.set_password(password)
         account.save(using=self._db)
         return account
+
+    def create_superuser(self, username: str, password: str | None = None) -> Account:
+        """Create a console admin, for `manage.py createsuperuser`."""
+        return self.create(username, password, is_admin=True)
 
 
 class Account(AbstractBaseUser):
@@ -40,6 +44,14 @@ class Account(AbstractBaseUser):
     class Meta:
         ordering: ClassVar = ["username"]
 
+    @property
+    def issuer(self) -> str:
+        return self.identity.partition("|")[0]
+
+    @property
+    def subject(self) -> str:
+        return self.identity.partition("|")[2]
+
     def reset_password(self) -> str:
         """Save and return a temporary password."""
         password = self.set_temporary_password()
@@ -55,8 +67,8 @@ class Account(AbstractBaseUser):
         return password
 
     def save_password(self) -> None:
-        """Save a temporary password. Attached etcd credentials are removed, so that an admin can't
-        get them this way."""
+        """Save a password that an admin has replaced. Attached etcd credentials are removed, so
+        that the admin can't get them this way."""
         self.save(update_fields=["password", "must_change_password"] if self.pk else None)
         self.grants.update(sign_in_encrypted="")
 
@@ -93,6 +105,10 @@ class LinkRequest(models.Model):
     identity = models.CharField(max_length=400, unique=True)
     email = models.CharField(max_length=254, blank=True)
     at = models.DateTimeField(auto_now=True)
+
+    @property
+    def subject(self) -> str:
+        return self.identity.partition("|")[2]
 
 
 LOCAL = "local"

@@ -1,8 +1,7 @@
 """Django settings of the console: safe defaults, changed by the variables of `config.py` only.
 
 Importing this module writes nothing and starts nothing. Secrets are in files next to the
-database, never in it; `manage.py serve` creates them, and without them a process gets a
-random secret that ends with it.
+database, never in it; `serving/data_directory.py` creates them.
 """
 
 from pathlib import Path
@@ -47,6 +46,7 @@ CSRF_TRUSTED_ORIGINS = origins("KEYDECK_TRUSTED_ORIGINS")
 BASE_PATH = base_path("KEYDECK_BASE_PATH")
 
 INSTALLED_APPS = [
+    "console",  # first, so that its `runserver` replaces that of staticfiles
     "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.sessions",
@@ -54,7 +54,6 @@ INSTALLED_APPS = [
     "django.contrib.staticfiles",
     "channels",
     "django_htmx",
-    "console",
 ]
 
 MIDDLEWARE = [
@@ -64,7 +63,8 @@ MIDDLEWARE = [
     "console.web.middleware.CompressionMiddleware",
     "django.middleware.security.SecurityMiddleware",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
-    "console.web.middleware.StaticFilesMiddleware",
+    "console.web.middleware.StaticResponseMiddleware",
+    "whitenoise.middleware.WhiteNoiseMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.common.CommonMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
@@ -142,20 +142,22 @@ MESSAGE_STORAGE = "django.contrib.messages.storage.session.SessionStorage"
 
 SECURE_SSL_REDIRECT = HTTPS
 SECURE_HSTS_SECONDS = 31_536_000 if HTTPS else 0
-SECURE_HSTS_INCLUDE_SUBDOMAINS = HTTPS
-SECURE_HSTS_PRELOAD = HTTPS
+# HSTS for subdomains and preloading would also affect sites that aren't the console's.
+SILENCED_SYSTEM_CHECKS = ["security.W005", "security.W021"]
 SECURE_REFERRER_POLICY = "same-origin"
 X_FRAME_OPTIONS = "DENY"
 if flag("KEYDECK_BEHIND_PROXY"):
     SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
 
-# A value of a key may be 1.5 MiB by default; a conflict page carries it more than once.
+# The limit for every request body (serving/server.py). A value may have 1.5 MiB by default, and a
+# conflict page posts it more than once. Larger files arrive in pieces (web/uploads.py).
 DATA_UPLOAD_MAX_MEMORY_SIZE = 16 * 1024 * 1024
 
 # The limit for an uploaded backup; etcd advises against databases of more than 8 GiB.
 UPLOAD_BYTES_MAX = int(positive_number("KEYDECK_UPLOAD_MIB") * 1024 * 1024)
 
 STATIC_URL = f"{BASE_PATH}/static/"
+STATIC_ROOT = FILES_DIR / "staticfiles"
 STATICFILES_DIRS = [FILES_DIR / "static", ("guides", guides.DIRECTORY / "img")]
 STORAGES = {
     "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},

@@ -68,6 +68,9 @@ urlpatterns: list[URLPattern | URLResolver] = [
     path("accounts/new", accounts_admin.new_account, name="new_account"),
     path("accounts/<int:pk>", accounts_admin.account, name="account"),
     path("accounts/<int:pk>/password", accounts_admin.reset_password, name="reset_password"),
+    path("accounts/<int:pk>/rename", accounts_admin.rename_account, name="rename_account"),
+    path("accounts/<int:pk>/link", accounts_admin.link_account, name="link_account"),
+    path("accounts/<int:pk>/delete", accounts_admin.delete_account, name="delete_account"),
 ]
 if settings.BASE_PATH:
     urlpatterns = [path(f"{settings.BASE_PATH[1:]}/", include(urlpatterns))]

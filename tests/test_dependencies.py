@@ -12,10 +12,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 PROJECT = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
-INTERNALS_USED = (
-    *("lmdb", "hpack", "PyYAML", "click"),
-    *("Django", "daphne", "Twisted", "autobahn", "whitenoise", "apprise"),
-)
+INTERNALS_USED = ("lmdb", "hpack", "PyYAML", "click", "daphne")
 
 
 @pytest.mark.parametrize("name", INTERNALS_USED)

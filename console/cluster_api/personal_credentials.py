@@ -62,7 +62,11 @@ def forget(session: Any, cluster: Cluster) -> None:
 
 def detach(cluster: Cluster, user: str) -> None:
     """Remove the password of an etcd user from the account that it was generated for."""
-    cluster.grants.filter(account__username=user).update(sign_in_encrypted="")
+    for grant in cluster.grants.exclude(sign_in_encrypted=""):
+        with suppress(SecretLost):
+            attached_user, *_ = json.loads(decrypt(grant.sign_in_encrypted))
+            if attached_user == user:  # the account may have been renamed
+                cluster.grants.filter(pk=grant.pk).update(sign_in_encrypted="")
 
 
 def with_stored_user(cluster: Cluster) -> Cluster:

@@ -15,7 +15,7 @@ from django.utils.timezone import now
 from console.cluster_api import clients
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.backups import backup_index, uploads
-from console.jobs import runner, worker
+from console.jobs import partial_uploads, runner, worker
 from console.jobs.backups import snapshot_job
 from console.jobs.backups.snapshot_job import archive
 from console.jobs.transfer.plan import remove_old_plans
@@ -40,6 +40,7 @@ def scheduler() -> Ticker:
         snapshot_job.discard_unfinished()
         start_due_snapshots()
         remove_expired_uploads()
+        partial_uploads.remove_abandoned()
         remove_old_plans()
         for cluster in Cluster.objects.filter(etcd_cluster_id=""):
             clients.store_id(cluster)

@@ -37,7 +37,12 @@ class Lease:
 
     def __init__(self) -> None:
         self.process = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
-        self._held_since = self._valid_until = float("-inf")
+        self._held_since = self._valid_until = self._claimed_at = float("-inf")
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this process holds the lease, or keeps trying to take it over."""
+        return monotonic() - self._claimed_at < STALL_SECONDS
 
     @property
     def is_held(self) -> bool:
@@ -53,6 +58,7 @@ class Lease:
         started, is_ours = monotonic(), False
         try:
             is_ours = self._claim()
+            self._claimed_at = started
             if is_ours and not self.is_held:
                 # No task could run while the lease had no holder, which is not a stall.
                 Heartbeat.objects.exclude(task__in=_tasks).delete()

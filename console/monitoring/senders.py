@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from ipaddress import ip_address, ip_network
 from threading import Thread
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlencode, urlsplit
 
 import requests
 
@@ -132,16 +132,20 @@ def _post(address: str, payload: dict[str, Any]) -> None:
 
 def _notify(service: Any, payload: dict[str, Any]) -> None:
     from apprise import Apprise
-    from apprise.plugins.pagerduty import NotifyPagerDuty
 
     is_resolved = payload["state"] == "resolved"
     label = payload["state" if payload["state"] != "firing" else "severity"].capitalize()
     title = f"[{label}] {payload['cluster'] or 'Keydeck'}: {payload['title']}"
     kind = {"Resolved": "success", "Critical": "failure", "Warning": "warning"}.get(label, "info")
-    if isinstance(service, NotifyPagerDuty):
-        service.action = "resolve" if is_resolved else "trigger"
-        service.dedup, service.click = payload["key"], payload["url"]
-        service.source = payload["cluster"] or "Keydeck"
+    if service.service_name == "Pager Duty":
+        options = {
+            "action": "resolve" if is_resolved else "trigger",
+            "dedup": payload["key"],
+            "click": payload["url"],
+            "source": payload["cluster"] or "Keydeck",
+        }
+        address = f"{service.url()}&{urlencode(options, quote_via=quote)}"
+        service = Apprise.instantiate(address, asset=service.asset)
     body = f"{payload['description']}\n{payload['url']}"
     with Apprise(service).notify(body, title, kind) as result:
         if not result:

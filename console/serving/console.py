@@ -1,4 +1,4 @@
-"""Runs the console process: prepares its database and starts its web server."""
+"""Runs the console process: its database, its background tasks and its web server."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from channels.routing import get_default_application
 from django.conf import settings
 from django.core.management import CommandError
 from django.db import OperationalError
@@ -24,6 +23,7 @@ from console.monitoring.alerts import alert_checks
 from console.monitoring.background import exclusive, lease, lease_renewal
 from console.monitoring.deliveries import alert_deliveries
 from console.monitoring.recorder import health_polls, recorder
+from console.serving.application import create_application
 from console.serving.first_start import (
     bootstrap_admin,
     check_keys,
@@ -34,6 +34,7 @@ from console.serving.first_start import (
 from kvserver.client import ClientConfig, Endpoint
 from kvserver.client.tls import tls_context
 from kvserver.platform.memory import return_freed_memory
+from kvserver.platform.process_limits import raise_limit
 
 EXIT_SECONDS_MAX = 10.0
 """Enough for a write in progress to end and be recorded in the audit log."""
@@ -41,33 +42,62 @@ CERTIFICATES_RELOAD_SECONDS = 60.0
 CA, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
 
 
-def serve(
-    host: str,
-    port: int,
-    name: str,
-    endpoints: Sequence[str],
-    *,
-    first_password: Callable[[str], None],
-    ready: Callable[[], None],
-) -> None:
-    """Run the console until SIGINT or SIGTERM. `name` and `endpoints` describe the first cluster.
-    `first_password` is called with the admin's password if the database is new."""
+def prepare(name: str = "", endpoints: Sequence[str] = ()) -> None:
+    """Migrate the database, and create the first admin if there are no accounts. `name` and
+    `endpoints` describe the first cluster, if any. Raises CommandError."""
     return_freed_memory()
-    try:
-        with setup_lock():
-            migrate()
-            check_keys()
-            password = bootstrap_admin()
+    raise_limit()
+    with setup_lock():
+        migrate()
+        check_keys()
+        if password := bootstrap_admin():
+            print("\n  First start. Sign in as  admin")
+            print(f"  with the password        {password}")
+            print("  It is shown only once. Choose your own password after signing in.", flush=True)
+        if endpoints:
             register_connection(name, endpoints)
-            if password:
-                first_password(password)
-        try:
-            read_certificates(is_start=True)
-        except (OSError, ValueError) as error:
-            raise CommandError(f"KEYDECK_CLUSTER_CERTIFICATES: {error}") from None
-        _run_server(host, port, ready)
-    finally:
+    try:
+        read_certificates(is_start=True)
+    except (OSError, ValueError) as error:
+        raise CommandError(f"KEYDECK_CLUSTER_CERTIFICATES: {error}") from None
+
+
+class BackgroundTasks:
+    """The threads that take backups, record samples and send alerts."""
+
+    def __init__(self) -> None:
+        self._tickers = (
+            lease_renewal(),
+            runner.heartbeats(),
+            scheduler(),
+            ContinuousBackups(),
+            recorder(),
+            health_polls(),
+            alert_checks(),
+            alert_deliveries(),
+            exclusive("certificates", lambda: CERTIFICATES_RELOAD_SECONDS, read_certificates),
+        )
+
+    def start(self) -> None:
+        lease.renew()
+        for ticker in self._tickers:
+            ticker.begin()
+
+    def stop(self) -> None:
+        for ticker in self._tickers:
+            ticker.stop()
+        with suppress(OperationalError):  # then the heartbeats and the lease expire instead
+            runner.interrupt_all()
+            lease.release()
         clients.close()
+
+
+def serve(
+    host: str, port: int, name: str, endpoints: Sequence[str], *, ready: Callable[[], None]
+) -> None:
+    """Run the console until SIGINT or SIGTERM. `name` and `endpoints` are those of `prepare`."""
+    prepare(name, endpoints)
+    _run_server(host, port, ready)
     # Python joins the threads of requests at exit, but one that needs the stopped event loop waits
     # forever.
     forced_exit = threading.Timer(EXIT_SECONDS_MAX, os._exit, [0])
@@ -82,42 +112,22 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
     from daphne.endpoints import build_endpoint_description_strings
     from twisted.internet import reactor
 
-    from console.pages.watch.consumer import MESSAGE_BYTES_MAX
-
-    tickers = (
-        lease_renewal(),
-        runner.heartbeats(),
-        scheduler(),
-        ContinuousBackups(),
-        recorder(),
-        health_polls(),
-        alert_checks(),
-        alert_deliveries(),
-        exclusive("certificates", lambda: CERTIFICATES_RELOAD_SECONDS, read_certificates),
-    )
-    lease.renew()
-    for ticker in tickers:
-        ticker.begin()
     server = ConsoleServer(
-        application=get_default_application(),
+        application=create_application(),
         endpoints=build_endpoint_description_strings(host=host, port=port),
         server_name="keydeck",
         # daphne would call `ready` before the reactor handles signals.
         ready_callable=lambda: reactor.callWhenRunning(ready),
         websocket_handshake_timeout=10,
-        websocket_max_message_size=MESSAGE_BYTES_MAX,
-        websocket_max_frame_size=MESSAGE_BYTES_MAX,
-        # Cancelling a handler doesn't stop its thread, but removes it from the memory budget.
+        # Cancelling a request doesn't stop its view, but frees its place in `ViewLimit`.
         application_close_timeout=300,
     )
+    tasks = BackgroundTasks()
+    tasks.start()
     try:
         server.run()
     finally:
-        for ticker in tickers:
-            ticker.stop()
-        with suppress(OperationalError):  # then the heartbeats and the lease expire instead
-            runner.interrupt_all()
-            lease.release()
+        tasks.stop()
 
 
 def read_certificates(*, is_start: bool = False) -> None:

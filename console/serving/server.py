@@ -1,114 +1,89 @@
-"""The daphne web server with four additions. Importing this module installs daphne's reactor.
+"""The daphne web server with three additions. Importing this module installs daphne's reactor.
 
-- It waits for slow clients, so that a large download isn't buffered in memory.
-- It closes the connection if a view fails during its response, so the browser stops waiting.
-- It limits the size of WebSocket messages only when it receives them.
-- It keeps request bodies in files (bodies.py), and limits the memory of requests (budget.py)."""
+- A request body above the limit gets status 413.
+- A response waits for its reader, so that a large download isn't buffered in memory.
+- The connection closes if a view fails during its response, so that the browser stops waiting."""
 
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from typing import Any
 
-from daphne.http_protocol import HTTPFactory
+from daphne.http_protocol import WebRequest
 from daphne.server import Server
-from django.core.handlers.asgi import ASGIHandler
-from twisted.internet.interfaces import IPushProducer
-from zope.interface import implementer
-
-from console.serving.connections import ConnectionFactory
-from console.serving.handler import SCOPE_KEY
+from django.conf import settings
+from twisted.web.http import HTTPChannel
 
 
-@implementer(IPushProducer)
 class FlowControl:
-    """Blocks the sender while the transport has too much data in its buffer."""
+    """A Twisted push producer. `is_writable` is clear while the connection's buffer is full."""
 
     def __init__(self) -> None:
-        self._open = asyncio.Event()
-        self._open.set()
+        self.is_writable = asyncio.Event()
+        self.is_writable.set()
 
     def pauseProducing(self) -> None:
-        self._open.clear()
+        self.is_writable.clear()
 
     def resumeProducing(self) -> None:
-        self._open.set()
+        self.is_writable.set()
 
     def stopProducing(self) -> None:
-        """Wake up the blocked sender. Twisted calls this when the connection is closed."""
-        self._open.set()
+        self.is_writable.set()
 
-    async def wait(self) -> None:
-        await self._open.wait()
+
+class Request(WebRequest):
+    def __init__(self, *args: Any) -> None:
+        # Django parses forms. Twisted would do so too, in memory and on the event loop.
+        super().__init__(*args, parsePOSTFormSubmission=False)
+        self.flow = FlowControl()
+        self._body_bytes = 0
+
+    def handleContentChunk(self, data: bytes) -> None:
+        """Discard data above the limit. Browsers read no response until they have sent it all."""
+        self._body_bytes += len(data)
+        if self._body_bytes <= settings.DATA_UPLOAD_MAX_MEMORY_SIZE:
+            super().handleContentChunk(data)
+
+    def process(self) -> None:
+        bytes_max = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
+        if self._body_bytes > bytes_max:
+            text = f"A request can have at most {bytes_max // 2**20} MiB. Nothing was changed."
+            self.basic_error(413, b"Content Too Large", text)
+        else:
+            super().process()
+
+    def handle_exception(self, exception: BaseException) -> None:
+        """Close the connection. Django handles all errors before the response starts."""
+        if self.channel is not None:
+            self.transport.abortConnection()
+
+
+class Connection(HTTPChannel):
+    totalHeadersSize = 64 * 1024
+    """A URL contains a key and may have 16 KiB. Referer and HX-Current-URL repeat it."""
+
+    requestFactory: Any
+
+    def connectionMade(self) -> None:
+        self.requestFactory = Request  # daphne has assigned its own class
+        super().connectionMade()  # type: ignore[no-untyped-call]
 
 
 class ConsoleServer(Server):
-    @property
-    def http_factory(self) -> ConnectionFactory:
-        return self._http_factory
-
-    @http_factory.setter
-    def http_factory(self, factory: HTTPFactory) -> None:
-        """Use a `ConnectionFactory` instead of the factory that daphne creates at its start."""
-        self._http_factory = ConnectionFactory(self)
-
-    def create_application(self, protocol: Any, scope: Any) -> Any:
-        if scope["type"] == "http":
-            scope[SCOPE_KEY] = protocol.kept_body
-        queue = super().create_application(protocol, scope)
-        task = self.handler_of(protocol)
-        if task is not None and scope["type"] == "http":
-            task.add_done_callback(partial(_abort_failed_response, protocol))
-        return queue
-
-    def handler_of(self, protocol: Any) -> Any:
-        """Return the task that handles a request or a WebSocket, or None."""
-        return self.connections.get(protocol, {}).get("application_instance")
-
-    def protocol_disconnected(self, protocol: Any) -> None:
-        if self.handler_of(protocol) is None:
-            self.connections.pop(protocol, None)  # daphne would keep it for up to a second
-        else:
-            super().protocol_disconnected(protocol)
+    def listen_success(self, port: Any) -> None:
+        super().listen_success(port)
+        self.http_factory.protocol = Connection
 
     async def handle_reply(self, protocol: Any, message: dict[str, Any]) -> None:
-        if message["type"] == "websocket.send":
-            await self._send_unlimited(protocol, message)
-            return
-        if message["type"] != "http.response.body":
+        if message["type"] != "http.response.body" or protocol.channel is None:
             await super().handle_reply(protocol, message)
-            return
-        body, has_more = message.get("body", b""), message.get("more_body", False)
-        if protocol.channel is not None:
-            protocol.channel.set_response_bytes(len(body))
-        for chunk, is_last in ASGIHandler.chunk_bytes(body):
-            await self._send_chunk(protocol, bytes(chunk), has_more=has_more or not is_last)
-
-    async def _send_chunk(self, protocol: Any, chunk: bytes, *, has_more: bool) -> None:
-        message = {"type": "http.response.body", "body": chunk, "more_body": has_more}
-        details = self.connections.get(protocol, {})
-        if has_more and "flow" not in details and protocol.channel is not None:
-            details["flow"] = FlowControl()
-            protocol.registerProducer(details["flow"], True)
-        if not has_more and details.pop("flow", None) and protocol.channel is not None:
-            protocol.unregisterProducer()
-        await super().handle_reply(protocol, message)
-        if has_more and "flow" in details:
-            await details["flow"].wait()
-
-    async def _send_unlimited(self, protocol: Any, message: dict[str, Any]) -> None:
-        """autobahn has one limit for both directions. No input is read during this call."""
-        limit, protocol.maxMessagePayloadSize = protocol.maxMessagePayloadSize, 0
-        try:
+        elif message.get("more_body"):
+            if not protocol.producer:
+                protocol.registerProducer(protocol.flow, True)
             await super().handle_reply(protocol, message)
-        finally:
-            protocol.maxMessagePayloadSize = limit
-
-
-def _abort_failed_response(protocol: Any, task: asyncio.Future[Any]) -> None:
-    """Close the connection if a response fails after it has begun."""
-    if task.cancelled() or task.exception() is None:
-        return
-    if protocol._response_started and not protocol.finished and protocol.channel is not None:
-        protocol.channel.transport.abortConnection()
+            await protocol.flow.is_writable.wait()
+        else:
+            if protocol.producer:
+                protocol.unregisterProducer()
+            await super().handle_reply(protocol, message)

@@ -26,7 +26,7 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from django_htmx.middleware import HtmxDetails
 
-from console.audit_log import reveal
+from console.audit_log import note_refusal, reveal
 from console.cluster_api import Reader, Writer, clients
 from console.cluster_api.limited_reader import within_own_ranges
 from console.cluster_api.personal_credentials import recall
@@ -168,6 +168,8 @@ def enter_cluster(
     cluster = Cluster.objects.filter(slug=slug).first()
     role = account.role_on(cluster) if cluster else None
     if cluster is None or role is None:
+        if cluster is not None:
+            note_refusal(request, f"The account has no role on {cluster.name}.", cluster)
         raise Http404("This cluster doesn't exist, or you don't have access to it.")
     request.cluster, request.role = cluster, role  # type: ignore[attr-defined]
     request.reader = Reader(cluster)  # type: ignore[attr-defined]

@@ -7,11 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from django.core.exceptions import PermissionDenied
 from django.db import DataError, OperationalError
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import render
 from django.utils.deprecation import MiddlewareMixin
 
+from console.audit_log import note_refusal
 from console.cluster_api import (
     Busy,
     ClusterError,
@@ -201,6 +203,9 @@ class ErrorPagesMiddleware(MiddlewareMixin):
     """Shows an error page for the errors that views don't handle."""
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+        if isinstance(error, PermissionDenied):
+            note_refusal(request, str(error), getattr(request, "cluster", None))
+            return permission_denied(request, error)
         if isinstance(error, BadAddress):
             return plain(request, "This address is not valid", sentence(error), 400)
         if isinstance(error, BadPlan):

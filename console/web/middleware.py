@@ -1,9 +1,10 @@
-"""Django middleware that adds security headers, compresses responses, serves static files, sets the
+"""Django middleware that adds security headers, compresses responses, caches static files, sets the
 time zone, and rejects views that declare no access rule."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from datetime import UTC, tzinfo
 from functools import cache
 from typing import Any
@@ -12,12 +13,13 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.http import HttpRequest, HttpResponse
+from django.http import FileResponse, HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.middleware.gzip import GZipMiddleware
 from django.utils import timezone
 from django.utils.deprecation import MiddlewareMixin
-from whitenoise.middleware import WhiteNoiseMiddleware
+
+from console.web.errors import plain
 
 # Everything that isn't listed is forbidden. Pages have no inline scripts or styles.
 CONTENT_SECURITY_POLICY = "; ".join(
@@ -42,6 +44,8 @@ HEADERS = {
 }
 
 COMPRESSED_TYPES = {"text/html", "text/css", "text/javascript", "application/json", "image/svg+xml"}
+
+ANONYMOUS_FORM_BYTES_MAX = 64 * 1024
 
 GetResponse = Callable[[HttpRequest], HttpResponseBase]
 
@@ -80,28 +84,35 @@ class CompressionMiddleware(GZipMiddleware):
         return super().process_response(request, response)
 
 
-class StaticFilesMiddleware(WhiteNoiseMiddleware):
-    """Serves static files with WhiteNoise. Each file is read whole, because Django logs a warning
-    for file iterators under ASGI."""
+class StaticResponseMiddleware(MiddlewareMixin):
+    """Turns a streamed static file into an ordinary response, which can be compressed and needs no
+    synchronous iterator under ASGI. Browsers may keep a file whose URL has a fingerprint."""
 
-    @staticmethod
-    def serve(static_file: Any, request: HttpRequest) -> HttpResponse:
-        found = static_file.get_response(request.method, request.META)
-        body = b""
-        if found.file is not None:
-            with found.file as file:
-                body = file.read()
-        response = HttpResponse(body, status=int(found.status))
-        del response["Content-Type"]
-        for name, value in found.headers:
-            response[name] = value
-        if request.GET.get("v"):  # the URL changes with the file
-            response["Cache-Control"] = "max-age=31536000, public, immutable"
-        return response
+    def process_response(
+        self, request: HttpRequest, response: HttpResponseBase
+    ) -> HttpResponseBase:
+        if not (
+            request.path.startswith(settings.STATIC_URL) and isinstance(response, FileResponse)
+        ):
+            return response
+        with closing(response):
+            whole = HttpResponse(response.getvalue(), status=response.status_code)
+        whole.headers = response.headers
+        if request.GET.get("v"):
+            whole["Cache-Control"] = "max-age=31536000, public, immutable"
+        return whole
 
 
 class AccessMiddleware(MiddlewareMixin):
-    """Rejects requests to views that declare no access rule with `@allow`."""
+    """Rejects large forms of anonymous visitors, and views without a rule from `@allow`."""
+
+    def process_request(self, request: HttpRequest) -> HttpResponse | None:
+        # The CSRF check decodes a form before `@allow` runs, which can take 80 times its size.
+        is_anonymous_form = request.method == "POST" and not request.user.is_authenticated
+        if is_anonymous_form and len(request.body) > ANONYMOUS_FORM_BYTES_MAX:
+            text = "Nothing was changed. Sign in, and send the form again."
+            return plain(request, "You aren't signed in", text, 401)
+        return None
 
     def process_view(
         self, request: HttpRequest, view: Callable[..., Any], args: Any, kwargs: Any

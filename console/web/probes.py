@@ -1,4 +1,4 @@
-"""`/healthz` and `/metrics`, for load balancers, Kubernetes and Prometheus.
+"""`/healthz`, `/readyz` and `/metrics`, for load balancers, Kubernetes and Prometheus.
 
 They need no session and accept any Host header, so they describe only the console itself and name
 no cluster, account or address.
@@ -22,6 +22,8 @@ from prometheus_client.registry import Collector
 from console.models import Heartbeat, Job
 from console.monitoring.background import lease, stalled_tasks
 from kvserver import __version__
+
+UNAVAILABLE = {"status": "unavailable", "database": "unreachable"}
 
 
 class _State(Collector):
@@ -81,20 +83,31 @@ _requests = Histogram(
 
 
 def healthz() -> HttpResponse:
-    """Respond with 503 if pages can't be served. Stalled tasks don't prevent that."""
+    """Respond with 503 unless the database responds and the background tasks run."""
     try:
         stalled = stalled_tasks()
     except DatabaseError:
-        return JsonResponse({"status": "unavailable", "database": "unreachable"}, status=503)
-    status = "degraded" if stalled else "ok"
-    return JsonResponse({"status": status, "database": "ok", "stalled_tasks": stalled})
+        return JsonResponse(UNAVAILABLE, status=503)
+    if not lease.is_active:
+        stalled = ["all"]
+    body = {"status": "degraded" if stalled else "ok", "database": "ok", "stalled_tasks": stalled}
+    return JsonResponse(body, status=503 if stalled else 200)
+
+
+def readyz() -> HttpResponse:
+    """Respond with 503 if pages can't be served. Stalled tasks don't prevent that."""
+    try:
+        Heartbeat.objects.exists()
+    except DatabaseError:
+        return JsonResponse(UNAVAILABLE, status=503)
+    return JsonResponse({"status": "ok", "database": "ok"})
 
 
 def metrics() -> HttpResponse:
     return HttpResponse(generate_latest(_registry), content_type=CONTENT_TYPE_PLAIN_0_0_4)
 
 
-PROBES = {"/healthz": healthz, "/metrics": metrics}
+PROBES = {"/healthz": healthz, "/readyz": readyz, "/metrics": metrics}
 
 
 class ProbesMiddleware:

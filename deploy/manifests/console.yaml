@@ -84,8 +84,8 @@ spec:
             - {name: KEYDECK_BEHIND_PROXY, value: "0"}
             - {name: KEYDECK_CLUSTER_CERTIFICATES, value: /etc/etcd/tls}
           ports: [{name: http, containerPort: 8000}]
-          startupProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 2, failureThreshold: 300, timeoutSeconds: 5}
-          readinessProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 5, timeoutSeconds: 5}
+          startupProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 2, failureThreshold: 300, timeoutSeconds: 5}
+          readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 5, timeoutSeconds: 5}
           livenessProbe: {tcpSocket: {port: http}, periodSeconds: 20, failureThreshold: 6}
           resources: {"limits":{"memory":"1Gi"},"requests":{"cpu":"50m","memory":"256Mi"}}
           securityContext:

@@ -12,7 +12,7 @@ CONSOLE = """
 os.environ.update(DJANGO_SETTINGS_MODULE="console.settings", KEYDECK_DATA_DIR="$VOLUME/it's")
 import django
 django.setup()
-from console.serving.first_start import create_files, settings
+from console.serving.data_directory import create_files, settings
 create_files(settings.DATA_DIR, settings.CONSOLE_DIR)
 """
 PROGRAM = """

@@ -33,6 +33,7 @@ class Provider(ThreadingHTTPServer):
         self.issuer = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
         self.people = people
         self.expected_secret = PASSWORD
+        self.algorithm = "RS256"
         self.key = RSAKey.generate_key(2048, parameters={"kid": "one", "use": "sig"})
         self.codes: dict[str, dict[str, str]] = {}
         """The authorization requests, by the code that was issued for them."""
@@ -69,7 +70,7 @@ class _Handler(BaseHTTPRequestHandler):
                     "jwks_uri": f"{issuer}/keys",
                     "response_types_supported": ["code"],
                     "subject_types_supported": ["public"],
-                    "id_token_signing_alg_values_supported": ["RS256"],
+                    "id_token_signing_alg_values_supported": [self.server.algorithm],
                 }
             )
 
@@ -100,6 +101,9 @@ class _Handler(BaseHTTPRequestHandler):
             **self.server.people[authorization["sub"]],
         }
         token = jwt.encode({"alg": "RS256", "kid": "one"}, claims, self.server.key)
+        if self.server.algorithm == "none":
+            header = urlsafe_b64encode(b'{"alg": "none", "kid": "one"}').rstrip(b"=").decode()
+            token = f"{header}.{token.split('.')[1]}."
         access = {"access_token": claims["sub"], "token_type": "Bearer", "expires_in": 60}
         self._answer({**access, "id_token": token})
 

@@ -21,19 +21,31 @@ class Command(BaseCommand):
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("username", nargs="?", default=ADMIN, help="default: %(default)s")
         parser.add_argument(
+            "--unlink",
+            action="store_true",
+            help="switch the account from single sign-on to a password",
+        )
+        parser.add_argument(
             "--data-dir", help="the console's data directory (default: ./data, or KEYDECK_DATA_DIR)"
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
         _require_existing_database()
         account = _account(options["username"])
+        if account.identity and not options["unlink"]:
+            raise CommandError(
+                f"{account.username} uses single sign-on and has no password. Add --unlink to"
+                " give it one instead."
+            )
         with transaction.atomic():
+            Account.objects.filter(pk=account.pk).update(identity="")
             password = account.reset_password()
             LoginFailure.objects.filter(username=account.username).delete()
             AuditRow.objects.create(
                 account_name="(command line)",
                 action="reset password",
                 target=account.username,
+                detail=f"unlinked from {account.identity}" if account.identity else "",
                 outcome=AuditRow.Outcome.DONE,
             )
         self.stdout.write(f"Temporary password for {account.username}: {password}")
@@ -58,8 +70,6 @@ def _account(username: str) -> Account:
     if account is None:
         admins = Account.objects.filter(is_admin=True).values_list("username", flat=True)
         raise CommandError(f"There is no account named {username}. Admins: {', '.join(admins)}.")
-    if account.identity:
-        raise CommandError(f"{username} uses single sign-on and has no password.")
     if not account.is_active:
         raise CommandError(f"{username} is disabled. An admin can enable it under Accounts.")
     return account

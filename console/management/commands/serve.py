@@ -16,7 +16,8 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connection
 
-from console.serving.first_start import check_database, create_files
+from console.serving.data_directory import create_files
+from console.serving.first_start import check_database
 from console.serving.ports import taken
 from console.serving.supervisor import (
     HOST,
@@ -98,7 +99,6 @@ class Command(BaseCommand):
             options["console_port"],
             options["supervised_as"] or "existing cluster",
             endpoints,
-            first_password=self._announce_password,
             ready=partial(self._announce, options, endpoints),
         )
 
@@ -168,14 +168,6 @@ class Command(BaseCommand):
                     f"{host}:{port} is in use by another program. Stop it, or choose another"
                     f" port with {flag}"
                 )
-
-    def _announce_password(self, password: str) -> None:
-        """Print the first admin's password at once, because only its hash is stored."""
-        self.stdout.write("")
-        self.stdout.write("  First start. Sign in as  admin")
-        self.stdout.write(f"  with the password        {password}")
-        self.stdout.write("  It is shown only once. Choose your own password after signing in.")
-        self.stdout.flush()
 
     def _announce(self, options: dict[str, Any], endpoints: list[str]) -> None:
         host = options["console_host"]

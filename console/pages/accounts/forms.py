@@ -6,13 +6,14 @@ from typing import Any
 from urllib.parse import urlencode
 
 from django import forms
+from django.conf import settings
 from django.contrib.auth import SESSION_KEY
 from django.contrib.auth.password_validation import validate_password
 from django.contrib.sessions.models import Session
 from django.utils import timezone
 
 from console.domain.roles import Role
-from console.models import Account, Cluster, ClusterGrant
+from console.models import Account, Cluster, ClusterGrant, LinkRequest
 from console.web import sign_in_attempts
 from console.web.forms import CodeInput, Form, PasswordField
 from console.web.layout import THEMES
@@ -55,12 +56,58 @@ class PasswordForm(Form):
             self.add_error("new", " ".join(error.messages))
 
 
-class AccountForm(Form):
-    """A new or existing account, with a field `role-<pk>` for each cluster."""
-
+class NameForm(Form):
     username = forms.CharField(
         label="Name", widget=CodeInput, validators=Account._meta.get_field("username").validators
     )
+
+    def __init__(self, *args: Any, account: Account, **options: Any) -> None:
+        super().__init__(*args, initial={"username": account.username}, **options)
+        self.account = account
+
+    def clean_username(self) -> str:
+        username: str = self.cleaned_data["username"]
+        if Account.objects.filter(username=username).exclude(pk=self.account.pk).exists():
+            raise forms.ValidationError("An account with this name already exists.")
+        return username
+
+
+def identity_of(subject: str) -> str:
+    """The `Account.identity` of a user ID at the configured provider."""
+    return f"{settings.OIDC_ISSUER.rstrip('/')}|{subject}"
+
+
+class LinkForm(Form):
+    subject = forms.CharField(
+        label="User ID at the provider", widget=CodeInput, max_length=255, strip=False
+    )
+
+    def __init__(self, *args: Any, account: Account, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.account = account
+
+    def clean_subject(self) -> str:
+        subject: str = self.cleaned_data["subject"]
+        if owner := Account.objects.filter(identity=identity_of(subject)).first():
+            raise forms.ValidationError(f"This ID is already linked to the account {owner}.")
+        return subject
+
+    def save(self) -> None:
+        """Link the account, and end the access of its previous password or identity."""
+        account = self.account
+        account.identity = identity_of(self.cleaned_data["subject"])
+        account.save(update_fields=["identity"])
+        account.set_unusable_password()
+        account.must_change_password = False
+        account.save_password()
+        end_sessions(account)
+        account.link_requests.all().delete()
+        LinkRequest.objects.filter(identity=account.identity).delete()
+
+
+class AccountForm(NameForm):
+    """A new or existing account, with a field `role-<pk>` for each cluster."""
+
     is_active = forms.BooleanField(label="Allow sign-in", required=False)
     is_admin = forms.BooleanField(
         label="Console admin: full access to all clusters, connections, accounts and the audit log",
@@ -70,8 +117,7 @@ class AccountForm(Form):
     """The account's access at the time the form was opened."""
 
     def __init__(self, *args: Any, account: Account, **options: Any) -> None:
-        super().__init__(*args, **options)
-        self.account = account
+        super().__init__(*args, account=account, **options)
         del self.fields["username" if account.pk else "is_active"]
         self.initial = {"is_active": account.is_active, "is_admin": account.is_admin}
         if account.pk:
@@ -83,12 +129,6 @@ class AccountForm(Form):
             name = f"role-{cluster.pk}"
             self.fields[name] = forms.TypedChoiceField(choices=choices, coerce=int, required=False)
             self.grants.append((cluster, self[name]))
-
-    def clean_username(self) -> str:
-        username: str = self.cleaned_data["username"]
-        if Account.objects.filter(username=username).exists():
-            raise forms.ValidationError("An account with this name already exists.")
-        return username
 
     def clean(self) -> None:
         data = self.cleaned_data
@@ -102,7 +142,7 @@ class AccountForm(Form):
         account.is_admin, account.is_active = data["is_admin"], data.get("is_active", True)
         account.save(update_fields=["is_admin", "is_active"] if account.pk else None)
         if "is_active" in self.changed_data:
-            _end_sessions(account)
+            end_sessions(account)
         for cluster, field in self.grants:
             if role := data[field.name]:
                 ClusterGrant.objects.update_or_create(
@@ -112,7 +152,7 @@ class AccountForm(Form):
                 account.grants.filter(cluster=cluster).delete()
 
 
-def _end_sessions(account: Account) -> None:
+def end_sessions(account: Account) -> None:
     for session in Session.objects.filter(expire_date__gt=timezone.now()):
         if session.get_decoded().get(SESSION_KEY) == str(account.pk):
             session.delete()

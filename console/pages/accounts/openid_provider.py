@@ -69,14 +69,14 @@ class _Client(DjangoOAuth2App):
         unknown key ID, and so miss a key that was withdrawn, or replaced under the same ID."""
         return super().fetch_jwk_set(force=True)
 
-    def fetch_access_token(self, redirect_uri: str | None = None, **options: Any) -> Any:
+    def fetch_access_token(self, redirect_uri: Any = None, **options: Any) -> Any:
         """Send the client's credentials unchanged and, if they are rejected, percent-encoded. Only
         some providers decode them as RFC 6749 §2.3.1 requires, and their error codes differ."""
         plain = (self.client_id, self.client_secret)
         try:
             return super().fetch_access_token(redirect_uri, **options)
         except OAuthError as error:
-            encoded = tuple(quote(part, safe="") for part in plain)
+            encoded = tuple(quote(part or "", safe="") for part in plain)
             if encoded == plain or error.error == "invalid_grant":
                 raise
             return super().fetch_access_token(redirect_uri, auth=encoded, **options)
@@ -99,6 +99,7 @@ def _registered_client(issuer: str, client_id: str, client_secret: str) -> Any:
         client_kwargs={
             "scope": settings.OIDC_SCOPE,
             "code_challenge_method": "S256",
+            "encode_client_credentials": False,  # see `fetch_access_token`
             "default_timeout": REQUEST_SECONDS,
             "verify": ssl.get_default_verify_paths().cafile or True,  # requests has its own list
         },

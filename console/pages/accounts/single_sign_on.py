@@ -1,8 +1,8 @@
 """Signs users in to the console with OpenID Connect, using authlib.
 
 Each OpenID identity (issuer and subject) has its own account. The account's roles are updated from
-the user's groups at each sign-in. An existing account that has a password is never linked to an
-OpenID identity."""
+the user's groups at each sign-in. Only an admin links an existing account to an identity, because
+an equal name doesn't prove that it is the same person."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from django.urls import reverse
 from console.audit_log import Outcome, note
 from console.domain.accounts.group_roles import Access, access_of
 from console.domain.byte_text import is_plain
-from console.models import Account, Cluster, ClusterGrant
-from console.pages.accounts.forms import SignInForm
+from console.models import Account, Cluster, ClusterGrant, LinkRequest
+from console.pages.accounts.forms import SignInForm, identity_of
 from console.pages.accounts.views import start_session
 from console.web.access import Who, allow
 from console.web.redirects import next_path
@@ -82,7 +82,7 @@ def sso_end(request: HttpRequest) -> HttpResponse:
 
 def _sign_in_error(request: HttpRequest, username: str, text: str, status: int) -> HttpResponse:
     if username:  # any visitor can cause the other errors, without throttling
-        note(request, "sign in", username, outcome=Outcome.REFUSED)
+        note(request, "sign in", username, outcome=Outcome.REFUSED, detail=text)
     context = {"title": "Sign in", "next": "/", "error": text, "form": SignInForm(request)}
     return render(request, "accounts/login.html", context, status=status)
 
@@ -102,19 +102,17 @@ def account_of(claims: Mapping[str, Any]) -> Account:
         groups = [name for name, value in groups.items() if value not in (False, None)]
     groups = groups if isinstance(groups, list) else [groups]
     access = access_of(settings.OIDC_ROLES, [name for name in groups if isinstance(name, str)])
-    identity = f"{claims.get('iss', settings.OIDC_ISSUER)}|{claims['sub']}"
+    identity = identity_of(claims["sub"])
     if not access.is_any:
         for former in Account.objects.filter(identity=identity):
             _revoke_access(former)
         raise NotAllowed("None of your groups has a role in this console. Contact a console admin.")
     name = name_of(claims)
+    if not Account.objects.filter(identity=identity).exists():
+        _check_new_name(name, identity, str(claims.get("email") or ""))
     with transaction.atomic():
         account = Account.objects.filter(identity=identity).first()
         if account is None:
-            if not is_plain(name.replace("\\", "/").encode()):
-                raise NotAllowed(f"The name {name!r} has invisible characters. Ask an admin.")
-            if Account.objects.filter(username__iexact=name).exists():
-                raise NotAllowed(f"An account named {name!r} already exists. Contact an admin.")
             account = Account(identity=identity, username=name)
             account.set_unusable_password()
         if not account.is_active:
@@ -122,7 +120,22 @@ def account_of(claims: Mapping[str, Any]) -> Account:
         account.is_admin = access.is_admin
         account.save(update_fields=["is_admin"] if account.pk else None)
         _set_roles(account, access)
+        LinkRequest.objects.filter(identity=identity).delete()
     return account
+
+
+def _check_new_name(name: str, identity: str, email: str) -> None:
+    """Raise NotAllowed if a new account can't have this name. If it is taken, ask the admins."""
+    if not is_plain(name.replace("\\", "/").encode()):
+        raise NotAllowed(f"The name {name!r} has invisible characters. Ask an admin.")
+    if existing := Account.objects.filter(username__iexact=name).first():
+        LinkRequest.objects.update_or_create(
+            identity=identity, defaults={"account": existing, "email": email[:254]}
+        )
+        raise NotAllowed(
+            f"An account named {name!r} already exists. Ask a console admin to link it to you"
+            " under Accounts, then sign in again."
+        )
 
 
 @transaction.atomic

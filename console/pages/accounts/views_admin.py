@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from django.conf import settings
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
+from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
 
 from console.audit_log import note
 from console.domain.roles import Role
-from console.models import Account
-from console.pages.accounts.forms import AccountForm
+from console.models import Account, LinkRequest
+from console.pages.accounts.forms import AccountForm, LinkForm, NameForm, end_sessions, identity_of
 from console.web.access import Who, allow, as_console_admin
 from console.web.layout import page_context
 
@@ -20,6 +22,7 @@ def accounts(request: HttpRequest) -> HttpResponse:
     context = {
         **page_context("accounts"),
         "accounts": Account.objects.prefetch_related("grants__cluster"),
+        "link_requests": _link_requests(),
     }
     return render(request, "accounts/list.html", context)
 
@@ -63,6 +66,72 @@ def reset_password(request: HttpRequest, pk: int) -> HttpResponse:
     return _show_password(request, found, password)
 
 
+@allow(Who.CONSOLE_ADMIN, "GET", "POST")
+def rename_account(request: HttpRequest, pk: int) -> HttpResponse:
+    found = get_object_or_404(Account, pk=pk)
+    form = NameForm.posted(request, account=found)
+    if not form.is_valid():
+        context = page_context("accounts", found.username) | {"form": form, "account": found}
+        return render(request, "accounts/rename.html", context, status=form.status)
+    if form.has_changed():
+        old_name, found.username = found.username, form.cleaned_data["username"]
+        with as_console_admin(request):
+            found.save(update_fields=["username"])
+            found.link_requests.all().delete()
+            note(request, "rename account", f"{old_name} → {found.username}")
+        messages.success(request, f"Account {old_name} was renamed to {found.username}.")
+    return redirect("accounts")
+
+
+@allow(Who.CONSOLE_ADMIN, "GET", "POST")
+def link_account(request: HttpRequest, pk: int) -> HttpResponse:
+    found = get_object_or_404(Account, pk=pk)
+    requests = _link_requests().filter(account=found)
+    if subject := request.GET.get("subject"):
+        requests = requests.filter(identity=identity_of(subject))
+    waiting = requests.first()
+    initial = {"subject": waiting.subject} if waiting else {}
+    form = LinkForm.posted(request, account=found, initial=initial)
+    # An admin who links their own account to the wrong ID could lock out the last admin.
+    is_possible = bool(settings.OIDC_ISSUER) and found != request.user
+    if not (is_possible and form.is_valid()):
+        context = page_context("accounts", found.username) | {
+            "form": form,
+            "account": found,
+            "issuer": settings.OIDC_ISSUER,
+            "is_possible": is_possible,
+            "waiting": waiting,
+        }
+        return render(request, "accounts/link.html", context, status=form.status)
+    before = found.identity or "a password"
+    with as_console_admin(request):
+        form.save()
+        note(request, "link account", found.username, detail=f"from {before} to {found.identity}")
+    messages.success(request, f"Account {found.username} now uses single sign-on.")
+    return redirect("accounts")
+
+
+@allow(Who.CONSOLE_ADMIN, "GET", "POST")
+def delete_account(request: HttpRequest, pk: int) -> HttpResponse:
+    """Admins can't delete their own account, so one admin always remains."""
+    found = get_object_or_404(Account, pk=pk)
+    if request.method != "POST" or found == request.user:
+        context = page_context("accounts", found.username) | {"account": found}
+        return render(request, "accounts/delete.html", context)
+    with as_console_admin(request):
+        note(request, "delete account", found.username, detail=_roles_text(found))
+        end_sessions(found)
+        found.delete()
+    messages.success(request, f"Account {found.username} was deleted.")
+    return redirect("accounts")
+
+
+def _link_requests() -> QuerySet[LinkRequest]:
+    """The requests that came from the configured provider, newest first."""
+    found = LinkRequest.objects.filter(identity__startswith=identity_of(""))
+    return found.select_related("account").order_by("-at")
+
+
 def _roles_text(account: Account) -> str:
     if not account.is_active:
         return "may not sign in"
@@ -75,6 +144,7 @@ def _roles_text(account: Account) -> str:
 def _form(form: AccountForm) -> HttpResponse:
     context = page_context("accounts", form.account.username or "New account")
     context |= {"form": form, "account": form.account if form.account.pk else None}
+    context["issuer"] = settings.OIDC_ISSUER
     return render(form.request, "accounts/form.html", context, status=form.status)
 
 

@@ -48,10 +48,6 @@ class DownloadForm(Form):
     member = forms.CharField(required=False)
 
 
-class UploadForm(Form):
-    file = forms.FileField()
-
-
 class _NameForm(Form):
     file = forms.CharField(required=False, strip=False)
 

@@ -28,6 +28,11 @@ pages = [
         name="download_saved",
     ),
     path("/maintenance/snapshots/upload", views_uploads.upload_snapshot, name="upload_snapshot"),
+    path(
+        "/maintenance/snapshots/upload/piece",
+        views_uploads.upload_snapshot_piece,
+        name="upload_snapshot_piece",
+    ),
     path("/maintenance/snapshots/remove", views_uploads.remove_upload, name="remove_upload"),
     path("/maintenance/snapshots/browse", views_backup.browse, name="browse_snapshot"),
     path("/maintenance/snapshots/key", views_backup.snapshot_key, name="snapshot_key"),

@@ -17,15 +17,21 @@ from console.jobs.backups import open_backup
 from console.jobs.backups.open_backup import file_of
 from console.jobs.backups.snapshot_job import archive
 from console.models import Job
-from console.pages.backups.forms import UploadForm, file_name_of
+from console.pages.backups.forms import file_name_of
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
 from console.web.key_urls import page_url
 from console.web.layout import page_context
+from console.web.uploads import UploadForm, receive_piece
 from kvserver.backup import TargetError, open_target
 
 NO_FILE = "No backup was uploaded"
 NOT_STORED = "The backup couldn't be saved"
+
+
+@allow(Role.OPERATOR, "POST", all_keys=True)
+def upload_snapshot_piece(request: ConsoleRequest) -> HttpResponse:
+    return receive_piece(request, settings.UPLOAD_BYTES_MAX)
 
 
 @allow(Role.OPERATOR, "POST", all_keys=True)

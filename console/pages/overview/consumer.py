@@ -17,8 +17,10 @@ TICK_SECONDS = 2.0
 
 class OverviewConsumer(LiveConsumer):
     async def run(self) -> None:
+        # A cluster that hangs must not block the thread that all sockets share.
+        render = database_sync_to_async(self._render, thread_sensitive=False)
         while account := await database_sync_to_async(account_of)(self.session_key):
-            await self.send(await database_sync_to_async(self._render)(account))
+            await self.send(await render(account))
             await asyncio.sleep(TICK_SECONDS)
 
     def _render(self, account: Account) -> str:

@@ -16,6 +16,7 @@ from console.jobs.backups.snapshot_job import archive
 from console.models import Cluster, Snapshot
 from console.web.access import ConsoleRequest
 from console.web.forms import CodeInput, Form, KeyField, KeysField, NumberField, RevisionField
+from console.web.uploads import UploadForm
 from console.web.visibility import sees_all_results
 from kvserver.admin.batches import OPS_MAX
 
@@ -24,7 +25,7 @@ BACKUPS_SHOWN = 50
 CAUTIONS = [(caution.value, "") for caution in Caution]
 
 
-class ImportForm(Form):
+class ImportForm(UploadForm):
     file = forms.FileField(
         widget=forms.FileInput({"accept": ".ndjson,.jsonl,.json,.yaml,.yml"}),
         help_text="A file from Export, the output of etcdctl get -w json, or a JSON object such "

@@ -8,6 +8,7 @@ pages = [
     path("/keys/export", views_export.export, name="export_keys"),
     path("/keys/export-selected", views_export.export_selected, name="export_selected"),
     path("/keys/import", views_sources.import_keys, name="import_keys"),
+    path("/keys/import/piece", views_sources.import_keys_piece, name="import_keys_piece"),
     path("/keys/copy", views_sources.copy_keys, name="copy_keys"),
     path("/keys/move", views_sources.move_keys, name="move_keys"),
     path("/keys/restore", views_sources.restore_keys, name="restore_keys"),

@@ -30,6 +30,7 @@ from console.models import Cluster, Job
 from console.monitoring.time_lookup import NoRevisionAtTime
 from console.pages.keys.context import keys_context
 from console.pages.transfer.forms import (
+    FILE_BYTES_MAX,
     CopyForm,
     DeleteForm,
     ImportForm,
@@ -43,6 +44,7 @@ from console.web.errors import form_again, sentence
 from console.web.forms import Form
 from console.web.key_urls import BadAddress, number_of, page_url
 from console.web.revision_field import look_up, time_of
+from console.web.uploads import receive_piece
 from kvserver.admin.key_files import KeyFileError, encode_entry
 from kvserver.backup import time_text
 from kvserver.client.key_ranges import prefix_range
@@ -77,6 +79,11 @@ def _form_page(
 @allow(Role.EDITOR, "GET", "POST")
 def import_keys(request: ConsoleRequest) -> HttpResponse:
     return _form_page(request, "Import keys", ImportForm.posted(request), _import)
+
+
+@allow(Role.EDITOR, "POST")
+def import_keys_piece(request: ConsoleRequest) -> HttpResponse:
+    return receive_piece(request, FILE_BYTES_MAX)
 
 
 def _import(request: ConsoleRequest, file: Any) -> HttpResponse:

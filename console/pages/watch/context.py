@@ -30,6 +30,9 @@ DIFF_BYTES_MAX = 32 * 1024
 DIFF_BYTES_PER_FRAME = 256 * 1024
 """The total size of the values that are shown as diffs in one WebSocket message."""
 
+ROWS_HTML_BYTES_MAX = 768 * 1024
+"""daphne sends no message above 1 MiB, and a message also has the counters and the position."""
+
 KEY_BYTES_MAX = 2 * 1024
 
 WORST_FIRST = ("stopped", "resuming", "connecting", "live")
@@ -108,7 +111,23 @@ def rows_html(cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int)
         "gaps": [(gap, label(gap.keys)) for gap in batch.gaps],
         "oob": True,
     }
-    return render_to_string("watch/_rows.html", context)
+    while True:
+        html = render_to_string("watch/_rows.html", context)
+        if len(html.encode()) <= ROWS_HTML_BYTES_MAX or not rows:
+            return html
+        rows = _shortened(rows)
+        context["rows"] = rows
+        context["unshown"] = len(batch.events) - sum(row.times for row in rows)
+        context["revisions_read"] = (batch.events[0].revision, batch.events[-1].revision)
+
+
+def _shortened(rows: list[Row]) -> list[Row]:
+    """Remove the older half of the diffs or, if there are none, of the rows."""
+    with_diff = [index for index, row in enumerate(rows) if row.diff]
+    if not with_diff:
+        return rows[: len(rows) // 2]
+    middle = with_diff[len(with_diff) // 2]
+    return rows[:middle] + [replace(row, diff=None) for row in rows[middle:]]
 
 
 def skipped_html(cluster: Cluster, first: int, last: int) -> str:

@@ -68,8 +68,8 @@ spec:
             - {{ toJson . }}
             {{- end }}
           ports: [{name: http, containerPort: 8000}]
-          startupProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 2, failureThreshold: 300, timeoutSeconds: 5}
-          readinessProbe: {httpGet: {path: /healthz, port: http}, periodSeconds: 5, timeoutSeconds: 5}
+          startupProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 2, failureThreshold: 300, timeoutSeconds: 5}
+          readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 5, timeoutSeconds: 5}
           livenessProbe: {tcpSocket: {port: http}, periodSeconds: 20, failureThreshold: 6}
           resources: {{ toJson $console.resources }}
           securityContext: {{- include "keydeck.containerSecurity" . | nindent 12 }}

@@ -152,3 +152,12 @@ def test_missing_setting_is_named(at_root: ServeProcess, tmp_path, headers, stat
         page = requests.get(origin, headers=headers, timeout=60).text
     assert states(page) == [state]
     assert remedy in text_of(page, "#error-page")
+
+
+def test_guide_configuration_limits_bodies_and_allows_long_keys(
+    at_root: ServeProcess, tmp_path
+) -> None:
+    with running_nginx(tmp_path, ROOT_LOCATION, at_root.console_port) as (origin, _):
+        assert requests.get(f"{origin}/c/local/key?key={'k' * 12_000}", timeout=60).ok
+        response = requests.post(f"{origin}/login", bytes(17 * 2**20), timeout=60)
+        assert response.status_code == 413 and "nginx" in response.text

@@ -283,7 +283,7 @@ def test_no_migration_is_missing(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "manage.py", "makemigrations", "--check", "--dry-run"],
         cwd=REPOSITORY,
-        env=os.environ | {"KEYDECK_DATABASE_URL": f"sqlite://{tmp_path}/db.sqlite3"},
+        env=os.environ | {"KEYDECK_DATA_DIR": str(tmp_path)},
         capture_output=True,
         text=True,
         timeout=60,

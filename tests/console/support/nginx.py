@@ -19,9 +19,10 @@ from tests.support.tools import system_program
 TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
-def guide_block(language: str) -> str:
+def guide_block(language: str, index: int = -1) -> str:
     section = (REPOSITORY / "docs/guides/console.md").read_text().partition("## Behind a proxy")[2]
-    return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)[0]
+    section = section.partition("\n## ")[0]
+    return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)[index]
 
 
 def guide_settings() -> dict[str, str]:
@@ -39,6 +40,7 @@ def running_nginx(directory: Path, location: str, console_port: int) -> Iterator
         daemon off; master_process off; pid nginx.pid; events {{}}
         http {{
             access_log off;
+            {guide_block("nginx", 0)}
             {" ".join(f"{name}_temp_path {name};" for name in TEMPORARY)}
             server {{
                 listen 127.0.0.1:{plain}; listen 127.0.0.1:{secure} ssl;

@@ -10,8 +10,9 @@ import html
 import re
 from functools import lru_cache
 
+from asgiref.sync import async_to_sync
 from bs4 import BeautifulSoup, Tag
-from django.http import HttpResponse
+from django.http import HttpResponse, StreamingHttpResponse
 
 Page = HttpResponse | str | Tag
 """A response, its HTML, or one of its elements."""
@@ -119,3 +120,12 @@ def words(text: str) -> str:
 def rows(text: str) -> list[str]:
     body = text[text.index("<tbody>") : text.index("</tbody>")]
     return [words("<main>" + row) for row in body.split("</tr>") if row.strip()]
+
+
+def streamed(response: StreamingHttpResponse) -> bytes:
+    """The whole body of a streamed response."""
+
+    async def read() -> bytes:
+        return b"".join([chunk async for chunk in response])
+
+    return async_to_sync(read)() if response.is_async else response.getvalue()

@@ -111,6 +111,9 @@ OBJECTS: dict[str, list[str]] = {
     "remove_cluster": ["/clusters/local/remove"],
     "account": ["/accounts/1"],
     "reset_password": ["/accounts/1/password"],
+    "rename_account": ["/accounts/1/rename"],
+    "link_account": ["/accounts/1/link"],
+    "delete_account": ["/accounts/1/delete"],
     "guide": ["/guides/tutorial", "/guides/differences"],
     "palette": ["/go", "/go?q=/hostile/"],
 }

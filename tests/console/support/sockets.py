@@ -9,9 +9,9 @@ from channels.testing import WebsocketCommunicator
 from django.conf import settings
 from django.contrib.auth import BACKEND_SESSION_KEY, HASH_SESSION_KEY, SESSION_KEY
 
-from console.asgi import application
 from console.domain.roles import Role
 from console.models import Account, Cluster
+from console.serving.application import create_application
 from tests.console.support.accounts import make_account
 from tests.support.servers import ServerProcess
 
@@ -19,6 +19,8 @@ PATH = "/ws/c/one/overview"
 
 
 SECONDS_MAX = 60
+
+application = create_application()
 
 
 def session_of(account: Account) -> str:

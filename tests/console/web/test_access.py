@@ -17,7 +17,7 @@ from django.urls import reverse
 
 from console.domain.roles import Role
 from console.jobs import runner as work
-from console.models import Account, Cluster
+from console.models import Account, AuditRow, Cluster
 from console.web.access import Rule, Who
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.routes import ROUTES, rule_of
@@ -60,6 +60,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "resume_key_job": (Role.EDITOR, False),
     "undo_key_job": (Role.EDITOR, False),
     "import_keys": (Role.EDITOR, False),
+    "import_keys_piece": (Role.EDITOR, False),
     "move_keys": (Role.EDITOR, False),
     "delete_keys": (Role.EDITOR, False),
     "restore_keys": (Role.EDITOR, False),
@@ -112,6 +113,7 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "download_snapshot": (Role.OPERATOR, False),
     "download_saved": (Role.OPERATOR, False),
     "browse_snapshot": (Role.OPERATOR, False),
+    "upload_snapshot_piece": (Role.OPERATOR, False),
     "upload_snapshot": (Role.OPERATOR, False),
     "remove_upload": (Role.OPERATOR, False),
     "snapshot_key": (Role.OPERATOR, True),
@@ -160,6 +162,9 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "accounts": (Who.CONSOLE_ADMIN, False),
     "new_account": (Who.CONSOLE_ADMIN, False),
     "account": (Who.CONSOLE_ADMIN, False),
+    "rename_account": (Who.CONSOLE_ADMIN, False),
+    "link_account": (Who.CONSOLE_ADMIN, False),
+    "delete_account": (Who.CONSOLE_ADMIN, False),
     "reset_password": (Who.CONSOLE_ADMIN, False),
 }
 
@@ -215,7 +220,7 @@ def address(name: str, cluster: Cluster, account: Account) -> str:
     """A URL of the route; key pages are about a key that does not exist."""
     if name in {"edit_cluster", "remove_cluster"}:
         return reverse(name, args=[cluster.slug])
-    if name in {"account", "reset_password"}:
+    if name in {"account", "reset_password", "rename_account", "link_account", "delete_account"}:
         return reverse(name, args=[account.pk])
     if name == "guide":
         return reverse(name, args=["recovery"])
@@ -309,3 +314,19 @@ def test_initial_password_has_to_be_changed(as_editor, cluster: Cluster) -> None
     Account.objects.filter(username="eddie").update(must_change_password=True)
     answer = as_editor.get(reverse("keys", args=[cluster.slug]))
     assert answer.headers["Location"] == reverse("password")
+
+
+def test_refused_request_is_audited_and_logs_no_traceback(as_editor, caplog) -> None:
+    assert as_editor.post("/c/one/users/new").status_code == 403
+    row = AuditRow.objects.get()
+    assert (row.account_name, row.address, row.cluster_name) == ("eddie", "127.0.0.1", "one")
+    assert (row.target, row.outcome) == ("POST /c/one/users/new", "refused")
+    assert "requires the admin role" in row.detail
+    assert "Traceback" not in caplog.text
+
+
+def test_page_that_polls_a_cluster_without_a_role_is_audited_once(accounts) -> None:
+    browser = browser_of(accounts["no role"])
+    for _ in range(2):
+        assert browser.get(reverse("overview_live", args=["one"])).status_code == 404
+    assert AuditRow.objects.get().account_name == "nobody"

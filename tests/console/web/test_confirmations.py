@@ -54,6 +54,8 @@ DANGER_LEVELS: dict[str, Action] = {
             *("login", "logout", "password", "theme", "etcd_sign_in", "etcd_sign_out"),
             *("new_cluster", "edit_cluster", "remove_cluster"),
             *("new_account", "account", "reset_password"),
+            *("rename_account", "link_account", "delete_account"),
+            *("import_keys_piece", "upload_snapshot_piece"),
             *("recipients", "test_recipient", "remove_recipient", "silence", "end_silence"),
             *("sizes", "schedule_snapshots", "save_snapshot", "download_snapshot"),
             "continuous_backup",

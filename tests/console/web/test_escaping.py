@@ -15,7 +15,7 @@ from console.jobs import runner as work
 from console.models import Cluster
 from console.web.key_urls import query_url
 from tests.console.support.hostile import HOSTILE
-from tests.console.support.pages import select
+from tests.console.support.pages import select, streamed
 from tests.console.support.previews import apply, ask
 from tests.console.support.store import Store
 
@@ -38,7 +38,7 @@ def jobs_are_done_at_once(monkeypatch, settings, tmp_path) -> None:
 
 def assert_text(answer, where: str) -> None:
     assert answer.status_code < 500, where
-    text = b"".join(answer.streaming_content).decode() if answer.streaming else answer.text
+    text = streamed(answer).decode() if answer.streaming else answer.text
     if answer.headers.get("Content-Disposition", "").startswith("attachment"):
         return  # downloads are unchanged; other tests cover them
     for raw in MARKUP:

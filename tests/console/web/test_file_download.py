@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
-from twisted.internet.testing import StringTransport
-from zope.interface.verify import verifyObject
+import requests
 
+from console.serving.ports import accepts
 from console.web import file_download as streaming
 from console.web.file_download import DISCONNECTED, FileDownload
+from kvserver.testing.ports import free_ports
+from tests.support.servers import wait_until
 
 SECONDS_MAX = 60
 
@@ -65,108 +69,47 @@ async def test_read_error_during_a_download_closes_the_connection() -> None:
     assert reasons == ["the data do not have the digest"]
 
 
-async def test_server_pauses_a_response_while_the_socket_buffer_is_full() -> None:
-    from twisted.internet.interfaces import IPushProducer
+SERVER = """
+import sys
+from console.serving.server import ConsoleServer
 
-    from console.serving.server import FlowControl
+sent_mib = 0
 
-    flow = FlowControl()
-    assert verifyObject(IPushProducer, flow)
-    transport = StringTransport()
-    transport.registerProducer(flow, True)
-    await asyncio.wait_for(flow.wait(), SECONDS_MAX)
-    transport.producer.pauseProducing()
-    waiting = asyncio.create_task(flow.wait())
-    await asyncio.sleep(0)
-    assert not waiting.done()
-    transport.producer.resumeProducing()
-    await asyncio.wait_for(waiting, 30)
-    flow.pauseProducing()
-    flow.stopProducing()  # a closed connection ends the wait
-    await asyncio.wait_for(flow.wait(), SECONDS_MAX)
+async def application(scope, receive, send):
+    global sent_mib
+    await send({"type": "http.response.start", "status": 200})
+    block = {"type": "http.response.body", "body": bytes(2**20), "more_body": True}
+    if scope["path"] == "/fails":
+        await send(block)
+        raise OSError("no digest")
+    if scope["path"] == "/large":
+        for sent_mib in range(1, 201):
+            await send(block)
+    await send({"type": "http.response.body", "body": b"%d" % sent_mib})
 
-
-class Reader:
-    """A fake of daphne's request object, for a browser that reads slowly."""
-
-    def __init__(self) -> None:
-        self.got: list[bytes] = []
-        self.producer = None
-        self.is_aborted = False
-        self.channel = self
-        self.transport = self
-        self._response_started = True
-        self.finished = False
-
-    def handle_reply(self, message: dict) -> None:
-        # Twisted complains about a response that ends with its producer still registered.
-        assert message.get("more_body") or self.producer is None
-        self.got.append(message["body"])
-        if self.producer:
-            self.producer.pauseProducing()
-
-    def set_response_bytes(self, size_bytes: int) -> None:
-        self.response_bytes = size_bytes
-
-    def registerProducer(self, producer, streaming: bool) -> None:
-        assert self.producer is None and streaming
-        self.producer = producer
-
-    def unregisterProducer(self) -> None:
-        self.producer = None
-
-    def abortConnection(self) -> None:
-        self.is_aborted = True
+ConsoleServer(application, [f"tcp:{sys.argv[1]}:interface=127.0.0.1"]).run()
+"""
 
 
-def body(text: bytes, more: bool = True) -> dict:
-    return {"type": "http.response.body", "body": text, "more_body": more}
+@pytest.fixture(scope="module")
+def address() -> Iterator[str]:
+    """The URL of the console's web server with the application above."""
+    [port] = free_ports(1)
+    environment = os.environ | {"DJANGO_SETTINGS_MODULE": "console.settings"}
+    with subprocess.Popen([sys.executable, "-c", SERVER, str(port)], env=environment) as process:
+        try:
+            wait_until(lambda: accepts("127.0.0.1", port), SECONDS_MAX, "the server listens")
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            process.kill()
 
 
-async def test_next_download_block_waits_for_a_slow_browser() -> None:
-    from console.serving.server import ConsoleServer
-
-    reader = Reader()
-    server = ConsoleServer(application=None, endpoints=["tcp:0"])
-    server.connections = {reader: {}}
-    sending = asyncio.create_task(server.handle_reply(reader, body(b"1")))
-    await asyncio.sleep(0)
-    assert reader.got == [b"1"] and not sending.done()
-    reader.producer.resumeProducing()
-    await asyncio.wait_for(sending, 30)
-    second = asyncio.create_task(server.handle_reply(reader, body(b"2")))
-    await asyncio.sleep(0)
-    reader.producer.stopProducing()
-    await asyncio.wait_for(second, 30)
-    await asyncio.wait_for(server.handle_reply(reader, body(b"3", more=False)), SECONDS_MAX)
-    assert reader.got == [b"1", b"2", b"3"]
+def test_download_waits_for_its_reader(address: str) -> None:
+    with requests.get(f"{address}/large", stream=True, timeout=SECONDS_MAX) as download:
+        assert int(requests.get(f"{address}/sent", timeout=SECONDS_MAX).text) < 100
+        assert sum(map(len, download.iter_content(2**20))) == 200 * 2**20 + len("200")
 
 
-async def test_server_sends_a_short_response_without_waiting_for_flow_control() -> None:
-    from console.serving.server import ConsoleServer
-
-    reader = Reader()
-    server = ConsoleServer(application=None, endpoints=["tcp:0"])
-    server.connections = {reader: {}}
-    await asyncio.wait_for(server.handle_reply(reader, body(b"all", more=False)), SECONDS_MAX)
-    assert reader.got == [b"all"] and reader.response_bytes == 3
-
-
-@pytest.mark.parametrize(
-    ("failure", "started", "finished", "aborted"),
-    [
-        (RuntimeError("no digest"), True, False, True),
-        (RuntimeError("no digest"), False, False, False),  # daphne answers with 500
-        (RuntimeError("no digest"), True, True, False),
-        (None, True, False, False),
-    ],
-)
-async def test_failed_response_closes_the_connection(failure, started, finished, aborted) -> None:
-    from console.serving.server import _abort_failed_response
-
-    reader = Reader()
-    reader._response_started, reader.finished = started, finished
-    task = asyncio.get_running_loop().create_future()
-    task.set_exception(failure) if failure else task.set_result(None)
-    _abort_failed_response(reader, task)
-    assert reader.is_aborted is aborted
+def test_failed_response_closes_the_connection(address: str) -> None:
+    with pytest.raises(requests.RequestException, match=r"Connection (broken|aborted)|prematurely"):
+        requests.get(f"{address}/fails", timeout=SECONDS_MAX)

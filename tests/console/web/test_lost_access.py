@@ -19,6 +19,9 @@ FORMS = {
     "account": {"is_active": "on", "is_admin": "on"},
     "new_account": {"username": "second", "is_admin": "on"},
     "reset_password": {},
+    "rename_account": {"username": "second"},
+    "link_account": {"subject": "17"},
+    "delete_account": {},
     "new_cluster": CONNECTION,
     "edit_cluster": CONNECTION,
     "new_user": {"name": "second", "password": "a password", "again": "a password"},
@@ -27,7 +30,7 @@ FORMS = {
 
 @pytest.mark.parametrize("change", [{"is_active": False}, {"is_admin": False}, {"password": "!"}])
 @pytest.mark.parametrize("page", FORMS)
-def test_write_after_lost_access_is_rejected(cluster, monkeypatch, page, change) -> None:
+def test_write_after_lost_access_is_rejected(cluster, monkeypatch, settings, page, change) -> None:
     def admit_and_revoke(*args):
         refusal = admit(*args)
         Account.objects.update(**change)
@@ -37,7 +40,12 @@ def test_write_after_lost_access_is_rejected(cluster, monkeypatch, page, change)
     accounts: list[object] = []
     root, admit = make_account("root"), access.admit
     monkeypatch.setattr(access, "admit", admit_and_revoke)
+    settings.OIDC_ISSUER = "https://login.example"
+    other = make_account("other")
     args = {
+        "rename_account": [other.pk],
+        "link_account": [other.pk],
+        "delete_account": [other.pk],
         "account": [root.pk],
         "reset_password": [root.pk],
         "edit_cluster": [cluster.slug],
@@ -46,4 +54,4 @@ def test_write_after_lost_access_is_rejected(cluster, monkeypatch, page, change)
     response = browser_of(root).post(reverse(page, args=args.get(page)), FORMS[page])
     assert response.status_code == 403
     assert list(Account.objects.values()) == accounts
-    assert not AuditRow.objects.exists()
+    assert AuditRow.objects.get().outcome == "refused"

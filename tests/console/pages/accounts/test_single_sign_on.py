@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import requests
+from django.core.management import call_command
 from django.test import Client as Browser
 from django.urls import reverse
 from joserfc.jwk import RSAKey
@@ -17,7 +18,8 @@ from console.domain.accounts.group_roles import access_of, parse_roles
 from console.domain.roles import Role
 from console.models import Account, AuditRow, Cluster
 from console.pages.accounts.single_sign_on import NotAllowed, account_of
-from tests.console.support.pages import text_of
+from tests.console.support.accounts import browser_of, make_account
+from tests.console.support.pages import errors, states, text_of
 from tests.support.certificates import Authority
 from tests.support.oidc_provider import CLIENT, PASSWORD, running_provider
 
@@ -237,3 +239,47 @@ def test_signing_in_again_does_not_renew_a_copy_of_the_session_cookie() -> None:
     sign_in("ada", browser)
     assert browser.get(reverse("accounts")).status_code == 200
     assert thief.get(reverse("accounts")).status_code == 302
+
+
+@pytest.mark.parametrize("identity", ["", "https://former.example|17"])
+def test_admin_links_a_refused_sign_on_to_the_existing_account(identity: str) -> None:
+    account = Account.objects.create("bob", "a long password")
+    Account.objects.update(identity=identity, must_change_password=True)
+    admin, old_session = browser_of(make_account("root")), browser_of(account)
+    assert sign_in("bob").status_code == 403
+    assert "link-request" in states(admin.get(reverse("accounts")))
+    url = reverse("link_account", args=[account.pk])
+    admin.post(url, admin.get(url).context["form"].initial)
+
+    assert "link-request" not in states(admin.get(reverse("accounts")))
+    assert old_session.get(reverse("password")).status_code == 302
+    linked = sign_in("bob").wsgi_request.user
+    assert linked.pk == account.pk
+    assert not linked.has_usable_password() and not linked.must_change_password
+    assert AuditRow.objects.get(action="link account").detail.endswith("|bob")
+
+
+def test_identity_cannot_be_linked_to_two_accounts() -> None:
+    url = reverse("link_account", args=[make_account("root").pk])
+    assert errors(sign_in("ada").client.post(url, {"subject": "ada"})) == {"subject"}
+
+
+def test_admin_cannot_link_their_own_account() -> None:
+    account = make_account("root")
+    browser_of(account).post(reverse("link_account", args=[account.pk]), {"subject": "ada"})
+    assert not Account.objects.get().identity
+
+
+def test_command_gives_an_sso_account_a_password_if_asked_to_unlink(capsys, monkeypatch) -> None:
+    check = "console.management.commands.reset_password._require_existing_database"
+    monkeypatch.setattr(check, lambda: None)  # the tests' database has no file
+    sign_in("ada")
+    call_command("reset_password", "ada", "--unlink")
+    password = capsys.readouterr().out.splitlines()[0].split()[-1]
+    assert Account.objects.get().check_password(password)
+
+
+def test_unsigned_id_token_is_refused(settings: Any) -> None:
+    with running_provider({"ada": {"groups": ["platform"]}}) as server:
+        settings.OIDC_ISSUER, server.algorithm = server.issuer, "none"
+        assert sign_in("ada").status_code == 401

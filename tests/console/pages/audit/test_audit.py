@@ -10,7 +10,7 @@ from django.urls import reverse
 
 from console.models import AuditRow
 from tests.console.support.accounts import browser_of, make_account
-from tests.console.support.pages import errors
+from tests.console.support.pages import errors, streamed
 
 HOSTILE = "<script>alert(1)</script>"
 
@@ -45,7 +45,7 @@ def exported_rows(browser, **query: str) -> list[str]:
     response = browser.get(reverse("audit_export"), query)
     assert response.headers["Content-Type"] == "application/x-ndjson"
     assert "attachment" in response.headers["Content-Disposition"]
-    lines = b"".join(response.streaming_content).decode().splitlines()
+    lines = streamed(response).decode().splitlines()
     return [json.loads(line)["target"] + " " + json.loads(line)["account"] for line in lines]
 
 
@@ -66,7 +66,7 @@ def test_audit_rows_can_be_filtered_by_every_field(as_root) -> None:
 @pytest.mark.usefixtures("rows")
 def test_audit_export_contains_the_revision_command_and_time_of_each_row(as_root) -> None:
     response = as_root.get(reverse("audit_export"), {"account": "vera"})
-    row = json.loads(b"".join(response.streaming_content))
+    row = json.loads(streamed(response))
     assert row["revision_before"] == str(2**60) and row["command"] == "etcdctl put a b"
     assert row["at"] == "2026-05-03T23:59:00+00:00"
 
@@ -84,7 +84,7 @@ def test_audit_page_applies_the_filter_and_escapes_html(as_root) -> None:
 @pytest.mark.parametrize("query", [{"since": "yesterday"}, {"until": "9999-12-31"}])
 def test_invalid_date_in_the_audit_filter_is_reported(as_root, query) -> None:
     text = as_root.get(reverse("audit"), query).text
-    assert errors(text) == {"filter"} and "key-1" in text
+    assert errors(text) == set(query) and "key-1" in text
 
 
 def test_link_to_older_audit_rows_keeps_the_filter(as_root) -> None:
@@ -93,3 +93,11 @@ def test_link_to_older_audit_rows_keeps_the_filter(as_root) -> None:
     AuditRow.objects.create(account_name="b", action="put", target="other")
     text = as_root.get(reverse("audit"), {"account": "a"}).text
     assert "?account=a&amp;before=" in text and "other" not in text
+
+
+@pytest.mark.usefixtures("rows")
+def test_audit_export_is_streamed_in_chunks(as_root, monkeypatch) -> None:
+    monkeypatch.setattr("console.pages.audit.views.EXPORT_CHUNK_ROWS", 3)
+    response = as_root.get(reverse("audit_export"))
+    assert response.is_async, "under ASGI, Django buffers all of a synchronous iterator"
+    assert len(streamed(response).splitlines()) == 4

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -172,11 +171,3 @@ def test_file_name_of_an_upload_is_sanitized(file_name: str) -> None:
     assert uploads.is_upload(name)
     assert name.startswith("upload-20261129T130500Z-") and len(name) < 100
     assert uploads.ends_at(name) == datetime(2026, 12, 6, 13, 5, 0, tzinfo=UTC)
-
-
-def test_body_of_a_rejected_upload_is_discarded_without_being_buffered() -> None:
-    from console.serving.bodies import Discarded
-
-    sink = Discarded()
-    assert sink.write(b"x" * 10**6) == 10**6
-    assert sink.seek(0) == 0 and not isinstance(sink, io.BytesIO)

@@ -1,0 +1,80 @@
+"""The filter of the audit log."""
+
+from __future__ import annotations
+
+from datetime import date, datetime, time
+
+from django import forms
+from django.core.validators import MaxValueValidator, MinValueValidator
+from django.db.models import Q, QuerySet
+from django.utils.timezone import make_aware
+
+from console.models import AuditRow
+from console.web.forms import Form
+
+CHOICES_MAX = 200
+COLUMNS = {"account": "account_name", "cluster": "cluster_name", "action": "action"}
+
+
+class _DayField(forms.DateField):
+    """A date that every time zone can represent."""
+
+    widget = forms.DateInput({"type": "date"})
+    default_validators = [MinValueValidator(date(2, 1, 1)), MaxValueValidator(date(9998, 1, 1))]
+    default_error_messages = dict.fromkeys(
+        ("invalid", "min_value", "max_value"), "Enter a date such as 2026-01-31."
+    )
+
+
+class FilterForm(Form):
+    """`since` and `until` are inclusive dates in the user's zone."""
+
+    q = forms.CharField(
+        required=False,
+        max_length=200,
+        widget=forms.SearchInput(
+            {
+                "placeholder": "Account, cluster, action or key",
+                "autocomplete": "off",
+                "data-hotkey": "/",
+            }
+        ),
+    )
+    account = forms.CharField(required=False, widget=forms.Select)
+    cluster = forms.CharField(required=False, widget=forms.Select)
+    action = forms.CharField(required=False, widget=forms.Select)
+    outcome = forms.ChoiceField(
+        required=False, choices=[("", "All outcomes"), *AuditRow.Outcome.choices]
+    )
+    since = _DayField(required=False)
+    until = _DayField(required=False)
+
+    def load_choices(self) -> None:
+        """Offer the accounts, clusters and actions that occur in the log."""
+        for name, column in COLUMNS.items():
+            rows = AuditRow.objects.exclude(**{column: ""}).order_by(column)
+            values = rows.values_list(column, flat=True).distinct()[:CHOICES_MAX]
+            choices = [(value, value) for value in values]
+            self.fields[name].widget.choices = [("", f"All {name}s"), *choices]
+
+    def rows(self) -> QuerySet[AuditRow]:
+        """The rows that match the valid fields, newest first."""
+        self.is_valid()
+        given, rows = self.cleaned_data, AuditRow.objects.all()
+        if text := given.get("q"):
+            rows = rows.filter(
+                Q(account_name__icontains=text)
+                | Q(cluster_name__icontains=text)
+                | Q(action__icontains=text)
+                | Q(target__icontains=text)
+            )
+        for name, column in COLUMNS.items():
+            if value := given.get(name):
+                rows = rows.filter(**{column: value})
+        if outcome := given.get("outcome"):
+            rows = rows.filter(outcome=outcome)
+        if since := given.get("since"):
+            rows = rows.filter(at__gte=make_aware(datetime.combine(since, time.min)))
+        if until := given.get("until"):
+            rows = rows.filter(at__lte=make_aware(datetime.combine(until, time.max)))
+        return rows

@@ -1,0 +1,66 @@
+"""Django's usual commands, with a data directory that doesn't exist yet."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from django.core.management import call_command
+
+from console.serving.ports import accepts
+from tests.console.support.admin_session import AdminSession
+from tests.console.support.serving import SECONDS_MAX, ServeProcess
+from tests.support.etcd_binaries import REPOSITORY
+from tests.support.servers import wait_until
+
+PASSWORD = "a long password"
+
+
+def test_collectstatic_copies_the_files(settings, tmp_path: Path) -> None:
+    assert settings.STATIC_ROOT
+    settings.STATIC_ROOT = tmp_path
+    call_command("collectstatic", interactive=False, verbosity=0)
+    assert (tmp_path / "console.css").exists()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "command", ["manage.py runserver --noreload {}", "-m daphne -p {} console.asgi:application"]
+)
+def test_command_starts_pages_websockets_and_background_tasks(
+    command: str, server, store, prefix: bytes, tmp_path: Path, monkeypatch
+) -> None:
+    console = ServeProcess(tmp_path / "data")  # only for its address and database
+    console.password = PASSWORD
+    monkeypatch.chdir(REPOSITORY)
+    monkeypatch.setenv("KEYDECK_DATA_DIR", str(console.data_dir))
+    monkeypatch.setenv("DJANGO_SUPERUSER_PASSWORD", PASSWORD)
+    connect = f"Cluster.objects.create(slug='local', name='local', endpoints={server.client_url!r})"
+    for arguments in (
+        ["migrate"],
+        ["createsuperuser", "--noinput", "--username=admin"],
+        ["shell", "--command", connect],
+    ):
+        subprocess.run([sys.executable, "manage.py", *arguments], check=True)
+
+    def count(rows: str) -> int:
+        with console.database() as database:
+            return database.execute(f"SELECT count(*) FROM {rows}").fetchone()[0]
+
+    process = subprocess.Popen([sys.executable, *command.format(console.console_port).split()])
+    try:
+        succeeded = "console_heartbeat WHERE task = 'scheduler' AND succeeded_at IS NOT NULL"
+        wait_until(lambda: count(succeeded) == 1, SECONDS_MAX, "the scheduler has run")
+        wait_until(lambda: accepts("127.0.0.1", console.console_port), SECONDS_MAX, "it listens")
+        with AdminSession(console) as session, session.watch(prefix.decode()) as socket:
+            for path in ("/healthz", "/accounts", "/static/console.css"):
+                assert session.get(console.base + path, timeout=SECONDS_MAX).ok, path
+            store.put(prefix + b"watched", b"1")
+            while "/watched" not in socket.recv(SECONDS_MAX):
+                socket.send('{"ack": 1}')
+    finally:
+        process.terminate()
+        process.wait(SECONDS_MAX)
+    assert count("console_backgroundlease") == 0, "the next process can take over at once"
