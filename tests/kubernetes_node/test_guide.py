@@ -132,6 +132,7 @@ def test_guide_works_from_top_to_bottom(node: Node, shell: Shell, tmp_path: Path
     shell.follow("Back up on a schedule")
     shell.follow("Back up continuously")
     shell.run("etcdctl put greeting damaged")
+    shell.follow("Change the password")  # the backup has the earlier one
     shell.follow("Restore a backup")
     kubernetes.wait_settled("config", 3)
     assert read_through_gateway(kubernetes, tmp_path) == "hello"

@@ -11,8 +11,8 @@ import pytest
 from lightkube import ApiError
 from lightkube.codecs import from_dict
 
-from kvserver.tools.operator.manifests import VOTER
-from tests.kubernetes_node.deployment import Kubernetes, cluster, secret
+from kvserver.tools.operator.tasks import FOR_BACKUPS
+from tests.kubernetes_node.deployment import Kubernetes, cluster, object_of, secret
 from tests.support.kubernetes_node import ETCD, KEYDECK
 
 NAME = "config"
@@ -33,8 +33,13 @@ def pod_uid(kubernetes: Kubernetes, member: str) -> str:
     return str(kubernetes.get("pod", member)["metadata"]["uid"])
 
 
-def is_voter(kubernetes: Kubernetes) -> bool:
-    return any(VOTER in pod["metadata"]["labels"] for pod in kubernetes.all("pod", NAME))
+def back_up(kubernetes: Kubernetes) -> None:
+    size = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = object_of("PersistentVolumeClaim", "backups", size, "v1")
+    claim["metadata"]["labels"] = {FOR_BACKUPS: "true"}
+    backup = {"cluster": NAME, "target": {"persistentVolumeClaim": "backups"}}
+    kubernetes.node.apply(claim, object_of("EtcdBackup", "first", backup))
+    kubernetes.wait_phase("etcdbackup", "first", "Completed")
 
 
 def assert_intact(kubernetes: Kubernetes, member: str, *flags: str) -> None:
@@ -102,14 +107,7 @@ def test_password_and_data_survive_deleting_and_applying_with_an_old_recovery_re
 
     change = "echo third | kubectl exec -i $0 -- etcdctl --user=root:second user passwd root"
     kubernetes.node.run("sh", "-c", f"{change} --interactive=false", member)
-    kubernetes.node.kubectl("delete", "pod", member)
-    wait_reason(kubernetes, "reject the operator's password")
-    kubernetes.wait("the Service leads to the new pod", lambda: is_voter(kubernetes))
-    kubernetes.wait(
-        "Available", lambda: kubernetes.condition(NAME, "Available")["status"] == "True"
-    )
-
-    kubernetes.node.apply(secret("config-root", NAME, password="third"))
+    back_up(kubernetes)
     assert_intact(kubernetes, member, "--user=root:third")
 
     kubernetes.node.apply(secret("config-root", NAME, password="too long" * 10))
@@ -131,6 +129,7 @@ REJECTED: dict[str, dict[str, Any]] = {
     "join as learners": {"options": {"max-learners": "0"}},
     "reserved for the operator": {"podTemplate": {"labels": {"keydeck.dev/voter": "true"}}},
     "requests.memory": {"podTemplate": {"resources": {"requests": {"memory": "1GB"}}}},
+    "auth requires TLS": {"auth": {"rootSecret": "root"}, "tls": {"mode": "Disabled"}},
     "spec.auth.rootSecret": {"auth": {"rootSecret": "Not a name"}},
 }
 

@@ -40,6 +40,8 @@ spec:
               type: object
               required: [image]
               x-kubernetes-validations:
+                - rule: "!has(self.auth) || self.tls.mode == 'Enabled'"
+                  message: auth requires TLS, because the operator signs in with a certificate
                 - rule: has(self.storage.storageClassName) == has(oldSelf.storage.storageClassName)
                   message: storage.storageClassName can't be changed; restore a backup into a new EtcdCluster
               properties:
@@ -113,14 +115,14 @@ spec:
                     - rule: self.mode == oldSelf.mode
                       message: tls.mode can't be changed, because members with and without TLS can't reach each other
                 auth:
-                  description: Enables authentication. Removing this field later doesn't disable it.
+                  description: Enables authentication, and requires TLS. Removing this field later doesn't disable it.
                   type: object
                   required: [rootSecret]
                   properties:
                     rootSecret:
                       description: >-
                         A Secret with the password of user root under the key "password", and the label keydeck.dev/cluster with the
-                        cluster's name. If the password in it changes, the operator changes root's password.
+                        cluster's name. The operator sets root's password whenever the Secret changes.
                       type: string
                       pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 backup:
@@ -303,6 +305,7 @@ spec:
                     The ID of the current loss of the quorum, for spec.recovery.outage. It appears after 30 seconds without a quorum,
                     and changes if the operator restarts.
                   type: string
+                rootSecretVersion: {description: The resourceVersion of the Secret from which root's password was last set., type: string}
                 recoveredOutage: {description: The ID of the last outage that ended with a recovery., type: string}
                 members:
                   description: The last known member list.

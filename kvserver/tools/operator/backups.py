@@ -18,7 +18,7 @@ from kvserver.tools.operator.manifests import (
     CLUSTER,
     MANAGED,
     Manifest,
-    passwords_name,
+    operator_certificate_name,
 )
 from kvserver.tools.operator.objects import (
     GROUP,
@@ -76,12 +76,10 @@ def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -
         running = {one.metadata.name for one in others} - {metadata["name"]}
         if len(running) >= RUNNING_MAX:
             raise Unfinished(PENDING, f"Waiting until {' or '.join(sorted(running))} has ended")
-    tasks.start(objects, backup, spec, backup_task(objects, backup, spec, status))
+    tasks.start(objects, backup, spec, backup_task(backup, spec, status))
 
 
-def backup_task(
-    objects: Objects, backup: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]
-) -> Task:
+def backup_task(backup: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Task:
     """Return the task that saves a snapshot, if possible of a follower."""
     directory, keep, target = f"manual/{backup['metadata']['name']}", 0, backup["spec"]["target"]
     if spec.backup and SCHEDULED in (backup["metadata"].get("labels") or {}):
@@ -93,28 +91,23 @@ def backup_task(
         "DIRECTORY": directory,
         "KEEP": str(keep),
     }
-    return client_task(objects, spec, "backup", SCRIPT, target, variables)
+    return client_task(spec, "backup", SCRIPT, target, variables)
 
 
 def client_task(
-    objects: Objects,
     spec: ClusterSpec,
     name: str,
     script: str,
     target: Mapping[str, Any],
     variables: dict[str, str],
 ) -> Task:
-    """Return a task that has the cluster's credentials in kvctl's environment variables. The
-    password is the one that the members have last accepted, which `spec.auth` may lack."""
-    volumes, secrets = {}, {}
+    """Return a task that has the operator's certificate in kvctl's environment variables."""
+    volumes = {}
     if spec.has_tls:
-        volumes[CERTIFICATES] = {"secret": {"secretName": f"{spec.name}-client-tls"}}
+        volumes[CERTIFICATES] = {"secret": {"secretName": operator_certificate_name(spec)}}
         files = {"CACERT": "ca.crt", "CERT": "tls.crt", "KEY": "tls.key"}
         variables |= {f"ETCDCTL_{kind}": f"{CERTIFICATES}/{file}" for kind, file in files.items()}
-    if objects.secret(spec, passwords_name(spec)):
-        variables["ETCDCTL_USER"] = "root"
-        secrets["ETCDCTL_PASSWORD"] = (passwords_name(spec), "current")
-    return Task(name, script, target, variables, secrets, volumes)
+    return Task(name, script, target, variables, volumes)
 
 
 def _followers_first(status: Mapping[str, Any]) -> list[str]:

@@ -56,9 +56,10 @@ class Identity:
 
 
 def identities(spec: ClusterSpec, members: Iterable[str]) -> dict[str, Identity]:
-    """Return the certificates that the clients and `members` need, by the name of their Secret."""
+    """Return the certificates of the clients, the operator and `members`, by Secret name."""
     # With authentication, the JSON gateway rejects a certificate that has a common name.
     found = {f"{spec.name}-client-tls": Identity("")}
+    found[manifests.operator_certificate_name(spec)] = Identity("root")
     service = f"{spec.name}-client"
     shared = (service, f"{service}.{spec.namespace}", "localhost", "127.0.0.1", "::1")
     for name in members:

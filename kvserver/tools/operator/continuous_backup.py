@@ -11,7 +11,13 @@ from lightkube.resources.core_v1 import Pod, Secret
 
 from kvserver.tools.operator import tasks
 from kvserver.tools.operator.backups import client_task
-from kvserver.tools.operator.manifests import CLIENT_PORT, MANAGED, TASK, Manifest, passwords_name
+from kvserver.tools.operator.manifests import (
+    CLIENT_PORT,
+    MANAGED,
+    TASK,
+    Manifest,
+    operator_certificate_name,
+)
 from kvserver.tools.operator.objects import Objects, Refused
 from kvserver.tools.operator.pods import is_ready, pod_problem
 from kvserver.tools.operator.spec import ClusterSpec, ContinuousBackup
@@ -97,7 +103,7 @@ def _pod(
         "URL": tasks.url_of(backup.target, backup.directory),
         "KEEP": f"{backup.keep_hours}h",
     }
-    task = client_task(objects, spec, "continuous-backup", SCRIPT, backup.target, variables)
+    task = client_task(spec, "continuous-backup", SCRIPT, backup.target, variables)
     pod = tasks.task_pod(cluster, spec, task)
     pod["spec"]["restartPolicy"] = "Always"
     pod["spec"]["containers"][0] |= {
@@ -108,11 +114,7 @@ def _pod(
         },
     }
     # kvctl reads certificates and credentials only when it starts.
-    names = (
-        f"{spec.name}-client-tls",
-        passwords_name(spec),
-        backup.target.get("s3", {}).get("secret"),
-    )
+    names = (operator_certificate_name(spec), backup.target.get("s3", {}).get("secret"))
     secrets = [objects.find(Secret, name) for name in names if name]
     versions = [secret.metadata.resourceVersion for secret in secrets if secret is not None]
     digest = hashlib.sha256(json.dumps([pod, versions], sort_keys=True).encode()).hexdigest()

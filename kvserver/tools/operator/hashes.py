@@ -13,10 +13,8 @@ from heapq import nsmallest
 from typing import TypeVar
 from zlib import crc32
 
-from kvserver.admin.metrics import read_metrics
-from kvserver.client import CallFailed, Client, Compacted, Endpoint
-from kvserver.errors import UserEmpty
-from kvserver.proto.rpc_pb2 import HashKVResponse, RangeRequest
+from kvserver.client import CallFailed, Client, Compacted
+from kvserver.proto.rpc_pb2 import HashKVResponse
 
 T = TypeVar("T")
 
@@ -24,7 +22,6 @@ REPEAT_SECONDS, RETRY_SECONDS, HASH_SECONDS = 3600.0, 10.0, 30.0
 DETAILS_MAX = 200
 """The number of users, and of roles, whose grants are compared. In etcd, each read is a write."""
 LEASES_MAX, LEASE_READS = 100_000, 10
-REVISION = "etcd_debugging_mvcc_current_revision"
 
 
 def read_hashes(clients: Mapping[str, Client]) -> dict[str, int]:
@@ -44,30 +41,6 @@ def lacks_write(clients: Mapping[str, Client]) -> bool:
         earlier = max(_ask(clients, Client.revision).values())
         return min(_ask(clients, Client.revision).values()) < earlier
     return False
-
-
-def different_revisions(
-    client: Client, endpoints: Mapping[str, Endpoint], seconds: float
-) -> Mapping[str, int]:
-    """Return one revision for the members that lack a write and another for the rest; none if no
-    member is known to lack one. This needs no password: a member rejects a read without a token
-    only after it has applied all committed entries, and its metrics have the revision."""
-
-    def revision(endpoint: Endpoint) -> int:
-        request = RangeRequest(key=b"health", count_only=True)
-        call = client.transport.start_call(
-            endpoint, lambda s: s.kv.Range, request, seconds, is_probe=True
-        )
-        if call.exception() and call.details() != UserEmpty.message:
-            return 0
-        return int(read_metrics(client.config, endpoint, seconds, REVISION).total(REVISION))
-
-    with suppress(OSError):
-        earlier = max(map(revision, endpoints.values()))
-        found = {name: revision(endpoint) for name, endpoint in endpoints.items()}
-        if lowest := min(found.values()):
-            return _if_different({n: lowest if r < earlier else earlier for n, r in found.items()})
-    return {}
 
 
 def _ask(clients: Mapping[str, Client], call: Callable[[Client], T]) -> dict[str, T]:
@@ -175,10 +148,6 @@ class HashCheck:
         """Whether the last comparison had no result."""
         self.equal: frozenset[str] = frozenset()
         """The ready members whose data was found equal since their start."""
-
-    def forget(self) -> None:
-        """Make the next call of `differences` compare the members."""
-        self._compared = {}
 
     def differences(
         self,

@@ -380,19 +380,15 @@ def authority_name(spec: ClusterSpec) -> str:
     return f"{spec.name}-ca"
 
 
-def passwords_name(spec: ClusterSpec) -> str:
-    return f"{spec.name}-known-passwords"
-
-
-def retained_secrets(spec: ClusterSpec) -> tuple[str, ...]:
-    """Return the Secrets that are retained with the volumes. If the EtcdCluster is created again,
-    the clients' certificates stay valid, and the operator can still sign in."""
-    return authority_name(spec), passwords_name(spec)
+def operator_certificate_name(spec: ClusterSpec) -> str:
+    """Return the name of the Secret with which the operator and its backups sign in as root."""
+    return f"{spec.name}-operator-tls"
 
 
 def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str) -> Manifest:
     data = {key: b64encode(value).decode() for key, value in content.items()}
-    is_retained = name in retained_secrets(spec) and not spec.deletes_volumes
+    # The CAs are retained with the volumes, so that the clients' certificates stay valid.
+    is_retained = name == authority_name(spec) and not spec.deletes_volumes
     metadata = _meta(spec, name, is_owned=not is_retained)
     return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}
 

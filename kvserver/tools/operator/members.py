@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any
 
-from kvserver.admin.diagnosis import Health, diagnose, quorum
+from kvserver.admin.diagnosis import Health, diagnose
 from kvserver.admin.metrics import read_metrics
 from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
-from kvserver.admin.observer import Observer, cause_of, failure_reason
+from kvserver.admin.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES
-from kvserver.proto.rpc_pb2 import AuthenticateRequest, StatusRequest
-from kvserver.tools.operator.hashes import different_revisions, lacks_write, read_hashes
+from kvserver.tools.operator.hashes import lacks_write, read_hashes
 from kvserver.tools.operator.spec import ClusterSpec
 
 CALL_SECONDS = 5.0
@@ -51,12 +49,11 @@ class Members:
         spec: ClusterSpec,
         endpoints: Mapping[str, Endpoint],
         tls: Mapping[str, bytes],
-        root_password: str,
         known: Sequence[Member],
     ) -> None:
         """Create a client. `endpoints` maps member names to addresses. `tls` is the content of the
-        Secret with the client certificate. `known` is the last known member list, which is used
-        until the cluster reports the current one."""
+        Secret with the operator's certificate. `known` is the last known member list, which is
+        used until the cluster reports the current one."""
         self._spec = spec
         self._endpoints = endpoints
         self._client = Client(
@@ -66,78 +63,20 @@ class Members:
                 tls_certificate=tls.get("tls.crt"),
                 tls_key=tls.get("tls.key"),
                 tls_server_name=spec.client_host if spec.has_tls else None,
-                user="root" if root_password else None,
-                password=root_password or None,
                 timeout_seconds=CALL_SECONDS,
             )
         )
         self._observer = Observer(self._client, known, self._locate)
-        self._known = known
-        self._excluded: Mapping[str, CallFailed] = {}
-        self.is_rejected = False
-        """Whether more than a minority rejected the password when last observed."""
 
     def close(self) -> None:
         self._client.close()
 
     def observe(self) -> Observation:
-        """Observe the members. A client takes one member's rejection for that of all, so a
-        minority that rejects the operator gets no calls until the next observation."""
-        self._exclude({})
-        found = self._observer.observe(CALL_SECONDS)
-        self.is_rejected = _has_rejection(found)
-        if not (self.is_rejected and (failures := self._sign_in_failures())):
-            return found
-        self._exclude(failures)
-        self._client.transport.forget_token()
-        found = Observer(self._client, self._known, self._locate).observe(CALL_SECONDS)
-        self.is_rejected = _has_rejection(found)
-        members = tuple(
-            replace(member, failure=failure_reason(failure), cause=cause_of(failure))
-            if (failure := failures.get(name_of(self._spec, member)))
-            else member
-            for member in found.members
-        )
-        return replace(found, members=members)
-
-    def _exclude(self, failures: Mapping[str, CallFailed]) -> None:
-        self._excluded = failures
-        used = (endpoint for name, endpoint in self._endpoints.items() if name not in failures)
-        self._client.transport.use_endpoints(tuple(used))
-
-    def _sign_in_failures(self) -> dict[str, CallFailed]:
-        """Find a member that issues a token which no majority rejects. Return the errors of the
-        members that don't admit the operator; none if there is no such token."""
-        password, start = self._client.config.password, self._client.transport.start_call
-        if not password or len(self._endpoints) == 1:
-            return {}
-        request = AuthenticateRequest(name="root", password=password)
-        majority = quorum(max(len(self._known), len(self._endpoints)))
-        sign_ins = {
-            name: start(
-                endpoint, lambda s: s.auth.Authenticate, request, CALL_SECONDS, is_probe=True
-            )
-            for name, endpoint in self._endpoints.items()
-        }
-        refusals = _rejections(_failures(sign_ins))
-        for issuer, sign_in in sign_ins.items():
-            if sign_in.exception():
-                continue
-            token = (("token", sign_in.result().token),)
-            calls = {
-                name: start(
-                    endpoint, lambda s: s.maintenance.Status, StatusRequest(), CALL_SECONDS, token
-                )
-                for name, endpoint in self._endpoints.items()
-            }
-            failures = _failures(calls) | refusals
-            if issuer not in failures and len(_rejections(failures)) < majority:
-                return failures
-        return {}
+        return self._observer.observe(CALL_SECONDS)
 
     def leaders(self, names: Iterable[str]) -> tuple[str, ...]:
-        """Return those of the members whose metrics say that they lead. Unlike Status, metrics need
-        no token, which only one side of a split cluster would accept."""
+        """Return those of the members whose metrics say that they lead. This includes members
+        that are missing from the member list."""
         found = []
         for name in sorted(self._endpoints.keys() & names):
             with suppress(OSError):
@@ -157,17 +96,13 @@ class Members:
         revisions = {status.revision for status in report.statuses}
         return len(revisions) > 1 and lacks_write(self._clients(names))
 
-    def different_revisions(self, names: Collection[str]) -> Mapping[str, int]:
-        endpoints = {name: self._endpoints[name] for name in names}
-        return different_revisions(self._client, endpoints, CALL_SECONDS)
-
     def _clients(self, names: Collection[str]) -> dict[str, Client]:
         return {name: self._client.with_options(endpoint=self._endpoints[name]) for name in names}
 
     def _locate(self, member: Member) -> list[Endpoint]:
         name = name_of(self._spec, member)
         endpoint = self._endpoints.get(name)
-        return [endpoint] if endpoint and name not in self._excluded else []
+        return [endpoint] if endpoint else []
 
     def report(self, observation: Observation, health: Health) -> Report | None:
         """Summarize the cluster's state; None if the current member list couldn't be read. Raises
@@ -246,23 +181,6 @@ def diagnose_pods(spec: ClusterSpec, observation: Observation, ready: Collection
         for member in observation.members
     )
     return diagnose(replace(observation, members=members))
-
-
-def _failures(calls: Mapping[str, Any]) -> dict[str, CallFailed]:
-    """Wait for a call to each member, and return the errors."""
-    return {
-        name: CallFailed.from_rpc(error, name, is_write=False)
-        for name, call in calls.items()
-        if (error := call.exception())
-    }
-
-
-def _rejections(failures: Mapping[str, CallFailed]) -> dict[str, CallFailed]:
-    return {name: error for name, error in failures.items() if cause_of(error) is Cause.CREDENTIALS}
-
-
-def _has_rejection(observation: Observation) -> bool:
-    return any(member.cause is Cause.CREDENTIALS for member in observation.members)
 
 
 def name_of(spec: ClusterSpec, member: Member) -> str:

@@ -22,7 +22,7 @@ from kvserver.tools.operator.manifests import (
     CLUSTER,
     MANAGED,
     Manifest,
-    retained_secrets,
+    authority_name,
     version_pod_name,
 )
 from kvserver.tools.operator.spec import ClusterSpec
@@ -186,10 +186,10 @@ class Objects:
                 self.delete(Secret, name)
 
     def follow_reclaim(self, spec: ClusterSpec, volumes: Mapping[str, Any]) -> None:
-        """Make the EtcdCluster an owner of its volumes and retained Secrets if and only if
+        """Make the EtcdCluster an owner of its volumes and CAs if and only if
         `storage.reclaim` is Delete."""
-        secrets = [self.find(Secret, name) for name in retained_secrets(spec)]
-        own = [found for found in secrets if found and _belongs_to(found, spec.name)]
+        authority = self.find(Secret, authority_name(spec))
+        own = [authority] if authority and _belongs_to(authority, spec.name) else []
         for found in [*own, *volumes.values()]:
             if bool(_cluster_owners(found)) == spec.deletes_volumes:
                 continue

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from lightkube.resources.core_v1 import Pod
+from lightkube.resources.core_v1 import Pod, Secret
 
 from kvserver.admin.diagnosis import Health, MemberHealth
 from kvserver.admin.observation import Observation
@@ -20,7 +20,7 @@ from kvserver.tools.operator.images import ImageCheck
 from kvserver.tools.operator.members import Members, Report, diagnose_pods, name_of
 from kvserver.tools.operator.objects import EtcdCluster, Objects, address_of
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
-from kvserver.tools.operator.plan import lost_since, uncompared
+from kvserver.tools.operator.plan import lost_since
 from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState, Image, Instance, Member
@@ -40,27 +40,12 @@ NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
 
 
 @dataclass(frozen=True, slots=True)
-class Passwords:
-    """The passwords that a cluster's root user may have (spec/operator.md R16).
+class RootPassword:
+    """The password in the Secret `spec.auth.rootSecret` (spec/operator.md R16)."""
 
-    Changing a password needs the old one, which the user's Secret no longer has. So the operator
-    records in a separate Secret every password that the cluster may have."""
-
-    wanted: str
-    """The password in `spec.auth.rootSecret`; empty if there is none."""
-    recorded: Mapping[str, bytes]
-    """The content of the operator's Secret."""
-
-    def candidates(self, last_used: str) -> list[str]:
-        """Return the passwords to try, in order. An empty one means not to sign in."""
-        known = [self.wanted, *map(_password, self.recorded.values())]
-        unique = dict.fromkeys(password for password in known if password)
-        return sorted(unique, key=lambda password: password != last_used) or [""]
-
-    def to_record(self, accepted: str) -> dict[str, bytes]:
-        """Return the content for the operator's Secret, given the password that the cluster has
-        just accepted. It must be stored before the password is changed to `wanted`."""
-        return {"current": accepted.encode(), "next": (self.wanted or accepted).encode()}
+    text: str = field(repr=False)
+    version: str
+    """The Secret's resourceVersion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +57,7 @@ class ObservedCluster:
     report: Report | None
     pods: Mapping[str, Any]
     volumes: Mapping[str, Any]
-    passwords: Passwords
+    password: RootPassword | None
     has_compared: bool
     """Whether the members' data was compared after all else was read, which can take minutes."""
 
@@ -89,8 +74,6 @@ class ClusterObserver:
         self._lost_since: Mapping[str, float] = {}
         self._members_key: object = None
         self.members: Members | None = None
-        self.password = ""
-        """The root password that was last used, and is tried first."""
 
     def close(self) -> None:
         if self.members is not None:
@@ -102,8 +85,9 @@ class ClusterObserver:
         pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
         stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
         found = instances(pods, volumes, stranded, self._clock.wall())
-        passwords = self._passwords(spec)
-        health, report, problem = self._diagnose(spec, pods, found, last, passwords)
+        password = wanted_password(self._objects, spec)
+        is_new_password = password is not None and password.version != last.get("rootSecretVersion")
+        health, report, problem = self._diagnose(spec, pods, found, last)
         now, since = self._clock.wall(), unhealthy_since(last)
         members = tuple(_member(spec, health, row, since, now) for row in health.rows)
         is_formed = bool(last.get("formed")) or any(map(_has_cluster_data, found))
@@ -142,16 +126,14 @@ class ClusterObserver:
             stale_alarms=tuple(sorted(alarmed - {0, *(member.id for member in members)})),
             replace_after_seconds=spec.replace_after_seconds,
             recovery=spec.recovery,
-            missing=missing_password(spec, passwords.wanted),
+            missing=missing_password(spec, password),
             wants_auth=bool(spec.root_secret) and not has_auth,
-            wants_new_password=has_auth and passwords.wanted not in ("", self.password),
+            wants_new_password=has_auth and is_new_password,
         )
         self._lost_since = lost_since(state, self._lost_since)
         state = replace(state, lost_since=self._lost_since)
-        if not hashes and health.has_finding("credentials-rejected"):
-            state = replace(state, hashes=self._revisions(state))
         has_compared = self._hash_check.attempts > attempts
-        return ObservedCluster(state, health, report, pods, volumes, passwords, has_compared)
+        return ObservedCluster(state, health, report, pods, volumes, password, has_compared)
 
     def is_current(self, spec: ClusterSpec, observed: ObservedCluster) -> bool:
         """Whether a step may still rely on an observation (spec/operator.md R2)."""
@@ -165,26 +147,12 @@ class ClusterObserver:
         pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
         return _essentials(pods, volumes) == _essentials(observed.pods, observed.volumes)
 
-    def _revisions(self, state: ClusterState) -> Mapping[str, int]:
-        """Compare as much as is possible without root's password, which a rollback can change."""
-        names = uncompared(state)
-        if not (self.members and names and len(state.leaders) == 1):
-            return {}
-        if found := self.members.different_revisions({*names, *state.equal_members}):
-            self._hash_check.forget()
-        return found
-
-    def _passwords(self, spec: ClusterSpec) -> Passwords:
-        recorded = self._objects.secret(spec, manifests.passwords_name(spec))
-        return Passwords(wanted_password(self._objects, spec), recorded)
-
     def _diagnose(
         self,
         spec: ClusterSpec,
         pods: Mapping[str, Pod],
         found: Sequence[Instance],
         last: Mapping[str, Any],
-        passwords: Passwords,
     ) -> tuple[Health, Report | None, str]:
         """Return the diagnosis, the report if there is one, and the error of a refused request."""
         current = [instance for instance in found if not instance.is_retired]
@@ -195,21 +163,18 @@ class ClusterObserver:
             if instance.pod and not instance.pod.has_ended
             if (address := address_of(pods[instance.name]))
         }
-        tls = self._objects.secret(spec, f"{spec.name}-client-tls") if spec.has_tls else {}
+        certificate = manifests.operator_certificate_name(spec)
+        tls = self._objects.secret(spec, certificate) if spec.has_tls else {}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         if not endpoints or (spec.has_tls and not all(map(tls.get, TLS_KEYS))):
-            problem = f"Waiting for Secret {spec.name}-client-tls" if endpoints else ""
+            problem = f"Waiting for Secret {certificate}" if endpoints else ""
             return diagnose_pods(spec, Observation(known), ready), None, problem
-        for password in passwords.candidates(self.password):
-            key = (spec.uid, endpoints, tls, password)
-            if self.members is None or key != self._members_key:
-                self.close()
-                self.members = Members(spec, endpoints, tls, password, known)
-                self._members_key, self.password = key, password
-            observation = self.members.observe()
-            if not self.members.is_rejected:
-                break
-        assert self.members is not None
+        key = (spec.uid, endpoints, tls)
+        if self.members is None or key != self._members_key:
+            self.close()
+            self.members = Members(spec, endpoints, tls, known)
+            self._members_key = key
+        observation = self.members.observe()
         health = diagnose_pods(spec, observation, ready)
         try:
             return health, self.members.report(observation, health), ""
@@ -273,15 +238,6 @@ def _essentials(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
     )
 
 
-def _password(content: bytes) -> str:
-    """Return the password in a Secret; "" if it isn't text, is too long for bcrypt, or has a NUL,
-    which can't be passed to a backup's pod."""
-    try:
-        return "" if len(content) > PASSWORD_BYTES_MAX or b"\0" in content else content.decode()
-    except UnicodeDecodeError:
-        return ""
-
-
 def _has_cluster_data(instance: Instance) -> bool:
     """A deleted volume counts for as long as its member keeps running."""
     runs = instance.pod is not None and not (instance.pod.is_terminating or instance.is_retired)
@@ -300,19 +256,30 @@ def _new_suffix() -> str:
     return "".join(secrets.choice(NAME_CHARACTERS) for _ in range(5))
 
 
-def wanted_password(objects: Objects, spec: ClusterSpec) -> str:
-    found = objects.secret(spec, spec.root_secret) if spec.root_secret else {}
-    return _password(found.get("password", b""))
+def wanted_password(objects: Objects, spec: ClusterSpec) -> RootPassword | None:
+    """Read root's password. Return None if there is none, or if bcrypt can't hash it."""
+    # The version is read first, so a change between the two reads is applied again, not missed.
+    secret = objects.find(Secret, spec.root_secret) if spec.root_secret else None
+    if secret is None:
+        return None
+    content = objects.secret(spec, spec.root_secret).get("password", b"")
+    content = content.rstrip(b"\r\n")  # `kubectl create secret --from-file` keeps the newline
+    if not 0 < len(content) <= PASSWORD_BYTES_MAX:
+        return None
+    try:
+        return RootPassword(content.decode(), secret.metadata.resourceVersion)
+    except UnicodeDecodeError:
+        return None
 
 
-def missing_password(spec: ClusterSpec, wanted: str) -> str:
+def missing_password(spec: ClusterSpec, wanted: RootPassword | None) -> str:
     """Return what the user must do if `spec.auth` lacks its password, otherwise ""."""
     if wanted or not spec.root_secret:
         return ""
     label = f"{manifests.CLUSTER}={spec.name}"
     return (
-        f"Secret {spec.root_secret} needs UTF-8 text of up to {PASSWORD_BYTES_MAX} bytes without"
-        f" NUL under the key password, and the label {label}"
+        f"Secret {spec.root_secret} needs UTF-8 text of up to {PASSWORD_BYTES_MAX} bytes"
+        f" under the key password, and the label {label}"
     )
 
 

@@ -177,12 +177,6 @@ class Reconciler:
         self._applied = None if self._errors else (spec, shared, needed)
         self._apply_again = now + IDLE_SECONDS
 
-    def _record_passwords(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
-        accepted, passwords = self._observer.password, observed.passwords
-        if observed.report and accepted and passwords.to_record(accepted) != passwords.recorded:
-            name, content = manifests.passwords_name(spec), passwords.to_record(accepted)
-            self._objects.apply(manifests.secret(spec, name, content, "Opaque"))
-
     # Acting
 
     def _attempt(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> Step:
@@ -259,7 +253,7 @@ class Reconciler:
                 self._change_members(spec, observed, step)
 
     def _change_members(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> None:
-        members, password = self._observer.members, observed.passwords.wanted
+        members = self._observer.members
         assert members is not None and observed.health.leader is not None
         leader = name_of(spec, observed.health.leader)
         match step:
@@ -273,13 +267,10 @@ class Reconciler:
                 members.disarm_alarms(member_id)
             case steps.MoveLeader(member_id):
                 members.move_leader(leader, member_id)
-            case steps.EnableAuth():
-                self._record_passwords(spec, observed)
-                members.enable_auth(password)
-            case steps.ChangePassword():
-                self._record_passwords(spec, observed)
-                members.change_password(password)
-                self._observer.password = password
+            case steps.EnableAuth() if observed.password:
+                members.enable_auth(observed.password.text)
+            case steps.ChangePassword() if observed.password:
+                members.change_password(observed.password.text)
             case _:
                 raise AssertionError(step)
 
@@ -335,10 +326,9 @@ class Reconciler:
         return None
 
     def _follow_changes(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
-        """Update passwords, pod labels and volumes, none of which needs a pod restart."""
+        """Update pod labels and volumes, neither of which needs a pod restart."""
         objects, voters = self._objects, serving(observed.state)
         with self._isolated(spec):
-            self._record_passwords(spec, observed)
             objects.follow_reclaim(spec, observed.volumes)
         for instance in observed.state.instances:
             name, pod = instance.name, instance.pod
@@ -387,6 +377,8 @@ class Reconciler:
             backups,
             self._errors,
         )
+        if observed.password and isinstance(step, steps.EnableAuth | steps.ChangePassword):
+            status["rootSecretVersion"] = observed.password.version
         export_conditions(spec.namespace, spec.name, status["conditions"])
         if status != last:
             self._objects.set_status(EtcdCluster, spec.name, status)

@@ -173,7 +173,7 @@ class ClusterState:
     wants_auth: bool = False
     """Whether authentication has to be enabled."""
     wants_new_password: bool = False
-    """Whether root's password differs from the one in the user's Secret."""
+    """Whether the user's Secret has changed since the operator last set root's password."""
 
     def instance(self, name: str) -> Instance | None:
         return next((found for found in self.instances if found.name == name), None)

@@ -25,9 +25,9 @@ from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import ClusterState
 from kvserver.tools.operator.steps import NoteFormed, NoteRecovered, Promote, Step, Wait
 
-PASSWORD_ADVICE = (
-    "The members reject the operator's password for user root. Put the current one into a Secret,"
-    " and name that in the EtcdCluster's spec.auth.rootSecret."
+AUTH_ADVICE = (
+    "Authentication is enabled, but the operator can sign in only with TLS. Run `etcdctl auth"
+    " disable`, or restore a backup into an EtcdCluster with TLS."
 )
 FULL_ADVICE = (
     "Delete keys and compact the history, or raise the option quota-backend-bytes. Keydeck then"
@@ -84,7 +84,7 @@ def problem_text(health: Health) -> str:
     if health.is_quorum_lost:  # the advice follows in the condition QuorumLost, if this lasts
         return f"{health.quorum_finding.title}. {health.quorum_finding.summary}"
     if health.has_finding("credentials-rejected"):
-        return PASSWORD_ADVICE
+        return AUTH_ADVICE
     texts = [
         text
         for finding in health.problems
@@ -177,6 +177,7 @@ def new_status(
         "members": members,
         "outage": state.outage,
         "recoveredOutage": recovered,
+        "rootSecretVersion": last.get("rootSecretVersion", ""),
         "reason": _sentences([problem, refusal, doubt]),
         "conditions": conditions.all,
     }

@@ -63,8 +63,6 @@ class Task:
     target: Mapping[str, Any]
     """The location of the backups, in the format of an EtcdBackup's `spec.target`."""
     variables: Mapping[str, str]
-    secrets: Mapping[str, tuple[str, str]] = field(default_factory=dict)
-    """The Secret and key of each environment variable that holds a credential."""
     volumes: Mapping[str, Manifest] = field(default_factory=dict)
     """Further volumes by mount path."""
 
@@ -198,12 +196,10 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
 def _environment(task: Task) -> list[Manifest]:
     """Return a task's environment. Credentials come last, because Kubernetes expands `$(NAME)` in a
     value to any earlier variable, and error messages would then show the credential."""
-    secrets: Manifest = {
-        name: {"name": secret, "key": key} for name, (secret, key) in task.secrets.items()
-    }
+    secrets: Manifest = {}
     if secret := task.target.get("s3", {}).get("secret"):
         # Without keys, the credentials are those of the pod's service account.
-        secrets |= {name: {"name": secret, "key": key, "optional": True} for name, key in S3_KEYS}
+        secrets = {name: {"name": secret, "key": key, "optional": True} for name, key in S3_KEYS}
     variables = {"RESULT": RESULT, **task.variables}
     return [
         *({"name": name, "value": value} for name, value in variables.items()),

@@ -34,8 +34,6 @@ CLIENT_OPTIONS = {
     "ca_file": "ETCDCTL_CACERT",
     "cert_file": "ETCDCTL_CERT",
     "key_file": "ETCDCTL_KEY",
-    "user": "ETCDCTL_USER",
-    "password": "ETCDCTL_PASSWORD",
 }
 
 

@@ -66,7 +66,6 @@ def run_history(world: World) -> None:
     """Apply random faults and edits, then check that the cluster converges."""
     rng = world.random
     rate = rng.choice((0.1, 0.2, 0.4))
-    is_password_unknown = False
     for _ in range(rng.randint(20, 120)):
         step = world.tick()
         if step and step.is_action and rng.random() < 0.05:
@@ -75,8 +74,6 @@ def run_history(world: World) -> None:
             world.request_recovery(rng.choice(world.intact_voters()))
         if rng.random() < rate:
             rng.choice((_edit, _disturb_member, _disturb_member, _disturb_all))(world)
-        if world.cluster.password and rng.random() < 0.003:
-            world.cluster.password, is_password_unknown = "changed by hand", True
     # Only an invalid spec is corrected: a rolling update would hide pods that are stuck.
     if world.settings in (*world.failing_settings, REFUSING_SETTINGS):
         world.settings = "s4" if "s1" in world.failing_settings else "s1"
@@ -84,16 +81,7 @@ def run_history(world: World) -> None:
     if world.image == MISSING:
         world.image = rng.choice(list(PROGRAMS))
     world.replicas = world.replicas or 3
-    if is_password_unknown:
-        _supply_password(world)
     settle(world, may_recover=True)
-
-
-def _supply_password(world: World) -> None:
-    """Give the operator the password of every volume, because a recovery may bring back any."""
-    for volume in world.volumes.values():
-        if volume.cluster and volume.cluster.password:
-            volume.cluster.password = world.password
 
 
 def _edit(world: World) -> None:

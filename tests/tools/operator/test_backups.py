@@ -78,13 +78,12 @@ def test_backup_waits_until_its_volume_or_secret_is_labeled(kind: str, target: A
     assert api.names("Pod")
 
 
-def test_backup_signs_in_with_the_known_password_although_the_spec_has_no_auth() -> None:
+def test_backup_signs_in_with_the_certificate_of_the_operator() -> None:
     api = with_target()
     api.add_cluster("c", HEALTHY)
-    api.add("Secret", "c-known-passwords", {CLUSTER: "c"}, data={"current": "cA=="})
     api.add("EtcdBackup", "b", spec={"cluster": "c", "target": TARGET})
     api.reconcile_requests()
-    assert "c-known-passwords" in json.dumps(api.stored["Pod", api.names("Pod")[0]])
+    assert "c-operator-tls" in json.dumps(api.stored["Pod", api.names("Pod")[0]])
 
 
 def test_new_or_restored_cluster_takes_its_first_scheduled_backup_at_once() -> None:

@@ -17,7 +17,6 @@ from kvserver.tools.operator.hashes import (
     REPEAT_SECONDS,
     RETRY_SECONDS,
     HashCheck,
-    different_revisions,
     lacks_write,
     read_hashes,
 )
@@ -125,7 +124,6 @@ def test_missing_write_starts_a_comparison_early(pair: tuple[Client, Client]) ->
 def test_healthy_members_do_not_differ_during_writes_and_compactions_or_after_a_restart() -> None:
     with running_cluster() as cluster, Client(cluster.endpoints) as client:
         clients = {url: client.with_options(endpoint=url) for url in cluster.endpoints}
-        endpoints = {str(endpoint): endpoint for endpoint in client.config.endpoints}
 
         def write() -> None:
             for number in range(50):
@@ -142,7 +140,6 @@ def test_healthy_members_do_not_differ_during_writes_and_compactions_or_after_a_
             writing = threads.submit(write)
             while not writing.done():
                 assert len({*read_hashes(clients).values()}) <= 1 and not lacks_write(clients)
-                assert not different_revisions(client, endpoints, 30)
             writing.result()
         cluster.members[0].stop()
         cluster.members[0].start()
@@ -157,13 +154,3 @@ def test_different_data_under_one_leader_is_a_split_and_only_the_majority_serves
     assert plan(state) == Wait(disagreement(state), True) and serving(state) == {second, third}
     state = replace(state, members=None)
     assert disagreement(state) and serving(state) == {second, third}
-
-
-def test_missing_write_is_found_without_a_password(pair: tuple[Client, Client]) -> None:
-    pair[0].put("k", "v")
-    for client in pair:
-        client.add_user("root", "unknown")
-        client.grant_role("root", "root")
-        client.enable_auth()
-    endpoints = {name: c.config.endpoints[0] for name, c in zip("ab", pair, strict=True)}
-    assert different_revisions(pair[0], endpoints, 30) == {"a": 8, "b": 7}

@@ -82,12 +82,6 @@ class NotesImageBeforeConversion(World):
         self.volumes[step.name].image = step.image
 
 
-class ForgetsOldPassword(World):
-    def sign_in(self) -> bool:
-        self.recorded_passwords = {}
-        return super().sign_in()
-
-
 class KeepsFlagsOfFirstStart(World):
     def observe(self) -> ClusterState:
         return with_pods(super().observe(), may_start_empty=False)
@@ -134,7 +128,6 @@ BUGS = {
     WaitsForTerminatingPods: "does not converge",
     GuessesProgramFromName: "does not converge",
     NotesImageBeforeConversion: "does not converge",
-    ForgetsOldPassword: "does not converge",
 }
 
 

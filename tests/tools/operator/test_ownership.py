@@ -108,7 +108,14 @@ def test_key_of_a_member_without_pod_and_volume_is_deleted() -> None:
     api.add("Secret", "shop-c-tls", labels)
     api.add_volume(spec, "shop-c")
     api.reconcile_cluster("shop")
-    kept = ["shop-b-tls", "shop-c-peer-tls", "shop-c-tls", "shop-ca", "shop-client-tls"]
+    kept = [
+        "shop-b-tls",
+        "shop-c-peer-tls",
+        "shop-c-tls",
+        "shop-ca",
+        "shop-client-tls",
+        "shop-operator-tls",
+    ]
     assert api.names("Secret") == kept
 
 

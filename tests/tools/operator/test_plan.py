@@ -481,7 +481,8 @@ def test_operator_that_reaches_no_member_updates_none_and_keeps_their_clients() 
 def test_recovery_that_cannot_read_the_started_member_gives_the_cause() -> None:
     world, kept = without_quorum()
     world.request_recovery(kept)
-    world.cluster.password, world.status.disagreement = "unknown", "The hashes differ"
+    world.unreachable_until = inf
+    world.status.disagreement = "The hashes differ"
     actions(world)
     state = world.observe()
     assert state.problem in str(plan(state)) and "retired" not in str(plan(state))

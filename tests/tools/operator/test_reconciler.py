@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -62,18 +63,11 @@ def test_default_retention_applies_only_to_periodic_compaction(mode: str) -> Non
 
 def test_member_restarts_although_secrets_are_unreadable_and_the_image_check_fails() -> None:
     api = FakeApi()
-    for name in ("root", "c-ca", "c-known-passwords"):
+    for name in ("root", "c-ca"):
         api.add("Secret", name, {CLUSTER: "c"}, data={"password": "/zH+gA=="})
     api.rejected["c-version"] = 403
     assert restarted(api, auth={"rootSecret": "root"}, image="new")
     assert "xff" not in json.dumps(api.status("EtcdCluster", "c"))
-
-
-def test_password_that_no_environment_variable_can_hold_is_refused() -> None:
-    api = FakeApi()
-    api.add("Secret", "root", {CLUSTER: "c"}, data={"password": "YWIAY2Q="})
-    restarted(api, auth={"rootSecret": "root"})
-    assert "without NUL" in api.status("EtcdCluster", "c")["reason"]
 
 
 @pytest.mark.parametrize(
@@ -440,3 +434,28 @@ def test_member_that_an_alarm_names_is_replaced_only_if_the_others_agree(
     alarmed = replace(healthy, alarms=(SimpleNamespace(kind="CORRUPT", member_id=2),))
     step = plan(observe(alarmed, during, last))
     assert type(step) is (steps.RemoveMember if is_replaced else steps.Wait)
+
+
+def test_password_is_set_once_for_each_version_of_its_secret(monkeypatch) -> None:
+    api = with_outdated_pods(auth={"rootSecret": "root"})
+    del api.stored["EtcdCluster", "c"]["spec"]["options"]
+    secret = api.add("Secret", "root", {CLUSTER: "c"})
+    members = tuple(replace(member, status=LEADING) for member in SILENT.members)
+    health = diagnose(replace(SILENT, members=members))
+    passwords: list[str] = []
+
+    class Observer(ClusterObserver):
+        def _diagnose(self, *_: Any) -> Any:
+            self.members = SimpleNamespace(change_password=passwords.append)
+            return health, Report(health, 1, has_auth=True), ""
+
+        def _hashes(self, *_: Any) -> Any:
+            return {}
+
+    monkeypatch.setattr(reconciler, "ClusterObserver", Observer)
+    for version, content in (("1", b"first"), ("2", b"from a file\n")):
+        secret["metadata"]["resourceVersion"] = version
+        secret["data"] = {"password": b64encode(content).decode()}
+        for _ in range(3):
+            api.reconcile_cluster("c")
+    assert passwords == ["first", "from a file"]

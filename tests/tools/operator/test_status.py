@@ -161,19 +161,19 @@ def test_recovery_request_for_a_healthy_cluster_is_refused_visibly() -> None:
     assert status["reason"].startswith("spec.recovery is refused")
 
 
-def test_cluster_that_rejects_the_operators_password_is_degraded_but_available() -> None:
+def test_cluster_that_rejects_the_operator_is_degraded_but_available() -> None:
     members = tuple(replace(member, cause=Cause.CREDENTIALS) for member in SILENT.members)
     status = status_of(Observation(members, has_quorum=True), [pod(READY)] * 3)
     assert (status["Available"]["status"], status["ready"]) == ("True", "3/3")
-    assert "reject the operator's password" in status["Degraded"]["message"]
+    assert "can sign in only with TLS" in status["Degraded"]["message"]
     assert status["Split"]["status"] == "Unknown"
 
 
 @pytest.mark.parametrize("other", [{"is_paused": True}, {"leaders": NAMES}], ids=str)
-def test_rejected_password_is_reported_whatever_the_operator_waits_for(other: Any) -> None:
+def test_rejected_sign_in_is_reported_whatever_the_operator_waits_for(other: Any) -> None:
     members = tuple(replace(member, cause=Cause.CREDENTIALS) for member in SILENT.members)
     status = status_of(Observation(members, has_quorum=True), [pod(READY)] * 3, **other)
-    assert "reject the operator's password" in status["reason"]
+    assert "can sign in only with TLS" in status["reason"]
 
 
 def test_failed_reconciliation_makes_good_conditions_unknown_and_keeps_a_split() -> None:

@@ -1,6 +1,6 @@
 """A model of Kubernetes nodes that run one etcd cluster, and of the operator's access to them.
 
-The operator's decisions come from the real `plan`, `Outage`, `Passwords`, `judge` and `diagnose`.
+The operator's decisions come from the real `plan`, `Outage`, `judge` and `diagnose`.
 The model fails an assertion as soon as an acknowledged write is lost without a recovery request for
 that outage or is on no volume, two clusters serve clients, or a step is unsafe.
 """
@@ -18,7 +18,6 @@ from kvserver.admin.diagnosis import diagnose, quorum
 from kvserver.admin.observation import Cause, Observation
 from kvserver.tools.operator import steps
 from kvserver.tools.operator.images import judge
-from kvserver.tools.operator.observer import Passwords
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
 from kvserver.tools.operator.plan import disagreement, lost_since, plan, serving
 from kvserver.tools.operator.state import (
@@ -112,6 +111,8 @@ class Status:
     unhealthy_since: dict[str, float] = field(default_factory=dict)
     outage: str = ""
     disagreement: str = ""
+    password: str = ""
+    """Stands for the version of the Secret that was last applied."""
 
 
 class World:
@@ -133,7 +134,6 @@ class World:
         self.failing_settings = {BAD_SETTINGS}
         """The settings with which no pod starts, even if they have worked before."""
         self.status = Status()
-        self.recorded_passwords: dict[str, bytes] = {}
         # The truth
         self.cluster = Cluster({})
         self.acknowledged = 0
@@ -152,7 +152,7 @@ class World:
     def restart_operator(self) -> None:
         self.outage = Outage()
         self.lost_since: Mapping[str, float] = {}
-        self.used_password = self.checked_image = ""
+        self.checked_image = ""
 
     # The members
 
@@ -298,7 +298,7 @@ class World:
             if not self.volumes[name].is_retired and self.pods[name].settings != REFUSING_SETTINGS
         }
         status, members = self.status, None
-        if asked and self.now >= self.unreachable_until and self.sign_in():
+        if asked and self.now >= self.unreachable_until:
             self.observed = self.random.choice(list(asked.values()))
             members = self._members(asked)
         instances = tuple(
@@ -332,19 +332,10 @@ class World:
             last_disagreement=status.disagreement,
             stale_alarms=tuple(self.observed.corrupt - {member.id for member in members or ()}),
             wants_auth=not self.cluster.password,
-            wants_new_password=self.used_password != self.password,
+            wants_new_password=self.status.password != self.password,
         )
         self.lost_since = lost_since(state, self.lost_since)
         return replace(state, lost_since=self.lost_since)
-
-    def sign_in(self) -> bool:
-        passwords = Passwords(self.password, self.recorded_passwords)
-        for password in passwords.candidates(self.used_password):
-            self.used_password = password
-            if self.cluster.password in ("", password):
-                self.recorded_passwords = passwords.to_record(password)
-                return True
-        return False
 
     def has_evidence(self, known: dict[str, bool], instances: tuple[Instance, ...]) -> bool:
         """Whether the operator takes what it sees as a lost quorum. Members without a quorum don't
@@ -507,7 +498,7 @@ class World:
                 assert name in serving
                 cluster.leader = member_id
             case steps.EnableAuth() | steps.ChangePassword():
-                cluster.password = self.used_password = self.password
+                cluster.password = self.status.password = self.password
             case _:
                 raise AssertionError(step)
 
