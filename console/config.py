@@ -63,6 +63,11 @@ VARIABLES = {
         "A directory with `ca.crt`, `tls.crt` and `tls.key` for the cluster of `serve "
         "--endpoints`. Changed files are read again; invalid ones don't replace valid ones.",
     ),
+    "KEYDECK_MANAGED_CLUSTER": Variable(
+        "",
+        "`NAMESPACE/NAME` of the EtcdCluster behind `serve --endpoints`. The console then shows "
+        "`kubectl` commands instead of changing its members.",
+    ),
     "KEYDECK_SECRET_KEY": Variable(
         "", "Signs sessions. Without it, a key is created in the data directory."
     ),

@@ -6,6 +6,7 @@ import secrets
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from django.conf import settings
 from django.contrib.auth.base_user import AbstractBaseUser, BaseUserManager
 from django.contrib.sessions.models import Session
 from django.db import models
@@ -182,6 +183,11 @@ class Cluster(models.Model):
     def is_monitored(self) -> bool:
         """Whether the console can reach the cluster without a person's credentials."""
         return not self.asks_sign_in or bool(self.etcd_user or self.tls_certificate)
+
+    @property
+    def managed_as(self) -> str:
+        """`NAMESPACE/NAME` of the EtcdCluster if the Kubernetes operator manages it, or ""."""
+        return settings.MANAGED_CLUSTER if self.slug == LOCAL else ""
 
     @property
     def is_production(self) -> bool:

@@ -22,6 +22,9 @@ operator:
 # The web console, for any number of Keydeck or etcd clusters.
 console:
   enabled: false
+  # The name of an EtcdCluster in this namespace. The console connects to it, and leaves changes of
+  # its members to the operator. If it has TLS, you need neither of the next two settings.
+  etcdCluster: ""
   # The client URLs of the first cluster, separated by commas. Add other clusters in the console.
   endpoints: ""
   # A Secret with ca.crt, tls.crt and tls.key for these endpoints, such as CLUSTER-client-tls.

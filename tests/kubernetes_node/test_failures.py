@@ -1,5 +1,6 @@
 """The rows of "When a member fails" in docs/guides/kubernetes.md that damage a volume or a pod.
-`test_faults.py` deletes and evicts them, and `test_guide.py` loses a majority.
+`test_faults.py` deletes and evicts them, `test_provisioning.py` lets a node die, and
+`test_guide.py` loses a majority.
 
 The tests share a cluster, and each leaves it with three members.
 """
@@ -124,18 +125,6 @@ def test_silent_member_whose_pod_stays_ready_uses_up_the_disruption_budget(
         kubernetes.kill_container(name, signal="CONT")
         kubernetes.node.kill("kubelet", "CONT")
     assert name in members(kubernetes)
-
-
-def test_member_whose_pod_stays_terminating_is_replaced(kubernetes: Kubernetes) -> None:
-    name = members(kubernetes)[0]
-    patch = ("patch", "pod", name, "--type=merge", "--patch")
-    kubernetes.node.kubectl(*patch, "metadata: {finalizers: [example.com/stay]}")
-    try:
-        kubernetes.node.kubectl("delete", "pod", name, "--wait=false")
-        wait_replaced(kubernetes, name)
-        assert kubernetes.get("pvc", name)["metadata"]["labels"][RETIRED] == "true"
-    finally:
-        kubernetes.node.kubectl(*patch, "metadata: {finalizers: null}")
 
 
 def test_member_whose_node_is_deleted_is_replaced(kubernetes: Kubernetes) -> None:

@@ -153,6 +153,7 @@ def test_guide_works_from_top_to_bottom(node: Node, shell: Shell, tmp_path: Path
         password = kubernetes.secret("config-root")["password"].decode()
         browser.submit("/clusters/local", **connection, etcd_user="root", etcd_password=password)
         browser.wait_for_greeting()
+        assert "-n default describe etcdcluster config" in browser.get("/c/local/members/add").text
         for host in ("localhost:8000", "keydeck-console", "keydeck-console.default.svc"):
             assert browser.get("/login", {"Host": host}).status_code < 400
         assert "console.hosts" in browser.get("/login", {"Host": "keydeck.example.com"}).text

@@ -8,7 +8,6 @@ import time
 import urllib.request
 from contextlib import closing
 from datetime import timedelta
-from typing import Any
 
 import pytest
 from cryptography import x509
@@ -228,11 +227,3 @@ INVALID = {
 def test_api_server_rejects_invalid_custom_resources(kubernetes: Kubernetes) -> None:
     for message, spec in INVALID.items():
         assert message in kubernetes.node.apply(cluster("invalid", **spec), fails=True)
-    kubernetes.node.apply(cluster("valid", paused=True, storage={"storageClassName": "a"}))
-    changes: dict[str, Any] = {
-        "storageClassName can't be changed": {"storage": {"storageClassName": "b"}},
-        "tls.mode can't be changed": {"tls": {"mode": "Disabled"}},
-    }
-    for message, spec in changes.items():
-        assert message in kubernetes.node.apply(cluster("valid", **spec), fails=True)
-    kubernetes.node.kubectl("delete", "ec", "valid")

@@ -122,6 +122,7 @@ def test_password_and_data_survive_deleting_and_applying_with_an_old_recovery_re
 
 REJECTED: dict[str, dict[str, Any]] = {
     "a recovery can only be requested while": {"recovery": RECOVERY},
+    "tls.mode can't be changed": {"tls": {"mode": "Disabled"}},
     "spec.image": {"image": "two words"},
     "spec.storage.size": {"storage": {"size": "0Gi"}},
     "takes a size": {"options": {"quota-backend-bytes": "4 GB"}},

@@ -80,6 +80,7 @@ def test_restore_under_the_old_name_runs_once_although_manifests_are_applied_aga
     shell.run(restore.replace("replicas: 3", "replicas: 1").replace("auth:", "# auth:"))
     assert etcdctl(node, "config", "get", "k", "--print-value-only") == "good"
     assert node.client.get(Secret, "config-ca").data == authority
+    node.kubectl("wait", "ec/config", "--for=condition=BackupFresh", "--timeout=10m")
     replaced = {REPLACED_BY: "config-from-first"}
     assert len(list(node.client.list(PersistentVolumeClaim, labels=replaced))) == 1
     shell.run(delete_old_volumes)
@@ -97,7 +98,7 @@ def test_restore_under_the_old_name_runs_once_although_manifests_are_applied_aga
 
     copy = {"name": "copy", "cluster": {"image": ETCD, "replicas": 1}}
     node.apply(resource("EtcdRestore", "copy", **copy, source=wanted["source"]))
-    wait_for(node, EtcdRestore, "copy", phase="Completed")
+    wait_for(node, EtcdRestore, "copy", "is not being backed up", phase="Completed")
     assert etcdctl(node, "copy", "get", "k", "--print-value-only") == "good"
     restore_a_moment(node, shell)
 

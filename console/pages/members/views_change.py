@@ -26,6 +26,7 @@ from console.domain.cluster.membership_plan import (
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.pages.members import forms
+from console.pages.members.managed import unless_managed
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.forms import Form
@@ -41,6 +42,7 @@ OUTCOME_UNKNOWN = (
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
+@unless_managed
 def add_member(request: WriteRequest) -> HttpResponse:
     health = forms.health_of(request)
     form = forms.AddForm.previewed(request)
@@ -77,6 +79,7 @@ def add_member(request: WriteRequest) -> HttpResponse:
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
+@unless_managed
 @forms.with_member
 def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
@@ -101,6 +104,7 @@ def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> 
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
+@unless_managed
 @forms.with_member
 def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member
@@ -128,6 +132,7 @@ def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
 
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
+@unless_managed
 @forms.with_member
 def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
     member = row.member

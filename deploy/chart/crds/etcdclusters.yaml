@@ -34,6 +34,10 @@ spec:
                 !has(self.spec.recovery) || (has(oldSelf.spec.recovery) && self.spec.recovery == oldSelf.spec.recovery) ||
                 (has(oldSelf.status) && has(oldSelf.status.outage) && self.spec.recovery.outage == oldSelf.status.outage)
               message: a recovery can only be requested while the condition QuorumLost is true, and spec.recovery.outage must equal status.outage
+            - rule: >-
+                self.spec.tls.mode == oldSelf.spec.tls.mode ||
+                !has(oldSelf.status) || !has(oldSelf.status.clusterID) || oldSelf.status.clusterID == ''
+              message: tls.mode can't be changed once the cluster has started, because members with and without TLS can't reach each other
           properties:
             spec:
               description: The desired state of the cluster.
@@ -42,8 +46,6 @@ spec:
               x-kubernetes-validations:
                 - rule: "!has(self.auth) || self.tls.mode == 'Enabled'"
                   message: auth requires TLS, because the operator signs in with a certificate
-                - rule: has(self.storage.storageClassName) == has(oldSelf.storage.storageClassName)
-                  message: storage.storageClassName can't be changed; restore a backup into a new EtcdCluster
               properties:
                 replicas:
                   description: Number of voting members. 0 stops the cluster and keeps its data. An even number tolerates no more failures than the odd one below it.
@@ -71,11 +73,8 @@ spec:
                         - rule: quantity(self).isGreaterThan(quantity('0'))
                           message: must be greater than 0
                     storageClassName:
-                      description: The storage class of the volumes. Without it, they have the default class.
+                      description: The storage class of new volumes. Without it, they have the default class.
                       type: string
-                      x-kubernetes-validations:
-                        - rule: self == oldSelf
-                          message: storage.storageClassName can't be changed; restore a backup into a new EtcdCluster
                     reclaim:
                       description: What happens to a volume when the EtcdCluster is deleted, or when the operator has removed its member.
                       type: string
@@ -105,15 +104,12 @@ spec:
                   type: object
                   default: {mode: Enabled}
                   properties:
-                    mode: {description: Whether the cluster uses TLS. It can't be changed., type: string, enum: [Enabled, Disabled], default: Enabled}
+                    mode: {description: Whether the cluster uses TLS. It can't be changed once the cluster has started., type: string, enum: [Enabled, Disabled], default: Enabled}
                     extraNames:
                       description: More host names and IP addresses for the members' certificates, for clients outside of Kubernetes.
                       type: array
                       maxItems: 32
                       items: {type: string, maxLength: 253, pattern: '^([*][.])?[a-z0-9:]([a-z0-9.:-]*[a-z0-9])?$'}
-                  x-kubernetes-validations:
-                    - rule: self.mode == oldSelf.mode
-                      message: tls.mode can't be changed, because members with and without TLS can't reach each other
                 auth:
                   description: Enables authentication, and requires TLS. Removing this field later doesn't disable it.
                   type: object

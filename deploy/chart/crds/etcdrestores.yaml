@@ -51,6 +51,7 @@ spec:
                   x-kubernetes-validations:
                     - {rule: has(self.file) != has(self.directory), message: name either a file or a directory}
                     - {rule: "!has(self.time) || has(self.directory)", message: a time needs the directory of a continuous backup}
+                    - {rule: "!has(self.revision) || (has(self.directory) && !has(self.time))", message: a revision needs a directory and no time}
                     - rule: has(self.persistentVolumeClaim) != has(self.s3)
                       message: name either a persistentVolumeClaim or an s3 bucket
                   properties:
@@ -80,6 +81,7 @@ spec:
                       type: string
                       pattern: '^[\w.-]+(/[\w.-]+)*$'
                     time: {description: "The moment to restore, such as 2026-03-02T17:03:00Z. The default is the newest.", type: string, format: date-time}
+                    revision: {description: "The revision to restore, instead of a time.", type: integer, format: int64, minimum: 1}
                 bumpRevision:
                   description: >-
                     A number to add to the backup's revision. Earlier revisions are marked as compacted, so that clients that have

@@ -1,6 +1,12 @@
 {{- if .Values.console.enabled }}
 {{- $labels := dict "part" "keydeck-console" "root" . }}
 {{- $console := .Values.console }}
+{{- $endpoints := $console.endpoints }}
+{{- $certificate := $console.clientCertificate }}
+{{- if and $console.etcdCluster (not $endpoints) }}
+{{- $endpoints = printf "https://%s-client:2379" $console.etcdCluster }}
+{{- $certificate = $certificate | default (printf "%s-client-tls" $console.etcdCluster) }}
+{{- end }}
 {{- $service := printf "keydeck-console.%s" .Release.Namespace }}
 {{- $hosts := list "localhost" "127.0.0.1" "[::1]" "keydeck-console" $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) }}
 apiVersion: v1
@@ -56,13 +62,16 @@ spec:
               case "$KUBERNETES_SERVICE_HOST" in *:*) host=:: ;; *) host=0.0.0.0 ;; esac
               exec keydeck serve --no-member --console-host=$host --console-port=8000 "$@"
             - keydeck
-          args: [{{ required "set console.endpoints to the client URL of a cluster" $console.endpoints | printf "--endpoints=%s" | quote }}]
+          args: [{{ required "set console.endpoints to the client URL of a cluster, or console.etcdCluster" $endpoints | printf "--endpoints=%s" | quote }}]
           env:
             - {name: KEYDECK_ALLOWED_HOSTS, value: {{ concat $hosts $console.hosts | join "," | quote }}}
             - {name: KEYDECK_HTTPS, value: {{ ternary "1" "0" $console.https | quote }}}
             - {name: KEYDECK_BEHIND_PROXY, value: {{ ternary "1" "0" $console.https | quote }}}
-            {{- if $console.clientCertificate }}
+            {{- if $certificate }}
             - {name: KEYDECK_CLUSTER_CERTIFICATES, value: /etc/etcd/tls}
+            {{- end }}
+            {{- if $console.etcdCluster }}
+            - {name: KEYDECK_MANAGED_CLUSTER, value: {{ .Release.Namespace }}/{{ $console.etcdCluster }}}
             {{- end }}
             {{- range $console.env }}
             - {{ toJson . }}
@@ -76,13 +85,13 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/keydeck}
             - {name: tmp, mountPath: /tmp}
-            {{- if $console.clientCertificate }}
+            {{- if $certificate }}
             - {name: tls, mountPath: /etc/etcd/tls, readOnly: true}
             {{- end }}
       volumes:
         - {name: data, persistentVolumeClaim: {claimName: keydeck-console}}
         - {name: tmp, emptyDir: {}}
-        {{- with $console.clientCertificate }}
+        {{- with $certificate }}
         - {name: tls, secret: {secretName: {{ . }}, defaultMode: 0440}}
         {{- end }}
 {{- end }}

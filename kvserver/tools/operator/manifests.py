@@ -44,6 +44,8 @@ LAST_SETTINGS = "keydeck.dev/last-settings"
 """The volume annotation with the `ClusterSpec.settings` of the member's last pod."""
 PEER_URL = "keydeck.dev/peer-url"
 """The volume annotation with the member's peer URL, which is also part of its data."""
+NAMED_CLASS = "keydeck.dev/storage-class"
+"""The volume annotation with the spec's storage class. A volume of the default class lacks it."""
 READY_REVISION = "keydeck.dev/ready-revision"
 """The volume annotation with the `REVISION` of the member's last pod that worked."""
 INITIAL_CLUSTER, INITIAL_STATE = "keydeck.dev/initial-cluster", "keydeck.dev/initial-cluster-state"
@@ -86,10 +88,11 @@ def volume(spec: ClusterSpec, name: str) -> Manifest:
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": spec.storage_size}},
     }
-    if spec.storage_class is not None:
-        claim["storageClassName"] = spec.storage_class
     metadata = _meta(spec, name, is_owned=spec.deletes_volumes)
     metadata["annotations"] = {PEER_URL: spec.peer_url(name)}
+    if spec.storage_class is not None:
+        claim["storageClassName"] = spec.storage_class
+        metadata["annotations"][NAMED_CLASS] = spec.storage_class
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",

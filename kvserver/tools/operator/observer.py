@@ -84,7 +84,7 @@ class ClusterObserver:
         """Observe the cluster, whose previous status is `last`."""
         pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
         stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
-        found = instances(pods, volumes, stranded, self._clock.wall())
+        found = instances(spec, pods, volumes, stranded, self._clock.wall())
         password = wanted_password(self._objects, spec)
         is_new_password = password is not None and password.version != last.get("rootSecretVersion")
         health, report, problem = self._diagnose(spec, pods, found, last)
@@ -239,13 +239,16 @@ def _essentials(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
 
 
 def _has_cluster_data(instance: Instance) -> bool:
-    """A deleted volume counts for as long as its member keeps running."""
-    runs = instance.pod is not None and not (instance.pod.is_terminating or instance.is_retired)
+    """A deleted volume counts for as long as a member keeps running with its data."""
+    pod = instance.pod
+    runs = pod is not None and not (
+        pod.is_terminating or pod.may_start_empty or instance.is_retired
+    )
     return instance.has_joined and (instance.has_volume or runs)
 
 
 def _foreign_url(spec: ClusterSpec, found: Sequence[Instance], volumes: Mapping[str, Any]) -> str:
-    for name in (i.name for i in found if i.has_volume and not i.is_retired):
+    for name in (i.name for i in found if i.has_joined and i.has_volume and not i.is_retired):
         url = (volumes[name].metadata.annotations or {}).get(manifests.PEER_URL)
         if url not in (None, spec.peer_url(name)):
             return str(url)

@@ -20,6 +20,7 @@ from kvserver.tools.operator.steps import (
     CancelRecovery,
     ChangePassword,
     CreateVolume,
+    DeleteUnboundClaim,
     DeleteVolume,
     DisarmAlarm,
     EnableAuth,
@@ -162,19 +163,35 @@ def _expected(state: ClusterState) -> list[Instance]:
 
 
 def _form(state: ClusterState) -> Step:
-    """Return the next step in bootstrapping a cluster's first member (spec/operator.md R3)."""
+    """Return the next step in bootstrapping a cluster's first member (spec/operator.md R3). It has
+    no clients yet, so it follows a changed spec at once, with a new volume if necessary."""
+    for instance in state.instances:
+        if instance.pod and not instance.pod.is_terminating and not _is_unused(instance):
+            return StopPod(instance.name, "the cluster starts on another volume")
     candidates = [instance for instance in state.instances if _is_unused(instance)]
     if not candidates:
         return CreateVolume(state.new_name)
     first = min(candidates, key=lambda instance: (instance.created, instance.name))
+    if first.claim.is_outdated:
+        return RetireVolume(first.name) if first.claim.is_bound else DeleteUnboundClaim(first.name)
     if first.pod is None:
         return _start(state, first, founds_cluster=True) or _wait_for_image(state)
     if state.is_healthy(first.name):
         if state.wants_auth and state.missing:
             return Wait(state.missing, True)
         return _secure(state) or NoteFormed(first.name)
-    text = f"Waiting for {first.name}, the first member"
-    return _restart(state, first) or Wait(text, is_failing(state, first))
+    is_outdated = first.pod.revision != state.revision and not first.pod.is_terminating
+    if is_outdated and state.image.is_usable:
+        return UpdatePod(first.name)
+    text = f"Waiting for {first.name}, the first member{_missing_volume(first)}"
+    return _restart(state, first) or Wait(text, is_failing(state, first) or bool(first.pod.problem))
+
+
+def _missing_volume(instance: Instance | None) -> str:
+    """Return a sentence to append to a message if a member's claim is unbound, otherwise ""."""
+    if instance is None or instance.claim.is_bound:
+        return ""
+    return f". It has no volume yet, and asks for {instance.claim.request}"
 
 
 def _stop(state: ClusterState, reason: str) -> Step | None:
@@ -469,6 +486,8 @@ def _join(state: ClusterState) -> Step | None:
         if learner.is_healthy and learner.has_caught_up:
             return Promote(learner.name, learner.id)
         instance = state.instance(learner.name)
+        if instance and instance.claim.is_outdated and not instance.claim.is_bound:
+            return DeleteUnboundClaim(learner.name)
         if instance and (step := _restart(state, instance)):
             if isinstance(step, UpdatePod) and instance.had_other_image(state.image.name):
                 # A failed join can leave files with which another server doesn't start.
@@ -478,7 +497,7 @@ def _join(state: ClusterState) -> Step | None:
         if pod and pod.problem and not (pod.may_start_empty or pod.is_terminating):
             return StopPod(learner.name, "it joins again")
         is_late = _unhealthy_seconds(state, learner) > START_SECONDS_MAX
-        return Wait(f"Waiting for {learner.name} to catch up", is_late)
+        return Wait(f"Waiting for {learner.name} to catch up{_missing_volume(instance)}", is_late)
     return None
 
 
@@ -598,6 +617,20 @@ def _cancel_removal(state: ClusterState) -> Step | None:
     return next((NoteJoined(found.name) for found in leaving if found.has_volume), None)
 
 
+def _report_volumes(state: ClusterState) -> Step | None:
+    """Return a `Wait` if a member's volume differs from `spec.storage`."""
+    for instance in _expected(state):
+        name, claim = instance.name, instance.claim
+        if claim.is_too_small:
+            return Wait(f"Waiting for the volume of {name} to grow")
+        if claim.is_outdated:
+            return Wait(
+                f"{name} has {claim.request}, which differs from spec.storage. To replace the"
+                f" member, run `kubectl delete pvc {name} --wait=false`"
+            )
+    return None
+
+
 RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
     _recover,
     _hold,
@@ -613,6 +646,7 @@ RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
     _replace_pods,
     _report_unhealthy,
     _cancel_removal,
+    _report_volumes,
 )
 
 

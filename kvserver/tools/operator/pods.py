@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
+from kvserver.tools.operator.claims import claim_state
 from kvserver.tools.operator.manifests import (
     FORCED,
     FORMER,
@@ -27,6 +28,7 @@ from kvserver.tools.operator.manifests import (
     SERVER,
     VOTER,
 )
+from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import Instance, Pod
 
 STARTING_REASONS = ("ContainerCreating", "PodInitializing")
@@ -42,12 +44,17 @@ EMPTY_VOLUME = (
     "Its volume has no data of this member. Check that it is the right disk. If the other members"
     " have a quorum, delete its volume and its pod to have it replaced"
 )
+CANNOT_JOIN = (
+    "It can't reach the other members. If there is a NetworkPolicy, allow DNS, and connections"
+    " between the members on port 2380"
+)
 RELEASE_SECONDS_MAX = 30.0
 """How long a pod may exist after its deadline. The kubelet kills it only then, and moves the
 deadline of one that has ended into the past shortly before it disappears."""
 
 
 def instances(
+    spec: ClusterSpec,
     pods: Mapping[str, Any],
     volumes: Mapping[str, Any],
     stranded: Collection[str],
@@ -79,6 +86,7 @@ def instances(
                 is_removed=labels.get(RETIRED) == REMOVED,
                 is_former=FORMER in labels,
                 is_recovering=RECOVERING in labels,
+                claim=claim_state(spec, volumes[name]),
                 pod=pod,
             )
         )
@@ -91,11 +99,14 @@ def pod_state(pod: Any, now: float) -> Pod:
     problem = "" if deadline else pod_problem(pod, now)
     peers, state = annotations.get(INITIAL_CLUSTER, ""), annotations.get(INITIAL_STATE)
     may_start_empty = state == "new" or "," in peers
-    if NO_DATA in problem and not may_start_empty:
-        problem = EMPTY_VOLUME
     unready = _condition(pod, "Ready", "False")
     since = (unready and unready.lastTransitionTime) or pod.metadata.creationTimestamp
     is_late = since is not None and now - since.timestamp() > RESTART_SECONDS_MAX
+    if NO_DATA in problem and not may_start_empty:
+        problem = EMPTY_VOLUME
+    elif NO_DATA in problem:
+        # The others reject a new member until their DNS caches have its name.
+        problem = CANNOT_JOIN if is_late else ""
     ready = _condition(pod, "Ready", "True") if is_ready(pod) else None
     ready_since = ready and ready.lastTransitionTime
     return Pod(

@@ -126,7 +126,10 @@ class Reconciler:
             self._prepare(spec, last, observed)
         step = plan(observed.state)
         self._log.debug("step", cluster=spec.name, step=repr(step))
-        if self._errors and not observed.state.is_formed:
+        starts_over = isinstance(
+            step, steps.DeleteUnboundClaim | steps.RetireVolume | steps.StopPod
+        )
+        if self._errors and not (observed.state.is_formed or starts_over):
             step = Wait(self._errors[0], True)
         if not spec.is_paused:
             self._follow_changes(spec, observed)
@@ -228,7 +231,7 @@ class Reconciler:
                 objects.annotate(Pod, name, manifests.initial_annotations(spec, name, Start()))
             case steps.RetireVolume(name):
                 label(name, {RETIRED: "true", FORMER: "true"})
-            case steps.DeleteVolume(name):
+            case steps.DeleteVolume(name) | steps.DeleteUnboundClaim(name):
                 objects.delete(PersistentVolumeClaim, name)
             case steps.NoteFormed(name) | steps.NoteJoined(name):
                 label(name, {JOINED: "true", LEAVING: None})

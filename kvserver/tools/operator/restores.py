@@ -34,7 +34,7 @@ file=${TMPDIR:-/tmp}/backup.db
 if [ -n "$FILE" ]; then
   python -P -m kvserver.tools.operator.transfer fetch -- "$URL" "$FILE" "$file"
 else
-  kvctl backup download ${TIME:+--at="$TIME"} -- "$URL" "$file" > "$file.txt"
+  kvctl backup download ${TIME:+--at="$TIME"} --rev="$REVISION" -- "$URL" "$file" > "$file.txt"
   cat "$file.txt" >&2
 fi
 kvutl snapshot verify "$file"
@@ -171,6 +171,7 @@ def restore_task(restore: Mapping[str, Any], spec: ClusterSpec, source: Manifest
         "URL": tasks.url_of(source, source.get("directory", "")),
         "FILE": source.get("file", ""),
         "TIME": source.get("time", ""),
+        "REVISION": str(source.get("revision", 0)),
         "DATA": manifests.data_directory(name),
         "FLAGS": " ".join(flags),
     }
@@ -207,9 +208,10 @@ def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) 
             labels = {CLUSTER: None, REPLACED_BY: restore["metadata"]["name"]}
             objects.patch(PersistentVolumeClaim, old, {"metadata": {"labels": labels}})
         image = spec.image if spec.image == spec.tools_image else SEVERAL_IMAGES
+        wanted = manifests.volume(spec, name)["metadata"]
         metadata = {
-            "labels": {**manifests.volume(spec, name)["metadata"]["labels"], JOINED: "true"},
-            "annotations": {LAST_IMAGE: image, manifests.PEER_URL: spec.peer_url(name)},
+            "labels": {**wanted["labels"], JOINED: "true"},
+            "annotations": {**wanted["annotations"], LAST_IMAGE: image},
             "ownerReferences": None,
         }
         objects.patch(PersistentVolumeClaim, name, {"metadata": metadata})
@@ -229,6 +231,8 @@ def _check(restore: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, A
         text = f"Waiting for EtcdCluster {spec.name} to start"
         raise Unfinished(RUNNING, _with_report(restore, text, status.get("reason", "")))
     text = f"EtcdCluster {spec.name} serves the data of the backup"
+    if spec.backup is None and spec.continuous_backup is None:
+        text += ". It is not being backed up: set its spec.backup or spec.continuousBackup"
     return {"message": _with_report(restore, text)}
 
 

@@ -43,6 +43,20 @@ class Pod:
 
 
 @dataclass(frozen=True, slots=True)
+class Claim:
+    """A member's PersistentVolumeClaim, compared with the spec."""
+
+    request: str = ""
+    """Its size and storage class, for messages."""
+    is_bound: bool = True
+    """Whether it has ever had a volume. If not, it has no data."""
+    is_outdated: bool = False
+    """Whether it was made for a spec that needed another volume."""
+    is_too_small: bool = False
+    """Whether its volume has yet to grow to `storage.size`."""
+
+
+@dataclass(frozen=True, slots=True)
 class Image:
     """What the operator knows about `spec.image`."""
 
@@ -98,6 +112,7 @@ class Instance:
     """Whether the volume stays retired for good, because its member has left the cluster."""
     is_recovering: bool = False
     """Whether a recovery from this member's data has begun and isn't complete."""
+    claim: Claim = Claim()
     pod: Pod | None = None
 
     def had_other_image(self, image: str) -> bool:

@@ -29,6 +29,10 @@ AUTH_ADVICE = (
     "Authentication is enabled, but the operator can sign in only with TLS. Run `etcdctl auth"
     " disable`, or restore a backup into an EtcdCluster with TLS."
 )
+NETWORK_ADVICE = (
+    "The operator gets no response from {}, which Kubernetes reports as ready. If there is a"
+    " NetworkPolicy, allow connections from the operator's pod to port 2379 of the members."
+)
 FULL_ADVICE = (
     "Delete keys and compact the history, or raise the option quota-backend-bytes. Keydeck then"
     " recovers by itself; etcd needs `etcdctl defrag --cluster` and `etcdctl alarm disarm`"
@@ -38,7 +42,13 @@ SPLIT_ADVICE = (
     f" that you have removed, and give their PersistentVolumeClaims the label {RETIRED}=true"
 )
 NOT_COMPARED = "The data of {} could not be compared: a read fails, or users are changing"
-ALL_IS_WELL = {"Available": "True", "BackupFresh": "True", "QuorumLost": "False", "Split": "False"}
+ALL_IS_WELL = {
+    "Available": "True",
+    "BackupFresh": "True",
+    "Progressing": "False",
+    "QuorumLost": "False",
+    "Split": "False",
+}
 
 
 def timestamp(wall_seconds: float) -> str:
@@ -85,6 +95,10 @@ def problem_text(health: Health) -> str:
         return f"{health.quorum_finding.title}. {health.quorum_finding.summary}"
     if health.has_finding("credentials-rejected"):
         return AUTH_ADVICE
+    members = (row.member for row in health.rows)
+    # A member whose pod isn't ready has the cause NOT_READY instead.
+    if silent := [m.label for m in members if m.cause is Cause.NO_RESPONSE and not m.status]:
+        return NETWORK_ADVICE.format(", ".join(silent))
     texts = [
         text
         for finding in health.problems

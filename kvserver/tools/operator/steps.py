@@ -105,6 +105,15 @@ class DeleteVolume(Step):
 
 
 @dataclass(frozen=True, slots=True)
+class DeleteUnboundClaim(Step):
+    """An operator step that deletes a PersistentVolumeClaim which never got a volume."""
+
+    name: str
+
+    EVENT = "Deleted the unbound PersistentVolumeClaim {name}, because the spec has changed"
+
+
+@dataclass(frozen=True, slots=True)
 class NoteFormed(Step):
     """An operator step that records that the cluster has been bootstrapped. The fact is stored on
     the first member's volume and in the EtcdCluster's status."""

@@ -71,6 +71,7 @@ class FakeApi:
         """Add the volume of a member that has run with `spec`, and return it."""
         self.add_volume(spec, name)
         volume = self.stored["PersistentVolumeClaim", name]
+        volume["spec"]["volumeName"] = f"disk-of-{name}"
         noted = {manifests.LAST_IMAGE: spec.image, manifests.LAST_SETTINGS: spec.settings}
         _merge(volume["metadata"], {"labels": {manifests.JOINED: "true"}, "annotations": noted})
         return volume

@@ -15,9 +15,10 @@ from kvserver.backup import adopt, open_target, save_snapshot
 from kvserver.client import Client
 from kvserver.testing import running_member
 from kvserver.tools.operator.manifests import CLUSTER, MANAGED
-from kvserver.tools.operator.restores import REPLACED_BY, SCRIPT
+from kvserver.tools.operator.restores import REPLACED_BY, restore_task
 from kvserver.tools.operator.tasks import FOR_BACKUPS
 from tests.tools.operator.fake_api import TARGET, FakeApi
+from tests.tools.operator.samples import SPEC
 
 OLD = ["one-a", "one-b"]
 RESTORE = {"name": "one", "backup": "good", "cluster": {"image": "i"}}
@@ -182,14 +183,30 @@ def test_restore_shows_its_report_while_it_waits_for_the_cluster() -> None:
     assert "a new password" in advance(api)["message"]
 
 
+def run_script(url: str, directory: Path, **source: object) -> str:
+    """Run the script of a restore's pod, and return its termination message."""
+    restore = {"metadata": {"uid": "12345"}, "spec": {"name": "c"}}
+    task = restore_task(restore, SPEC, {**TARGET, **source})
+    variables = {**task.variables, "URL": url, "FLAGS": "", "TMPDIR": str(directory)}
+    variables |= {"DATA": str(directory / "data"), "RESULT": str(directory / "result")}
+    variables["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    subprocess.run(["sh", "-euc", task.script], env=os.environ | variables, check=True)
+    return (directory / "result").read_text()
+
+
 def test_report_names_the_field_that_restores_another_history(tmp_path: Path) -> None:
     target = open_target(str(tmp_path / "backup"))
     with running_member() as member, Client(member.endpoint) as client:
         save_snapshot(client, target)
         adopt(client, target)
-    variables = {"URL": target.url, "FILE": "", "TIME": "", "FLAGS": "", "TMPDIR": str(tmp_path)}
-    variables |= {"DATA": str(tmp_path / "data"), "RESULT": str(tmp_path / "result")}
-    variables["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    subprocess.run(["sh", "-euc", SCRIPT], env=os.environ | variables, check=True)
-    report = (tmp_path / "result").read_text()
+    report = run_script(target.url, tmp_path)
     assert "spec.source.time" in report and "--" not in report
+
+
+def test_source_with_a_revision_restores_that_revision(tmp_path: Path) -> None:
+    target = open_target(str(tmp_path / "backup"))
+    with running_member() as member, Client(member.endpoint) as client:
+        for key in ("wanted", "too late"):
+            client.put(key, "v")
+            save_snapshot(client, target)
+    assert '"revision":2,' in run_script(target.url, tmp_path, revision=2)

@@ -11,7 +11,7 @@ from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod
 from kvserver.admin.observation import Cause, Observation
 from kvserver.rafthttp.joining import NOT_FETCHED
 from kvserver.tools.operator.images import judge
-from kvserver.tools.operator.manifests import JOINED, LAST_IMAGE
+from kvserver.tools.operator.manifests import INITIAL_CLUSTER, JOINED, LAST_IMAGE
 from kvserver.tools.operator.members import diagnose_pods
 from kvserver.tools.operator.outage import Outage, shows_no_quorum
 from kvserver.tools.operator.plan import plan
@@ -51,8 +51,10 @@ def observed(pods: list[Pod], **fields: Any) -> ClusterState:
         "labels": {JOINED: "true"},
         "annotations": {LAST_IMAGE: SPEC.image},
     }
-    volumes = dict.fromkeys(NAMES, PersistentVolumeClaim.from_dict({"metadata": metadata}))
-    found = instances(dict(zip(NAMES, pods, strict=True)), volumes, (), 1000)
+    spec = {"resources": {"requests": {"storage": SPEC.storage_size}}, "volumeName": "disk"}
+    claim = PersistentVolumeClaim.from_dict({"metadata": metadata, "spec": spec})
+    volumes = dict.fromkeys(NAMES, claim)
+    found = instances(SPEC, dict(zip(NAMES, pods, strict=True)), volumes, (), 1000)
     image = Image(SPEC.image, is_new=False)
     return ClusterState(1000, 3, "", image, "c-d", is_formed=True, instances=found, **fields)
 
@@ -134,7 +136,7 @@ def test_member_that_only_its_peers_reach_is_reported_without_advice_about_tunne
     """That is the case while its pod terminates."""
     observation = replace(SILENT, peers={SILENT.members[0].id: True})
     text = problem_text(diagnose_pods(SPEC, observation, NAMES))
-    assert "c-a is running, but not reachable" in text and "tunnel" not in text
+    assert "no response from c-a" in text and "tunnel" not in text
 
 
 def test_old_crash_is_not_given_as_the_reason_for_an_unready_pod() -> None:
@@ -181,6 +183,7 @@ def test_failed_reconciliation_makes_good_conditions_unknown_and_keeps_a_split()
         status = failure_status(status_with_third_pod(pod(READY), leaders=leaders), "error", 0)
         found = {each["type"]: each["status"] for each in status["conditions"]}
         assert found["Split"] == expected and found["Available"] != "True"
+        assert found["Progressing"] != "False"
 
 
 def test_cluster_with_a_quorum_but_no_ready_pod_is_not_available() -> None:
@@ -330,3 +333,20 @@ def test_status_without_a_quorum_names_a_damaged_member() -> None:
     first, *others = SILENT.members
     seen = Observation((replace(first, cause=Cause.DAMAGED), *others))
     assert "c-a is damaged" in status_of(seen, [pod(UNREADY)] * 3)["reason"]
+
+
+def test_ready_pods_that_do_not_respond_are_reported_with_the_connection_to_allow() -> None:
+    reason = status_of(SILENT, [pod(READY)] * 3)["reason"]
+    assert "NetworkPolicy" in reason and "port 2379" in reason and "another machine" not in reason
+    assert "NetworkPolicy" not in status_of(SILENT, [pod(UNREADY)] * 3)["reason"]
+
+
+@pytest.mark.parametrize(("created", "is_reported"), [(960, False), (800, True)])
+def test_member_that_cannot_join_is_reported_only_after_dns_caches_have_expired(
+    created: int, is_reported: bool
+) -> None:
+    failed = waiting("CrashLoopBackOff", "", exitCode=1, message=NOT_FETCHED).to_dict()["status"]
+    annotations = {INITIAL_CLUSTER: "c-a=url,c-c=url"}
+    joining = pod(failed, annotations=annotations, creationTimestamp=timestamp(created))
+    reason = status_with_third_pod(joining)["reason"]
+    assert ("port 2380" in reason) if is_reported else (reason == "")

@@ -13,7 +13,7 @@ from django.urls import reverse
 from console.cluster_api import OutcomeUnknown
 from console.cluster_api.client_pool import clients
 from console.domain.roles import Role
-from console.models import AuditRow, Cluster
+from console.models import LOCAL, AuditRow, Cluster
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port, free_ports
@@ -123,6 +123,41 @@ def post_until_accepted(browser: Browser, address: str, page: str, fields: dict[
 
     wait_until(is_accepted, SECONDS_MAX, f"{address} is taken")
     return responses[-1]
+
+
+def test_managed_cluster_shows_kubectl_commands_and_changes_no_member(
+    cluster: Cluster, as_operator: Browser, three: list[ServerProcess], settings
+) -> None:
+    settings.MANAGED_CLUSTER = "shop/config"
+    assert "kubectl" not in as_operator.get(page("add_member")).text  # another connection
+    Cluster.objects.update(slug=LOCAL)
+    wait_until_in_sync(three)
+    before, name = ids(three), three[0].name
+    fields = {"member": before[name], "reason": "test", "peer_urls": "http://127.0.0.1:1"}
+    for view in ("add_member", "promote_member", "update_member", "remove_member"):
+        assert as_operator.post(reverse(view, args=[LOCAL]), fields).status_code == 409
+    assert ids(three) == before
+
+    def commands() -> list[str]:
+        clear_sampler_cache()
+        return texts(as_operator.get(reverse("replace_member", args=[LOCAL]), fields), "main pre")
+
+    expected = [
+        "kubectl -n shop scale etcdcluster config --replicas=5",
+        "kubectl -n shop scale etcdcluster config --replicas=1",
+        f"kubectl -n shop delete pvc {name} --wait=false",
+        "kubectl -n shop describe etcdcluster config",
+    ]
+    wait_until(lambda: commands() == expected, SECONDS_MAX, "the commands are shown")
+    assert not select(as_operator.get(reverse("member", args=[LOCAL]), fields), "#remove")
+
+
+def test_managed_cluster_without_a_quorum_suggests_deleting_no_volume(db, settings) -> None:
+    settings.MANAGED_CLUSTER = "shop/config"
+    cluster = Cluster.objects.create(slug=LOCAL, name="down", endpoints="http://127.0.0.1:1")
+    browser = browser_of(make_account("olga", cluster, Role.OPERATOR))
+    response = browser.get(reverse("replace_member", args=[LOCAL]))
+    assert texts(response, "main pre") == ["kubectl -n shop describe etcdcluster config"]
 
 
 def test_connection_with_one_endpoint_names_the_others(

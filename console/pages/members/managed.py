@@ -1,0 +1,59 @@
+"""The page that replaces the membership forms for a cluster that the Kubernetes operator manages.
+
+The operator removes a member that it didn't add, and stops after a removal that it didn't make."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from functools import wraps
+
+from django.http import HttpResponse
+from django.shortcuts import render
+from django.template.defaultfilters import pluralize
+
+from console.pages.members import forms
+from console.web.access import ConsoleRequest
+from console.web.layout import page_context
+
+SIZES = (1, 3, 5, 7)
+"""The sizes to suggest. An even one tolerates no more failures than the odd one below it."""
+
+
+def unless_managed(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
+    """Decorate a view that changes the member list. For a managed cluster, the `kubectl` commands
+    are shown instead, with the status 409 after a POST."""
+
+    @wraps(view)
+    def wrapper(request: ConsoleRequest) -> HttpResponse:
+        return _show_commands(request) if request.cluster.managed_as else view(request)
+
+    return wrapper
+
+
+def _show_commands(request: ConsoleRequest) -> HttpResponse:
+    namespace, _, name = request.cluster.managed_as.partition("/")
+
+    def kubectl(*arguments: str) -> str:
+        return shlex.join(["kubectl", "-n", namespace, *arguments])
+
+    health = forms.health_of(request)
+    voters = [member for member in forms.members_of(health) if not member.is_learner]
+    chosen = forms.row_of(request, health)
+    scale = []
+    larger = [size for size in SIZES if size > len(voters)]
+    smaller = [size for size in SIZES if size < len(voters)]
+    for verb, sizes in (("Grow", larger[:1]), ("Shrink", smaller[-1:])):
+        for size in sizes:
+            command = kubectl("scale", "etcdcluster", name, f"--replicas={size}")
+            scale.append((f"{verb} to {size} member{pluralize(size)}", command))
+    member = chosen.member.name if chosen and chosen.member.name else "MEMBER"
+    context = page_context("overview", "Change members") | {
+        "health": health,
+        "resource": name,
+        "scale": scale,
+        "replace": [(f"Replace {member}", kubectl("delete", "pvc", member, "--wait=false"))],
+        "describe": [("Status and events", kubectl("describe", "etcdcluster", name))],
+    }
+    status = 409 if request.method == "POST" else 200
+    return render(request, "members/managed.html", context, status=status)
