@@ -51,7 +51,7 @@ AT = click.option(
     "--at",
     default="",
     callback=_refuse_empty,
-    help=f"the backup's state at this time, such as {EXAMPLES}",
+    help=f"the state at this time, such as {EXAMPLES}",
 )
 HISTORY = click.option(
     "--history", type=UNSIGNED, default=0, help="in this history of the backup; see `backup list`"
@@ -73,11 +73,7 @@ def backup_options(command: F) -> F:
     return url(AT(HISTORY(command)))
 
 
-def check_backup_options(url: str, at: str, history: int) -> None:
-    if at and not url:
-        bad_arguments(
-            "--at needs --backup. To read the cluster's past, choose a revision with `kvctl log`"
-        )
+def check_backup_options(url: str, history: int) -> None:
     if history and not url:
         bad_arguments("--history needs --backup")
 

@@ -1,24 +1,19 @@
-"""`kvctl blame` and `log`: who changed keys, when, and from where.
-
-Keydeck records this; etcd doesn't. Only the member that received a write has the client's address,
-so all members are queried.
-"""
+"""`kvctl blame` and `log`: who changed keys, when, and from where."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from datetime import datetime
 
 import click
 
-from kvserver.admin.changes_service import best_authors
-from kvserver.errors import Code
 from kvserver.platform.clock import utc
 from kvserver.platform.times import format_time
 from kvserver.proto import changes_pb2, kv_pb2
-from kvserver.tools.cli.arguments import UNSIGNED, CommandFailed, Switch, bad_arguments
+from kvserver.tools.cli.arguments import UNSIGNED, Switch, bad_arguments
 from kvserver.tools.cli.printing import aligned
 from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.authors import authors_of, first_revision_since, parse_moment
 from kvserver.tools.kvctl.connection import (
     Connection,
     CtlSettings,
@@ -27,31 +22,6 @@ from kvserver.tools.kvctl.connection import (
 )
 from kvserver.tools.kvctl.keys import key_range
 from kvserver.tools.kvctl.past_changes import ALL, PastChanges
-
-REVISIONS_PER_CALL = 5000
-NOT_RECORDED = (
-    "these endpoints don't say when and by whom keys are changed: only Keydeck members do, not "
-    "etcd or its gRPC proxy"
-)
-
-
-def authors_of(settings: CtlSettings, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
-    """Ask all members who wrote these revisions. Return the known authors by revision."""
-    wanted = sorted(set(revisions))
-    if not wanted:
-        return {}
-    connection = connect_to_all_members(settings)
-    responses = []
-    for start in range(0, len(wanted), REVISIONS_PER_CALL):
-        request = changes_pb2.AuthorsRequest(revisions=wanted[start : start + REVISIONS_PER_CALL])
-        for result in connection.fan_out(lambda stubs: stubs.changes.Authors, request):
-            if result.response is not None:
-                responses.append(result.response)
-            elif result.failure and result.failure.code is Code.PERMISSION_DENIED:
-                raise result.failure
-    if not responses:
-        raise CommandFailed(NOT_RECORDED)
-    return best_authors(responses)
 
 
 @ctl_command(
@@ -72,30 +42,42 @@ def blame(
 
 @ctl_command("log", help="Print the newest changes: time, user, address, request and key.")
 @click.option("--prefix", default="", help="only keys with this prefix")
+@click.option("--since", default="", help="only changes since this time, such as 1h or 17:00")
 @click.option("--limit", type=UNSIGNED, default=50, help="the maximum number of changes")
 @ALL
-def log(settings: CtlSettings, prefix: str, limit: int, is_all: bool) -> None:
-    _show(settings, (prefix,), is_prefix=True, limit=limit, is_all=is_all)
+def log(settings: CtlSettings, prefix: str, since: str, limit: int, is_all: bool) -> None:
+    moment = parse_moment(since, is_since=True) if since else None
+    _show(settings, (prefix,), is_prefix=True, limit=limit, is_all=is_all, since=moment)
 
 
 def _show(
-    settings: CtlSettings, arguments: tuple[str, ...], *, is_prefix: bool, limit: int, is_all: bool
+    settings: CtlSettings,
+    arguments: tuple[str, ...],
+    *,
+    is_prefix: bool,
+    limit: int,
+    is_all: bool,
+    since: datetime | None = None,
 ) -> None:
     """Print changes, the newest first."""
     connection = Connection(settings)
+    members = connect_to_all_members(settings)
+    start = 1 if is_all else 0
+    if since:
+        start = first_revision_since(members, since)
     one_more = limit + 1 if limit > 0 else 0
     key, range_end = key_range(arguments, is_prefix=is_prefix)
-    past = PastChanges(connection.client, key, range_end, replay_from=1 if is_all else 0)
+    past = PastChanges(connection.client, key, range_end, replay_from=start)
     found = past.read(one_more)
     events = found[: limit if limit > 0 else None]
-    authors = authors_of(settings, [event.kv.mod_revision for event in events])
+    authors = authors_of(members, [event.kv.mod_revision for event in events])
     data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]
     connection.output.show(_lines(data), data=data)
     if len(found) > len(events):
         print("Older changes exceed --limit", file=sys.stderr)
     elif past.unread:
         print(past.unread_note.capitalize(), file=sys.stderr)
-    elif past.compacted:
+    elif past.compacted and past.compacted >= start:
         print(f"The changes up to revision {past.compacted} are compacted", file=sys.stderr)
 
 

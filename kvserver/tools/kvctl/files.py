@@ -35,6 +35,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.authors import revision_at
 from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
@@ -124,13 +125,13 @@ def export(
 ) -> None:
     expect_count(arguments, 1, "export needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
-    check_backup_options(backup_url, at, history)
+    check_backup_options(backup_url, history)
     kind = kind or _kind_of(output)
     kvs: Iterable[kv_pb2.KeyValue]
     if backup_url:
         kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev, history)
     else:
-        kvs = all_keys(Connection(settings), prefix, rev)
+        kvs = all_keys(Connection(settings), prefix, revision_at(settings, at, rev))
     if output == "-":
         _write(kvs, kind, sys.stdout.buffer)
         return

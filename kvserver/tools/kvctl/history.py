@@ -28,6 +28,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import human_size, quoted
 from kvserver.tools.cli.terminal import one_line
+from kvserver.tools.kvctl.authors import revision_at
 from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
@@ -140,15 +141,16 @@ def diff(
 ) -> None:
     expect_count(arguments, 1, "diff needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
-    check_backup_options(backup_url, at, history)
+    check_backup_options(backup_url, history)
     if not (from_rev or at or history):
-        bad_arguments("diff needs --from-rev, or --backup with --at or --history")
+        bad_arguments("diff needs --from-rev, --at, or --backup with --history")
     keys, connect = prefix_range(prefix), cache(partial(Connection, settings))
 
     def read(at: str, revision: int, url: str) -> tuple[Iterator[kv_pb2.KeyValue], int]:
         if url:
             kvs, revision = keys_in_backup(url, keys, at, revision, history)
             return iter(kvs), revision
+        revision = revision_at(settings, at, revision)
         revision = revision or connect().client.revision(keys.start, keys.end)
         return all_keys(connect(), prefix, revision), revision
 

@@ -27,6 +27,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.fields import delete_fields, put_fields, range_fields, txn_fields
 from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import quoted, unquoted
+from kvserver.tools.kvctl.authors import revision_at
 from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import (
     Connection,
@@ -167,7 +168,9 @@ def get(
         bad_arguments("--count-only is only for `--write-out=fields`")
     if print_value_only and output.format != "simple":
         bad_arguments("print-value-only is only for `--write-out=simple`")
-    check_backup_options(backup_url, at, history)
+    check_backup_options(backup_url, history)
+    if not backup_url:
+        request.revision = revision_at(settings, at, request.revision)
     if backup_url:
         if options["rev"] < 0:
             bad_arguments("--rev can't be negative")

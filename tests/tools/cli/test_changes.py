@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from kvserver.client import AsyncClient, Client
+from kvserver.testing import running_member
 from tests.support.clusters import cluster_of, running_cluster
 from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
 from tests.tools.cli.calling import Result, call
@@ -29,10 +30,50 @@ def blame(member: ServerProcess) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("command", ["get a", "diff a", "export a"])
-def test_reading_at_a_time_needs_a_backup(kvctl: Run, command: str) -> None:
-    result = kvctl(*command.split(), "--at=5 min ago")
-    assert result.code != 0 and "--at needs --backup" in result.err
+def test_empty_backup_option_is_refused(kvctl: Run, command: str) -> None:
     assert "--backup is empty" in kvctl(*command.split(), "--backup=").err
+
+
+def put_with_time(done: Done, value: str, after: str = "") -> dict[str, Any]:
+    """Write the key `timed` until a write has a recorded time later than `after`. Return that
+    change. A slow write has no time."""
+    changes = []
+
+    def is_recorded() -> bool:
+        done("put", "timed", value)
+        changes.extend(json.loads(done("blame", "timed", "--limit=1", "-w", "json")))
+        return bool(changes[-1]["time"] > after)
+
+    wait_until(lambda: time.strftime("%Y-%m-%d %H:%M:%S") > after, 60, "the next second begins")
+    wait_until(is_recorded, 60, "a write has a time")
+    return dict(changes[-1])
+
+
+def test_time_selects_a_revision_and_names_it(kvctl: Run, done: Done) -> None:
+    old = put_with_time(done, "old")
+    new = put_with_time(done, "new", after=old["time"])
+    at = f"--at={new['time']}"
+    result = kvctl("get", "timed", at)
+    assert result.out == "timed\nold\n"
+    assert f"revision {old['revision']}, written at {old['time']}" in result.err
+    assert done("get", "timed", "--at=now") == "timed\nnew\n"
+    assert "old" in done("export", "timed", at) and "old" in done("diff", "timed", at)
+    assert "not both" in kvctl("get", "timed", at, "--rev=2").err
+
+    result = kvctl("log", f"--since={new['time']}", "-w", "json")
+    assert new in json.loads(result.out) and old not in json.loads(result.out)
+    assert f"revision {new['revision']}, written at {new['time']}" in result.err
+    assert old in json.loads(done("log", "--since=1h", "-w", "json"))
+
+
+def test_time_without_records_is_refused_by_get_and_hides_nothing_from_log() -> None:
+    with running_member(flags=["--author-log-bytes=0"]) as member:
+        flags = (f"--endpoints={member.endpoint}", "--command-timeout=60s")
+        call(*flags, "put", "a", "1")
+        result = call(*flags, "get", "a", "--at=now")
+        assert result.code == 1 and "no record of a change before" in result.err
+        result = call(*flags, "log", "--since=1h")
+        assert result.out.startswith("2 ") and "revision 2 has no recorded time" in result.err
 
 
 def test_blame_shows_the_author_of_each_change(done: Done) -> None:

@@ -1,0 +1,114 @@
+"""Reads who wrote a revision and when, for `kvctl blame`, `log` and `--at`.
+
+Keydeck records this; etcd doesn't. Only the member that received a write has its time and the
+client's address, so all members are queried.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
+from functools import partial
+
+from kvserver.admin.changes_service import Around, best_authors, changes_around
+from kvserver.errors import Code
+from kvserver.platform.clock import utc
+from kvserver.platform.times import BadTime, format_time, parse_time
+from kvserver.proto import changes_pb2
+from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
+from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_all_members
+
+REVISIONS_PER_CALL = 5000
+EMPTY_REVISION = 1
+"""The revision of a cluster before its first change."""
+NOT_RECORDED = (
+    "these endpoints don't say when and by whom keys are changed: only Keydeck members do, not "
+    "etcd or its gRPC proxy"
+)
+
+
+def authors_of(members: Connection, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
+    """Return the known authors by revision. `members` is from `connect_to_all_members`. Raises
+    `CommandFailed` if none of them records authors, or `CallFailed`."""
+    wanted = sorted(set(revisions))
+    responses, failures = [], []
+    for start in range(0, len(wanted), REVISIONS_PER_CALL):
+        request = changes_pb2.AuthorsRequest(revisions=wanted[start : start + REVISIONS_PER_CALL])
+        for result in members.fan_out(lambda stubs: stubs.changes.Authors, request):
+            if result.response is not None:
+                responses.append(result.response)
+            elif result.failure is not None:
+                failures.append(result.failure)
+    if responses or not failures:
+        return best_authors(responses)
+    for failure in failures:
+        if failure.code is Code.PERMISSION_DENIED:
+            raise failure
+    if any(failure.code is Code.UNIMPLEMENTED for failure in failures):
+        raise CommandFailed(NOT_RECORDED)
+    raise failures[0]
+
+
+def revision_at(settings: CtlSettings, at: str, revision: int) -> int:
+    """Return the revision that was current at the time `at`, and name it on standard error. Without
+    `at`, return `revision`. Raises `CommandFailed` if the members' records begin later."""
+    if not at:
+        return revision
+    if revision:
+        bad_arguments("choose a time or a revision, not both")
+    moment = parse_moment(at)
+    found = _search(connect_to_all_members(settings), moment)
+    if found.before:
+        _note(f"Reading {_described(found.before)}")
+        if found.unknown:
+            _note(f"Warning: {_without_time(found.unknown)}, so the state may have been newer")
+        return found.before.revision
+    if not found.unknown:
+        _note(f"Reading revision {EMPTY_REVISION}, from before the first change")
+        return EMPTY_REVISION
+    oldest = f"; the oldest is {_described(found.after)}" if found.after else ""
+    raise CommandFailed(
+        f"the members have no record of a change before {format_time(moment, None)}{oldest}. "
+        "Choose a later time or a revision, or read a continuous backup with --backup"
+    )
+
+
+def first_revision_since(members: Connection, moment: datetime) -> int:
+    """Return the first revision that may be from `moment` or later, and name it on standard error.
+    If nothing has changed since, that is the next revision."""
+    found = _search(members, moment)
+    if found.after:
+        _note(f"Changes from {_described(found.after)}")
+    elif found.before:
+        _note(f"The last recorded change is {_described(found.before)}")
+    if found.unknown:
+        _note(f"Warning: {_without_time(found.unknown)}, so older changes may be included")
+    return found.unknown.start
+
+
+def parse_moment(text: str, *, is_since: bool = False) -> datetime:
+    """Parse a time of the command line, as `parse_time` does. Raises `CommandFailed`."""
+    try:
+        return parse_time(text, datetime.now(UTC), None, is_since=is_since)
+    except BadTime as error:
+        bad_arguments(str(error))
+
+
+def _search(members: Connection, moment: datetime) -> Around:
+    changes = range(EMPTY_REVISION + 1, members.client.revision() + 1)
+    return changes_around(moment.timestamp(), changes, partial(authors_of, members))
+
+
+def _described(change: changes_pb2.Author) -> str:
+    return f"revision {change.revision}, written at {format_time(utc(change.time), None)}"
+
+
+def _without_time(revisions: range) -> str:
+    if len(revisions) == 1:
+        return f"revision {revisions[0]} has no recorded time"
+    return f"revisions {revisions[0]} to {revisions[-1]} have no recorded time"
+
+
+def _note(text: str) -> None:
+    print(text, file=sys.stderr)
