@@ -69,8 +69,7 @@ def recorded(
         last = sent[-1] if sent[first:] else None
         if isinstance(error, ClusterError):
             row.outcome = _outcome(error)
-            reason = f"{error.code}: {error.message}"
-            row.detail = " · ".join(filter(None, [row.detail, reason]))
+            row.detail = " · ".join(filter(None, [row.detail, error.message]))
         elif row.outcome == Outcome.SENT:
             row.outcome, row.detail = Outcome.FAILED, type(error).__name__
         if last and (last.is_applied or last.is_unknown):

@@ -10,7 +10,8 @@ from kvserver.errors import AuthFailed, Code, NoSpace, TooManyOps
 
 
 class ClusterError(Exception):
-    """A failed call. `code` is the name of the gRPC code, `message` the server's text."""
+    """A failed call. `message` is the server's text, or plain words for a failed connection. `code`
+    is the name of the gRPC code, which pages don't show."""
 
     def __init__(self, code: str, message: str, endpoint: str) -> None:
         super().__init__(message)
@@ -84,7 +85,7 @@ def domain_error(error: CallFailed) -> ClusterError:
         kind = TooLarge
     elif error.message == AuthFailed.message:
         kind = SignInRejected
-    return kind(error.code.name, error.message, error.endpoint)
+    return kind(error.code.name, error.reason, error.endpoint)
 
 
 def _is_too_large(error: CallFailed) -> bool:

@@ -194,7 +194,7 @@ class Part:
                 self.note(item)
         except CallFailed as error:
             refused = domain_error(error)
-            why = refused.message.removeprefix("etcdserver: ") or refused.code
+            why = refused.message.removeprefix("etcdserver: ")
             self.connection = Connection("stopped", self.next_revision, why)
 
     def note(self, item: object) -> None:
@@ -204,7 +204,7 @@ class Part:
             self._feed.note_reached(self, item.revision)
             self.connection = Connection("live", item.revision)
         elif isinstance(item, Resuming):
-            self.connection = Connection("resuming", item.revision, item.error.message)
+            self.connection = Connection("resuming", item.revision, item.error.reason)
         elif isinstance(item, Gap):
             self._feed.note_gap(self, item)
 

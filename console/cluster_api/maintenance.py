@@ -118,9 +118,7 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
                 member.label, response.hash, response.compact_revision
             )
         else:
-            reason = (
-                f"{answer.failure.code.name}: {answer.failure.message}" if answer.failure else ""
-            )
+            reason = answer.failure.reason if answer.failure else ""
             by_member[member.id] = MemberHash(member.label, None, 0, reason)
     unreachable = [m for m in members if not m.reached_at]
     return [by_member[m.id] for m in reached] + [
@@ -210,7 +208,7 @@ def _ask(
 def _member_answer(answer: EndpointResult) -> MemberAnswer:
     if answer.response is None:
         assert answer.failure is not None
-        return MemberAnswer(failure=f"{answer.failure.code.name}: {answer.failure.message}")
+        return MemberAnswer(failure=answer.failure.reason)
     kvs = answer.response.kvs
     key = conversion.key(kvs[0], has_value=True) if kvs else None
     return MemberAnswer(answer.response.header.revision, key)

@@ -28,7 +28,7 @@ HINTS = (
     ("client certificate", "Paste a client certificate that the endpoint trusts under TLS."),
     ("Connection refused", "Nothing is listening at this address."),
     ("timed out", "No response. Check the firewall, and whether the endpoint requires https://."),
-    ("DNS", "The host name can't be resolved."),
+    ("be resolved", "Check its spelling, and the DNS settings of the console's machine."),
 )
 """What to do about connection errors, by a pattern in the error message."""
 
@@ -131,7 +131,7 @@ def _read(client: Client, answers: Sequence[EndpointResult]) -> tuple[str, int]:
         client.get(b"\0")
     except CallFailed as error:
         if error.code is not Code.PERMISSION_DENIED:  # otherwise the login itself has worked
-            return f"{error.code.name}: {error.message}", 0
+            return error.reason, 0
     try:
         return "", len(client.list_members(serializable=True).members)
     except CallFailed:

@@ -26,13 +26,13 @@ from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
     FAILOVER_CODES,
     LEADER_CHANGED,
+    NOT_A_CLIENT_PORT,
     CallFailed,
-    TlsFailed,
     code_of,
     is_token_expired,
 )
 from kvserver.client.hedged_read import HedgedRead
-from kvserver.client.tls import CLIENT_REJECTED, connect_tls, explained, tls_context
+from kvserver.client.tls import connect_tls, explained, tls_context
 from kvserver.client.transport import REQUIRE_LEADER
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code, NoLeader, UserEmpty
@@ -390,18 +390,10 @@ def cause_of(failure: CallFailed) -> Cause:
 
 
 def failure_reason(failure: CallFailed) -> str:
-    """A short reason for a failed call, without the text that gRPC puts around it."""
-    if isinstance(failure, TlsFailed):
-        return failure.message
-    if failure.code is Code.DEADLINE_EXCEEDED:
-        return "timed out"
-    if failure.code is Code.UNIMPLEMENTED or "failed parsing http/2" in failure.message.lower():
-        return "this is not a client port of Keydeck or etcd"
-    if "TSI_DATA_CORRUPTED" in failure.message:
-        return CLIENT_REJECTED
-    parts = [part for part in failure.message.split(": ") if part.lower() not in ("ok", "")]
-    reason = parts[-1].partition(" (")[0].rstrip(".") if parts else failure.code.name
-    return reason[:1].lower() + reason[1:120]
+    """A short reason for the failure of a call that every member serves, such as Status."""
+    if failure.code is Code.UNIMPLEMENTED:
+        return NOT_A_CLIENT_PORT
+    return failure.reason.removeprefix("etcdserver: ")
 
 
 def certificate_end(config: ClientConfig, endpoint: Endpoint, seconds: float) -> float | None:

@@ -28,7 +28,7 @@ from kvserver.backup.catalog import PARALLEL_READS, Moment
 from kvserver.backup.errors import Damaged
 from kvserver.backup.format import ChangesFile, UsersFile, time_text
 from kvserver.backup.target import temporary_file, temporary_space
-from kvserver.backup.users import AuthVersion, Users, users_in
+from kvserver.backup.users import NO_USERS, AuthVersion, Users, users_in
 from kvserver.client.key_ranges import KeyRange
 from kvserver.proto import kv_pb2, lease_pb2, rpc_pb2
 from kvserver.storage.backend import tables
@@ -252,7 +252,6 @@ class State:
         recorded."""
         leases = {one.ID: one.TTL for one in map(lease_pb2.Lease.FromString, stored.values())}
         used = {lease for _, lease in self.lease_of.items() if lease}
-        unused = leases.keys() - used
         sessions = {lease for key, lease in self.lease_of.items() if lock_name(key, lease)}
         unknown, locks, reused = [], [], []
         for lease in sorted(used):
@@ -266,9 +265,6 @@ class State:
             else:
                 leases[lease] = UNKNOWN_TTL_SECONDS
                 unknown.append(lease)
-        if unused and self._moment.time > self._moment.snapshot.time:
-            taken = time_text(self._moment.snapshot.time)
-            self.notes.append(f"Leases without keys are those of {taken}: {len(unused)}.")
         self._note_leases(unknown, "have an unknown TTL, and last a year unless you revoke them")
         self._note_leases(locks, "have an unknown TTL, and last a minute unless they are renewed")
         self._note_leases(reused, "were granted with several TTLs, and get the longest")
@@ -304,9 +300,9 @@ class State:
         if not changes:
             return stored
         head = moment.period.series[-1].head
-        if head.sampled_revision < moment.revision <= head.revision:
-            self.notes.append(f"Users and roles were last checked at {time_text(head.time)}.")
         versions = [change.state.version for change in changes]
+        if max(versions) > NO_USERS and head.sampled_revision < moment.revision <= head.revision:
+            self.notes.append(f"Users and roles were last checked at {time_text(head.time)}.")
         version = AuthVersion(max(versions).revision, any(one.is_enabled for one in versions))
         if not found or found[0].state > changes[0].state:
             copies.insert(0, stored)

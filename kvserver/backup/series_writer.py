@@ -124,7 +124,7 @@ class Progress:
 
 def _text(error: Exception) -> str:
     if isinstance(error, CallFailed):
-        return f"can't read the cluster: {error.message}"
+        return f"can't read the cluster at {error.endpoint}: {error.reason}"
     return str(error) or repr(error)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import Any
 
@@ -55,6 +56,27 @@ CODES_BY_MESSAGE = {
     if kind.message.startswith("etcdserver: ")
 } | {"context deadline exceeded": Code.DEADLINE_EXCEEDED}
 """The codes of etcd's errors, for those that arrive as UNKNOWN from 3.4 or its gRPC proxy."""
+NOT_A_CLIENT_PORT = "this is not a client port of Keydeck or etcd"
+CLIENT_REJECTED = "the client certificate is missing or was rejected"
+CONNECTION_REASONS = {
+    "connection refused": "connection refused",
+    "no such file": "the socket doesn't exist",
+    "resolving|DNS resolution|lookup failed": "the host name can't be resolved",
+    "no route|unreachable": "no route to host",
+    "failed to connect.*(timed out|timeout)": "the connection attempt timed out",
+    "http2 header with status: 5": "the proxy's connection failed",
+    "parsing http/2|http2 header with status|unknown service": NOT_A_CLIENT_PORT,
+    "TSI_DATA_CORRUPTED": CLIENT_REJECTED,
+    "VERIFY_FAILED|Hostname Verification": "the server's certificate is not trusted",
+    "SSL_ERROR|TSI_PROTOCOL": "the TLS handshake failed",
+    "deadline exceeded|(ping|watchdog) timeout": "timed out",
+    "socket closed|reset|broken pipe|stream removed|RST_STREAM|GOAWAY|end of TCP|cancelling all": (
+        "the connection was closed"
+    ),
+    "failed to connect.*permission denied": "no permission to connect",
+    NO_CONNECTION: "the connection failed",
+}
+"""Plain words for gRPC's errors, by a pattern in their text. The first match counts."""
 
 
 class ClientError(Exception):
@@ -92,6 +114,22 @@ class CallFailed(ClientError):
     def __reduce__(self) -> tuple[Any, ...]:
         create = partial(type(self), was_sent=self.was_sent, is_write=self.is_write)
         return create, (self.code, self.message, self.endpoint)
+
+    @property
+    def reason(self) -> str:
+        """The cause for a person to read, such as `connection refused`. If a member has responded,
+        it is `message`."""
+        if isinstance(self, TlsFailed) or self.message.startswith(("etcdserver: ", "keydeck: ")):
+            return self.message
+        if self.code is Code.DEADLINE_EXCEEDED:
+            return "timed out"
+        if RESPONSE_DROPPED in self.message:
+            return "the response is too large"
+        if is_member_at_fault(self):
+            for pattern, reason in CONNECTION_REASONS.items():
+                if re.search(pattern, self.message, re.IGNORECASE):
+                    return reason
+        return self.message or self.code.name.lower().replace("_", " ")
 
     @property
     def is_outcome_unknown(self) -> bool:

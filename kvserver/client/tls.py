@@ -10,14 +10,13 @@ import tempfile
 from contextlib import ExitStack, suppress
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.errors import CallFailed, TlsFailed
+from kvserver.client.errors import CLIENT_REJECTED, CallFailed, TlsFailed
 from kvserver.errors import Code
 
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 SETTINGS_FRAME = b"\4"
 SESSION_TICKET, CERTIFICATE_REQUEST = 4, 13
 """Types of handshake messages. A server sends tickets only to a client that it has accepted."""
-CLIENT_REJECTED = "the client certificate is missing or was rejected"
 ED25519_KEY = bytes.fromhex("302a300506032b6570")
 P521_KEY = bytes.fromhex("06072a8648ce3d020106052b81040023")
 """The DER that precedes these types of public key in a certificate."""

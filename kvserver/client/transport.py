@@ -41,6 +41,7 @@ import grpc
 from kvserver.client.call_limits import CallLimits
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
+    CLIENT_REJECTED,
     LEADER_CHANGED,
     NO_CONNECTION,
     NO_LEADER,
@@ -64,7 +65,7 @@ from kvserver.client.stubs import (
     renewal_at_proxy,
 )
 from kvserver.client.thread_stacks import DURING_FORKS, IN_CHILD, IN_PARENT, scale_new_stacks
-from kvserver.client.tls import CLIENT_REJECTED, explained, may_be_tls
+from kvserver.client.tls import explained, may_be_tls
 from kvserver.client.waiting import (
     FORK_SECONDS_MAX,
     SECONDS_MAX,
@@ -543,6 +544,10 @@ class Transport:
             is_in_doubt = tls[0].message == CLIENT_REJECTED and any(p.has_answered for p in pools)
             tls[0].affects_all = len(tls) >= len({*self.config.endpoints}) and not is_in_doubt
             return tls[0]
+        are_alike = len(found) > 1 and len({failure.reason for failure in found}) == 1
+        if are_alike and all(failure.message.startswith(NO_CONNECTION) for failure in found):
+            tried = ", ".join(sorted(map(str, failures)))
+            return CallFailed(Code.UNAVAILABLE, found[-1].message, tried, was_sent=False)
         ranks = {NO_LEADER: 1, NOT_FOR_LEARNER: -1}  # waiting helps with the first
         return max(reversed(found), key=lambda failure: ranks.get(failure.message, 0))
 

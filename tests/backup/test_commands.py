@@ -28,6 +28,7 @@ from kvserver.client import Client
 from kvserver.testing.ports import free_port
 from kvserver.tools.kvutl.main import run as run_kvutl
 from tests.backup.helpers import SECONDS_MAX, backing_up, client_of, wait_restorable
+from tests.support.advice import without_advice
 from tests.support.clusters import cluster_of, running_cluster
 from tests.support.s3 import READER, WRITER, S3Server, running_s3, variables
 from tests.support.servers import KEYDECK, PROGRAMS, ServerProcess, program, wait_until
@@ -61,7 +62,7 @@ def done(*arguments: str, **options) -> str:
 
 
 def refusal(result: Result) -> str:
-    [line] = result.err.splitlines()
+    [line] = without_advice(result.err).splitlines()
     assert result.code != 0 and not result.out
     return line.removeprefix("Error: ")
 

@@ -389,6 +389,14 @@ def test_reused_lease_id_gets_its_longest_ttl(client: Client, target) -> None:
     assert ttls[-7] == 9000 and "several TTLs" in notes
 
 
+def test_empty_lease_is_restored_without_a_warning(client: Client, target) -> None:
+    lease = client.grant_lease(3000).ID
+    with backing_up(client, target):
+        client.put("k", "v")
+    ttls, notes = restored_ttls(read_catalog(target).find())
+    assert ttls[lease] == 3000 and "Leases" not in notes and "last checked" not in notes
+
+
 def restored_ttls(moment: Moment) -> tuple[dict[int, int], str]:
     with snapshot_file(moment) as (path, restored), open_snapshot_file(path) as file:
         rows = [row for pairs in dict(file.image.tables())[b"lease"] for _, row in pairs]

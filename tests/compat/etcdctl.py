@@ -22,6 +22,7 @@ from click.testing import CliRunner
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.tools.kvctl.main import run_kvctl
+from tests.support.advice import without_advice
 from tests.support.servers import PROGRAMS, ServerProcess, wait_for_output
 
 COMMAND_SECONDS_MAX = 120
@@ -164,7 +165,7 @@ class Ctl:
 
     def normalize(self, output: bytes) -> str:
         text = output.decode(errors="backslashreplace")
-        text = _LOG_LINE.sub("", text)
+        text = without_advice(_LOG_LINE.sub("", text))
         for specific in sorted(self.names, key=len, reverse=True):
             text = re.sub(
                 rf"(?<![0-9a-f]){re.escape(specific)}(?![0-9a-f])", self.names[specific], text

@@ -21,6 +21,7 @@ from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.wal import Wal
 from kvserver.testing.ports import free_port
 from tests.compat.members import StartMember
+from tests.support.advice import without_advice
 from tests.support.etcd_binaries import EtcdRelease, etcd_release, releases
 from tests.support.servers import ServerProcess, etcd_server, keydeck_server, running, wait_until
 from tests.support.snapshots import (
@@ -160,7 +161,7 @@ def test_database_file_of_a_stopped_etcd_can_be_restored(
     source.terminate()
     arguments = restore_arguments(database, tmp_path / "data")
     refused = kvutl(*arguments)
-    assert (refused.returncode, refused.stderr) == (
+    assert (refused.returncode, without_advice(refused.stderr)) == (
         1,
         "Error: snapshot missing hash but --skip-hash-check=false\n",
     )
@@ -216,7 +217,10 @@ def test_backup_with_a_changed_byte_is_rejected(
     theirs = run_tool([etcdutl(release), *restore_arguments(snapshot, tmp_path / "a")])
     ours = kvutl(*restore_arguments(snapshot, tmp_path / "b"))
     assert (theirs.returncode, ours.returncode) == (1, 1)
-    assert ours.stderr == theirs.stderr[theirs.stderr.index("Error: expected sha256") :]
+    assert (
+        without_advice(ours.stderr)
+        == theirs.stderr[theirs.stderr.index("Error: expected sha256") :]
+    )
     assert not (tmp_path / "b").exists()
 
 

@@ -225,7 +225,7 @@ def _target(folder: str) -> backup.Target:
 
 def _error_text(error: Exception) -> str:
     if isinstance(error, ClusterError):
-        return f"{error.code}: {error.message}"
+        return f"{error.endpoint}: {error.message}"
     return str(error)
 
 

@@ -129,7 +129,7 @@ class FreeSpace(Worker):
         except ClusterError as error:
             failed = "refused" if isinstance(error, Denied) else "failed"
             step["state"] = "unknown" if isinstance(error, OutcomeUnknown) else failed
-            step["detail"] = f"{error.code}: {error.message}"
+            step["detail"] = error.message
             advice = MAKE_ROOM if "space exceeded" in error.message else self.aborted_text
             raise Stopped(f"{step['member']}: {error.message}. {advice}") from None
         finally:

@@ -86,7 +86,7 @@ class SizeScan(Worker):
             try:
                 handler(step)
             except ClusterError as error:
-                step["detail"] = f"{error.code}: {error.message}"
+                step["detail"] = error.message
                 raise Stopped(f"{step['member']} could not be read.") from None
 
     def _files(self, step: JobStep) -> None:

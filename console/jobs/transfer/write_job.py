@@ -88,7 +88,7 @@ class _PlanJob(Worker):
         except ClusterError as error:
             if error.is_database_full:
                 raise Stopped(FULL) from None
-            raise Stopped(f"{error.code}: {error.message}.") from None
+            raise Stopped(f"The request failed: {error.message}.") from None
         self.finish(self.step)
         return ""
 

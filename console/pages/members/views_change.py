@@ -247,15 +247,13 @@ class ChangePage:
                     audit.detail = f"reason: {reason}"
                 return apply()
         except OutcomeUnknown as error:
-            self._errors["checks"] = OUTCOME_UNKNOWN.format(error.code)
+            self._errors["checks"] = OUTCOME_UNKNOWN.format(error.message)
             return self._show(status=504)
         except ClusterError as error:
             if type(error) is not ClusterError:
                 raise
             # The server has refused the request: show its message next to the checks.
-            self._errors["checks"] = (
-                f"The cluster rejected the request ({error.code}): {error.message}"
-            )
+            self._errors["checks"] = f"The cluster rejected the request: {error.message}"
             return self._show()
         finally:
             sampler.forget(request.cluster)

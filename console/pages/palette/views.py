@@ -94,7 +94,7 @@ def _key_results(account: Account, cluster: Cluster, query: str) -> dict[str, ob
     except BadAddress as error:
         return {"trouble": f"Keys weren't searched: {error}."}
     except ClusterError as error:
-        return {"trouble": f"Key search failed: {error.code} {error.message}", "retry": query}
+        return {"trouble": f"Key search failed: {error.message}", "retry": query}
     return {
         "keys": Group("Keys", tuple(targets)),
         "names": Group("Users and roles", tuple(_users_and_roles(account, cluster, query))),

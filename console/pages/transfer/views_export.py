@@ -80,7 +80,7 @@ def _pages(reader: Reader, ranges: list[KeyRange], revision: int, kind: str) -> 
                 del part  # the memory budget counts only the page
                 yield page
     except ClusterError as error:
-        yield encode_error(f"{error.code}: {error.message}", kind)
+        yield encode_error(error.message, kind)
         raise
 
 

@@ -170,7 +170,7 @@ class RangeForm(Form):
 
 def refusal(error: ClusterError) -> str:
     """The server's error message, as a sentence."""
-    text = error.message.removeprefix("etcdserver: ") or error.code
+    text = error.message.removeprefix("etcdserver: ")
     return f"The cluster rejected the request: {text}."
 
 

@@ -65,11 +65,7 @@ def watch(request: ConsoleRequest) -> HttpResponse:
     with attempt("Watching a range of keys", **page):
         ranges = read_histories(request.reader, scope)
     refusals = [result.error for result in ranges if result.error]
-    denied = {
-        result.keys: f"{result.error.code} {result.error.message}"
-        for result in ranges
-        if result.error
-    }
+    denied = {result.keys: result.error.message for result in ranges if result.error}
     page["listed_ranges"] = listed_ranges(request.cluster, scope, denied)
     if len(refusals) == len(ranges):
         context = {"denied": refusals[0], "denied_ranges": [label(keys) for keys in denied]}

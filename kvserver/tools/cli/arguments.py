@@ -51,10 +51,12 @@ FALSE = ("0", "f", "F", "false", "FALSE", "False")
 
 
 class CommandFailed(Exception):
-    """Ends the command with a message and an exit code."""
+    """Ends the command with a message and an exit code. `endpoint` is the address that has returned
+    the error, if any."""
 
-    def __init__(self, message: str, code: int = EXIT_FAILED) -> None:
+    def __init__(self, message: str, code: int = EXIT_FAILED, endpoint: str = "") -> None:
         super().__init__(message)
+        self.endpoint = endpoint
         self.code = code
 
 
@@ -365,10 +367,11 @@ def run(
     name: str,
     arguments: Sequence[str],
     settings: Settings,
-    hint: Callable[[str], str] = lambda message: "",
+    advise: Callable[[str], list[str]],
 ) -> int:
-    """Run a command and return its exit code. After an error, the function `hint` can provide
-    advice for the user, which is printed only on a terminal."""
+    """Run a command and return its exit code. After an error, `advise` gets its message and returns
+    the lines that say what to do."""
+    endpoint = ""
     try:
         code = command.main(
             list(arguments),
@@ -381,6 +384,7 @@ def run(
         return code if isinstance(code, int) else 0
     except CommandFailed as failure:
         message, status = str(failure), failure.code
+        endpoint = failure.endpoint
     except (KeydeckError, ValueError, DecodeError) as error:
         message, status = str(error), EXIT_FAILED
     except OSError as error:
@@ -399,9 +403,10 @@ def run(
         return EXIT_FAILED
     sys.stdout.flush()
     print(f"Error: {message}", file=sys.stderr)
-    suggestion = hint(message) if sys.stderr.isatty() else ""
-    if suggestion:
-        print(suggestion, file=sys.stderr)
+    if endpoint not in message:
+        print(f"Endpoint: {endpoint}", file=sys.stderr)
+    for line in advise(message):
+        print(line, file=sys.stderr)
     return status
 
 

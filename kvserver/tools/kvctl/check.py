@@ -100,8 +100,7 @@ def write_keys(
             if error is None:
                 results.seconds.append(monotonic() - sent_at)
             else:
-                text = error.details() if isinstance(error, grpc.RpcError) else error
-                results.errors[str(text)] += 1
+                results.errors[_error_text(error)] += 1
             free.release()
 
         metadata = client.transport.metadata()
@@ -125,6 +124,12 @@ def write_keys(
             is_interrupted.set()
     results.elapsed_seconds = monotonic() - start
     return results
+
+
+def _error_text(error: BaseException) -> str:
+    if isinstance(error, grpc.RpcError):
+        error = CallFailed.from_rpc(error, "", is_write=True)
+    return error.reason if isinstance(error, CallFailed) else str(error)
 
 
 def _is_token_rejected(error: Exception | None) -> bool:

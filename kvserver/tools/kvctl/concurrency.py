@@ -55,7 +55,14 @@ def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
     if not arguments:
         bad_arguments("lock takes a lock name argument and an optional command to execute")
     name, *program = arguments
-    hold(Connection(settings), name, b"", ttl if ttl > 0 else 60, "session expired", program)
+    hold(
+        Connection(settings, waits=True),
+        name,
+        b"",
+        ttl if ttl > 0 else 60,
+        "session expired",
+        program,
+    )
 
 
 def hold(
@@ -100,7 +107,7 @@ def _run_with_lock(program: Sequence[str], key: bytes, revision: int) -> None:
 def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) > 1:
         bad_arguments("locks takes one prefix at most")
-    connection = Connection(settings)
+    connection = Connection(settings, waits=True)
     prefix = os.fsencode(arguments[0]) if arguments else b""
     try:
         found = find_locks(connection.client, prefix, connection.seconds)

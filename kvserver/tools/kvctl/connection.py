@@ -17,10 +17,11 @@ import click
 
 from kvserver.admin.fan_out import EndpointResult, fan_out
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, TlsFailed
-from kvserver.client.errors import is_unreachable
+from kvserver.client.errors import is_member_at_fault
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.tls import explained
-from kvserver.errors import Code, FatalError
+from kvserver.client.waiting import run
+from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
     DURATION,
@@ -39,6 +40,7 @@ from kvserver.tools.cli.arguments import (
 )
 from kvserver.tools.cli.output import FORMATS, Output
 from kvserver.tools.cli.private_files import unwinding_on_signals
+from kvserver.tools.kvctl.advice import advice_for
 
 KEEPALIVE_SECONDS_MIN = 10.0
 """The shortest keepalive ping interval that a gRPC client allows (spec/wire-api.md §3.3)."""
@@ -155,10 +157,17 @@ class CtlGroup(Group):
 
 
 class Connection:
-    """A client for `endpoints`, by default those of the command line, and the output format."""
+    """A client for `endpoints`, by default those of the command line, and the output format.
+
+    A command that `waits` for the cluster without a time limit warns if no endpoint responds."""
 
     def __init__(
-        self, settings: CtlSettings, endpoints: Sequence[str] = (), *, signs_in: bool = True
+        self,
+        settings: CtlSettings,
+        endpoints: Sequence[str] = (),
+        *,
+        signs_in: bool = True,
+        waits: bool = False,
     ) -> None:
         is_interactive = "write_out" not in settings.given and os.isatty(1)
         self.output = Output(settings.write_out, settings.hex, is_interactive)
@@ -171,8 +180,20 @@ class Connection:
                     shown = "…"
                 print(f"{option.envvar}={shown}", file=sys.stderr)
         self.client = Client(client_config(settings, self.endpoints))
+        if waits:
+            self._warn_if_unreachable()
         with call_errors(EXIT_BAD_CONNECTION):
             self.client.transport.metadata(signs_in=signs_in)
+
+    def _warn_if_unreachable(self) -> None:
+        try:
+            run(self.client.transport.reachable())
+        except TlsFailed:
+            pass  # the first call reports it
+        except CallFailed as failure:
+            text = failure_text(failure)
+            print(f"Warning: {text}; still trying", file=sys.stderr)
+            print_advice(text)
 
     def fan_out(
         self, select_method: MethodSelector, request: Any, seconds: float | None = None
@@ -197,19 +218,33 @@ def call_errors(code: int = EXIT_FAILED, text: str = "{}") -> Iterator[None]:
     try:
         yield
     except CallFailed as failure:
-        raise CommandFailed(text.format(failure_text(failure)), code) from None
+        raise CommandFailed(text.format(failure_text(failure)), code, failure.endpoint) from None
 
 
 def failure_text(failure: CallFailed) -> str:
-    """Return the error text that etcd's Go client would print for a failed call, except that the
-    cause of a TLS error is named."""
-    if isinstance(failure, TlsFailed):
-        return f"{failure.endpoint}: {failure.message}"
+    """Return a member's error as etcdctl prints it. If no member has responded, return the address
+    and the cause."""
     if failure.message.startswith(("etcdserver: ", "auth: ")):
         return failure.message
-    if failure.code is Code.DEADLINE_EXCEEDED or is_unreachable(failure):
-        return "context deadline exceeded"
+    if is_member_at_fault(failure):
+        text = f"{failure.endpoint}: {failure.reason}"
+        if failure.reason == "timed out":  # scripts for etcdctl look for its words
+            text += " (context deadline exceeded)"
+        if failure.is_outcome_unknown:
+            text += "; the write may have been applied"
+        return text
     return f"rpc error: code = {failure.code.go_name} desc = {failure.message}"
+
+
+def failure_cause(failure: CallFailed) -> str:
+    """Return `failure_text` for a line that already has the address."""
+    return failure_text(failure).removeprefix(f"{failure.endpoint}: ")
+
+
+def print_advice(message: str) -> None:
+    """Say what to do about an error that the command has printed itself."""
+    for line in advice_for(message):
+        print(line, file=sys.stderr)
 
 
 def connect_to_all_members(settings: CtlSettings) -> Connection:
@@ -235,7 +270,8 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
     for member in listed.members:
         if member.ID not in answered and not member.isLearner:  # learners reject MemberList
             name = member.name or f"{member.ID:x}"
-            print(f"Warning: {name} doesn't answer; the result may be incomplete", file=sys.stderr)
+            text = f"{name} doesn't answer at {', '.join(member.clientURLs) or 'any address'}"
+            print(f"Warning: {text}; the result may be incomplete", file=sys.stderr)
     return Connection(settings, ours)
 
 
@@ -328,8 +364,11 @@ def _unverified(endpoints: Sequence[Endpoint], seconds: float) -> tuple[bytes, s
 
     try:
         return disable_verification(endpoints, seconds)
-    except FatalError:
-        raise CommandFailed("context deadline exceeded", EXIT_BAD_CONNECTION) from None
+    except FatalError as error:
+        cause = str(error).removeprefix("discovery failed: ")
+        raise CommandFailed(
+            f"{', '.join(map(str, endpoints))}: {cause}", EXIT_BAD_CONNECTION
+        ) from None
 
 
 def member_endpoints(settings: CtlSettings) -> list[str]:

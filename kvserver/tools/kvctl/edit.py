@@ -69,7 +69,9 @@ def draft(value: bytes, kind: str) -> Iterator[str]:
         if not is_kept:
             raise
         failure = error if isinstance(error, CommandFailed) else CommandFailed("interrupted")
-        raise CommandFailed(f"{failure}. Your text is in {path}", failure.code) from None
+        raise CommandFailed(
+            f"{failure}. Your text is in {path}", failure.code, failure.endpoint
+        ) from None
     finally:
         signal.signal(signal.SIGINT, on_interrupt)
         if not is_kept:

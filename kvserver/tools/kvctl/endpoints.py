@@ -26,8 +26,10 @@ from kvserver.tools.kvctl.connection import (
     Connection,
     CtlGroup,
     CtlSettings,
+    failure_cause,
     failure_text,
     member_endpoints,
+    print_advice,
 )
 
 CLUSTER = GlobalSwitch(
@@ -57,7 +59,8 @@ def _report_failures(
             responses.append((text, result.response))
         else:
             last = failure_text(result.failure)
-            print(f"Failed to get the {what} of endpoint {text} ({last})", file=sys.stderr)
+            cause = failure_cause(result.failure)
+            print(f"Failed to get the {what} of endpoint {text} ({cause})", file=sys.stderr)
     return responses, last
 
 
@@ -109,7 +112,7 @@ def _check_health(connection: Connection) -> list[tuple[str, str, str]]:
     try:
         connection.client.transport.metadata()  # signing in needs a quorum
     except CallFailed as failure:
-        return [(text, "", failure_text(failure)) for text in connection.endpoints]
+        return [(text, "", failure_cause(failure)) for text in connection.endpoints]
     request = rpc_pb2.RangeRequest(key=b"health")
     results = connection.fan_out(lambda stubs: stubs.kv.Range, request)
     alarms = connection.fan_out(lambda stubs: stubs.maintenance.Alarm, rpc_pb2.AlarmRequest())
@@ -123,7 +126,7 @@ def _health_error(result: EndpointResult, alarm: EndpointResult) -> str:
     """Return why an endpoint is unhealthy, or "". A read that is rejected for lack of permission
     counts as healthy."""
     if result.failure is not None:
-        text = failure_text(result.failure)
+        text = failure_cause(result.failure)
         if text != "etcdserver: permission denied":
             return text
     if alarm.response is None:
@@ -156,6 +159,7 @@ def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         terminal_table=status_table(responses, TERMINAL_STATUS_COLUMNS),
     )
     if failure:
+        print_advice(failure)
         click.get_current_context().exit(EXIT_FAILED)
 
 

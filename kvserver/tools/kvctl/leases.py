@@ -113,7 +113,7 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 @Switch.option("--once", help="renew it once")
 def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) -> None:
     number = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
-    connection = Connection(settings)
+    connection = Connection(settings, waits=not once)
     deadline = monotonic() + ENDLESS_SECONDS
     while True:
         # Retry an unresponsive member for as long as the lease may still exist.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from collections import UserDict
 from collections.abc import Sequence
@@ -12,7 +11,6 @@ from typing import Any, NoReturn
 
 import click
 
-from kvserver import guides
 from kvserver.tools.cli.arguments import (
     Command,
     completion_command,
@@ -21,6 +19,7 @@ from kvserver.tools.cli.arguments import (
     run,
     version_command,
 )
+from kvserver.tools.kvctl.advice import advice_for
 from kvserver.tools.kvctl.connection import OPTIONS, CtlGroup, CtlSettings
 
 SECTIONS: dict[str, dict[str, str | click.Command]] = {
@@ -70,27 +69,6 @@ SECTIONS: dict[str, dict[str, str | click.Command]] = {
     "Kubernetes": {"kubernetes": "kubernetes.kubernetes"},
 }
 """The commands in the order of the help. A string is `module.attribute` in this package."""
-HINTS = {
-    "context deadline exceeded": "No endpoint answered in time. Is the server running at "
-    "--endpoints ({endpoints}), and most of its cluster? Find out with: kvctl doctor",
-    "etcdserver: user name is empty": "This cluster expects you to sign in: --user NAME",
-    "etcdserver: permission denied": "What the user's roles allow: kvctl user get NAME --detail",
-    "etcdserver: mvcc: database space exceeded": "To free space: kvctl compaction --physical "
-    "--command-timeout=1h REVISION, kvctl defrag --cluster, kvctl alarm disarm",
-    "etcdserver: no leader": "Most members must run for this: kvctl endpoint status --cluster",
-    "unhealthy cluster": "More about the members: kvctl endpoint status --cluster -w table",
-}
-GUIDES = {
-    "context deadline exceeded": "recovery#find-out-what-is-wrong",
-    "etcdserver: user name is empty": "users#enable-authentication",
-    "etcdserver: permission denied": "users#give-a-team-a-prefix",
-    "etcdserver: mvcc: database space exceeded": "recovery#the-database-is-full",
-    "etcdserver: corrupt cluster": "recovery#the-members-have-different-data",
-    "etcdserver: no leader": "recovery#find-out-what-is-wrong",
-    "unhealthy cluster": "recovery#find-out-what-is-wrong",
-    "certificate|TLS": "tls#when-a-connection-fails",
-}
-"""The guide for the errors that match a pattern."""
 
 
 class LazyCommands(UserDict[str, Any]):
@@ -154,15 +132,7 @@ kvctl.commands = LazyCommands(item for section in SECTIONS.values() for item in 
 
 
 def run_kvctl(arguments: Sequence[str]) -> int:
-    settings = CtlSettings()
-
-    def hint(message: str) -> str:
-        endpoints = ",".join(getattr(settings, "endpoints", ()))
-        links = [link for pattern, link in GUIDES.items() if re.search(pattern, message)]
-        more = f"\nGuide: {guides.command(links[0])}" if links else ""
-        return (HINTS.get(message, "").format(endpoints=endpoints) + more).strip()
-
-    return run(kvctl, "kvctl", arguments, settings, hint)
+    return run(kvctl, "kvctl", arguments, CtlSettings(), advice_for)
 
 
 def main() -> NoReturn:

@@ -8,13 +8,12 @@ from typing import Any
 
 import click
 
-from kvserver.client import Client
+from kvserver.client import CallFailed, Client
 from kvserver.client.waiting import SECONDS_MAX, monotonic
 from kvserver.platform.durations import format_duration
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_FAILED,
-    CommandFailed,
     GlobalSwitch,
     bad_arguments,
     expect_count,
@@ -24,11 +23,12 @@ from kvserver.tools.kvctl.connection import (
     Connection,
     CtlGroup,
     CtlSettings,
-    call_errors,
     ctl_command,
+    failure_cause,
     failure_text,
     member_endpoints,
     parse_id,
+    print_advice,
 )
 
 # -- move-leader
@@ -54,7 +54,7 @@ def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
             return
     failure = next((result.failure for result in results if result.failure), None)
     if failure is not None:
-        raise CommandFailed(failure_text(failure))
+        raise failure
     bad_arguments(f"no leader endpoint given at [{' '.join(connection.endpoints)}]")
 
 
@@ -116,15 +116,16 @@ def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         connection = Connection(settings, [text], signs_in=False)
         start = monotonic()
         try:
-            with call_errors():
-                connection.client.status()  # a member that is down fails within the usual timeout
-                connection.client.with_options(timeout_seconds=seconds).defragment()
-        except CommandFailed as failure:
+            connection.client.status()  # a member that is down fails within the usual timeout
+            connection.client.with_options(timeout_seconds=seconds).defragment()
+        except CallFailed as failure:
+            cause = failure_cause(failure)
             has_failed = True
             print(
-                f"Failed to defragment etcd member[{text}]. took {_since(start)}. ({failure})",
+                f"Failed to defragment etcd member[{text}]. took {_since(start)}. ({cause})",
                 file=sys.stderr,
             )
+            print_advice(failure_text(failure))
         else:
             print(f"Finished defragmenting etcd member[{text}]. took {_since(start)}", flush=True)
     if has_failed:

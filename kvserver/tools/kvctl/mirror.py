@@ -76,8 +76,8 @@ def make_mirror(
     target.auth_jwt_token = target.discovery_srv = ""
     target.insecure_skip_tls_verify = False
     mirror = Mirror(
-        Connection(settings),
-        Connection(target),
+        Connection(settings, waits=True),
+        Connection(target, waits=True),
         os.fsencode(prefix),
         b"" if no_dest_prefix else os.fsencode(dest_prefix or prefix),
         max_txn_ops,

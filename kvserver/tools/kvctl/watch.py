@@ -33,6 +33,7 @@ from kvserver.tools.kvctl.connection import (
     CtlSettings,
     ctl_command,
     failure_text,
+    print_advice,
 )
 from kvserver.tools.kvctl.keys import key_range, kv_lines, split_words
 
@@ -69,11 +70,13 @@ def watch(
     settings.command_timeout = SECONDS_MAX
     from_environment = _range_of_environment()
     if interactive:
-        _read_commands(Connection(settings), from_environment)
+        _read_commands(Connection(settings, waits=True), from_environment)
     if arguments and from_environment:
         bad_arguments(f"{BAD_COUNT} (found conflicting environment key)")
     request = watch_request([*from_environment, *arguments], is_prefix=prefix, has_prev_kv=prev_kv)
-    printer = EventPrinter(Connection(settings), program, prints_progress=progress_notify)
+    printer = EventPrinter(
+        Connection(settings, waits=True), program, prints_progress=progress_notify
+    )
     printer.print_events(request, rev)
     raise CommandFailed("watch is canceled by the server", EXIT_INTERRUPTED)
 
@@ -176,6 +179,7 @@ class EventPrinter:
                     print(f"progress notify: {item.revision - 1}", flush=True)
         except CallFailed as failure:
             _print_cancel_reason(failure_text(failure))
+            print_advice(failure_text(failure))
         finally:
             resumable.close()
 

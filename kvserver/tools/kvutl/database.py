@@ -29,6 +29,15 @@ from kvserver.storage.member_record import MemberRecord
 from kvserver.storage.wal.segment import has_segments
 from kvserver.tools.cli.arguments import CommandFailed
 
+COMPRESSIONS = {
+    b"\x1f\x8b": "gzip",
+    b"\x28\xb5\x2f\xfd": "zstd",
+    b"\xfd7zXZ": "xz",
+    b"BZh": "bzip2",
+    b"PK\x03\x04": "zip",
+}
+"""Compression programs by the first bytes of their files. A database begins with zeros."""
+
 
 class TreeStats(NamedTuple):
     """Statistics of a bucket's B+tree, named as in LMDB."""
@@ -85,6 +94,17 @@ def refuse_wrong_wal_dir(
         )
 
 
+def refuse_compressed(path: str) -> None:
+    """Raise `CommandFailed` if `path` is a compressed file, or `OSError` if it can't be read."""
+    if not os.path.isfile(path):
+        return
+    with open(path, "rb") as file:
+        head = file.read(max(map(len, COMPRESSIONS)))
+    for magic, program in COMPRESSIONS.items():
+        if head.startswith(magic):
+            raise CommandFailed(f"{path} is compressed with {program}. Unpack it first")
+
+
 def database_path(path: str) -> str:
     """Return the database file of a data directory, or `path` itself if it is a file."""
     return data_directory(path).database if os.path.isdir(path) else path
@@ -96,6 +116,7 @@ def open_database(path: str) -> Iterator[Database]:
     for a file of another kind, or a snapshot with a wrong digest."""
     path = database_path(path)
     os.stat(path)  # reports a missing file
+    refuse_compressed(path)
     head = read_or_empty(RealFileSystem(), path, BBOLT_MAGIC_OFFSET + len(BBOLT_MAGIC))
     if head[BBOLT_MAGIC_OFFSET:] == BBOLT_MAGIC:
         try:

@@ -15,6 +15,7 @@ from kvserver.tools.cli.arguments import (
     version_command,
 )
 from kvserver.tools.cli.arguments import run as run_command
+from kvserver.tools.kvctl.advice import advice_for
 from kvserver.tools.kvutl import buckets, check, dump, kubernetes, maintenance, salvage, snapshot
 from kvserver.tools.kvutl.options import OPTIONS, UtlSettings
 
@@ -55,8 +56,12 @@ for _command in (
 
 def run(arguments: Sequence[str]) -> int:
     link = next((GUIDES[word] for word in arguments if word in GUIDES), "")
-    hint = link and f"Guide: {guides.command(link)}"
-    return run_command(kvutl, "kvutl", arguments, UtlSettings(), lambda message: hint)
+    guide = [f"Guide: {guides.command(link)}"] if link else []
+
+    def advise(message: str) -> list[str]:
+        return advice_for(message) or guide
+
+    return run_command(kvutl, "kvutl", arguments, UtlSettings(), advise)
 
 
 def main() -> NoReturn:

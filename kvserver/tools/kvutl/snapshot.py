@@ -27,7 +27,7 @@ from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.kvctl.backup import find_moment, moment_options, report
 from kvserver.tools.kvctl.snapshot import save
 from kvserver.tools.kvutl.check import check_records
-from kvserver.tools.kvutl.database import open_database
+from kvserver.tools.kvutl.database import open_database, refuse_compressed
 from kvserver.tools.kvutl.options import UtlSettings, one_file
 
 BUMP_MAX = 2**62
@@ -47,6 +47,7 @@ snapshot.add_command(save)
 @click.pass_obj
 def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     path = one_file(arguments, "snapshot status")
+    refuse_compressed(path)
     out = Output(settings.write_out)
     if not os.path.exists(path):
         raise CommandFailed(f"stat {path}: no such file or directory")
@@ -86,6 +87,7 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
 )
 def verify(arguments: tuple[str, ...]) -> None:
     path = one_file(arguments, "snapshot verify")
+    refuse_compressed(path)
     with open_snapshot_file(path) as file:
         file.verify_digest()
         file.image.check()
@@ -130,6 +132,7 @@ def restore(
     initial_memory_map_size: int,
 ) -> None:
     path = one_file(arguments, "snapshot restore")
+    refuse_compressed(path)
     root = data_dir or f"{name}.etcd"
     cluster = new_cluster(name, initial_cluster, initial_cluster_token, initial_advertise_peer_urls)
     bump = bump_of(bump_revision, is_marked=mark_compacted)

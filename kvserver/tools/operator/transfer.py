@@ -111,5 +111,7 @@ def fetch(url: str, name: str, path: Path) -> None:
 if __name__ == "__main__":
     try:
         main()
-    except (BackupError, CallFailed, OSError) as error:
+    except CallFailed as error:
+        raise SystemExit(f"Error: {error.endpoint}: {error.reason}") from None
+    except (BackupError, OSError) as error:
         raise SystemExit(f"Error: {error}") from None

@@ -46,6 +46,7 @@ NOT_A_MEMBER = r"member was not found"
 NO_PERMISSION = r"doesn't have permission|don't have access|requires the root role"
 ALL_IS_WELL = r"No problems|3 of 3 healthy"
 NO_ALARMS = r"No alarms|Alarms \| None"
+RAW_GRPC = r"failed to connect to all|ipv4:|Deadline Exceeded|UNAVAILABLE|[A-Z]+_(EXCEEDED|DENIED)"
 FALSE_CLAIMS = {
     "one-prefix": r"\| No (deleted keys|changes found) \|",
     "rejected": r"No problems|\| Healthy\.",
@@ -220,7 +221,7 @@ def test_no_page_crashes_or_says_something_false(db, site: Site, states, monkeyp
     if "no-quorum" in states:
         for timeout in (*TIMEOUTS, *MORE_TIMEOUTS):
             monkeypatch.setattr(f"console.{timeout}", SHORT_SECONDS)
-    claims = [NOTHING, NOT_A_MEMBER, *(FALSE_CLAIMS[state] for state in states)]
+    claims = [NOTHING, NOT_A_MEMBER, RAW_GRPC, *(FALSE_CLAIMS[state] for state in states)]
     if "one-prefix" not in states:
         claims.append(NO_PERMISSION)
     faults = []

@@ -29,6 +29,7 @@ from kvserver.storage.wal.wal import Wal
 from kvserver.tools.cli.printing import human_size, table
 from kvserver.tools.kvutl.main import run
 from tests.storage.bbolt.images import revision, store_image
+from tests.support.advice import without_advice
 from tests.support.bbolt_image import write_image
 from tests.support.snapshots import key_value
 
@@ -63,7 +64,7 @@ def refused(capsys: pytest.CaptureFixture[str], *words: str, code: int = 1) -> s
     assert run(words) == code
     output = capsys.readouterr()
     assert output.out == ""
-    return output.err.removeprefix("Error: ").removesuffix("\n")
+    return without_advice(output.err).removeprefix("Error: ").removesuffix("\n")
 
 
 def restored_tables(root: str) -> dict[str, list[Row]]:

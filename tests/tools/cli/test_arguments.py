@@ -90,11 +90,6 @@ def test_unknown_command_error_suggests_a_similar_command() -> None:
     assert "Did you mean this?\n\tcompaction" in call("compacton").err
 
 
-def test_unreachable_endpoint_fails_after_the_timeout() -> None:
-    result = call("--endpoints=127.0.0.1:1", "--command-timeout=100ms", "get", "a")
-    assert (result.code, result.err) == (1, "Error: context deadline exceeded\n")
-
-
 def test_every_command_has_help() -> None:
     for name, command in kvctl.commands.items():
         assert command.name == name

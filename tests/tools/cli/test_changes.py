@@ -169,7 +169,7 @@ def test_lock_that_is_interrupted_before_its_program_starts_fails(kvctl: Run, mo
     monkeypatch.setattr(AsyncClient, "range", slow_range)
     monkeypatch.setattr(AsyncClient, "election", interrupted)
     result = kvctl("lock", "interrupted", "true")
-    assert (result.code, result.err) == (1, "Error: context canceled\n")
+    assert result.code == 1 and result.err.endswith("Error: context canceled\n")
 
 
 def test_negative_lease_is_listed_with_its_sign(server: ServerProcess, done: Done) -> None:

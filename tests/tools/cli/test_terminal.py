@@ -111,13 +111,8 @@ def test_kvutl_escapes_bucket_names_only_on_a_terminal(tmp_path: Path) -> None:
         ("kvutl", "snapshot status missing.db", b"backup"),
     ],
 )
-def test_failure_names_a_guide_only_on_a_terminal(
-    program: str, arguments: str, guide: bytes
-) -> None:
+def test_failure_names_a_guide_on_a_terminal(program: str, arguments: str, guide: bytes) -> None:
     words = arguments.split()
     if program == "kvctl":
         words += ["--endpoints=127.0.0.1:1", "--command-timeout=100ms"]
     assert b"Guide: kvctl guide " + guide in on_terminal(program, *words)
-    command = [sys.executable, "-m", f"kvserver.tools.{program}", *words]
-    piped = subprocess.run(command, capture_output=True)
-    assert b"guide" not in piped.stdout + piped.stderr

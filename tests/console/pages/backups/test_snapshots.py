@@ -193,7 +193,7 @@ def test_snapshot_with_a_wrong_digest_is_rejected(blobs, message) -> None:
 
 def test_interrupted_snapshot_stream_raises_a_cluster_error() -> None:
     broken = CallFailed(Code.UNAVAILABLE, "connection reset", "e", was_sent=True)
-    with pytest.raises(ClusterError, match="connection reset"):
+    with pytest.raises(ClusterError, match="connection was closed"):
         read(DATA, broken)
 
 
@@ -239,7 +239,7 @@ def save(cluster, olga, stream, **options) -> Job:
 def test_interrupted_snapshot_download_leaves_no_file(cluster, olga, directory) -> None:
     stream = FakeStream([b"a" * 60, ClusterError("UNAVAILABLE", "connection reset", "e")])
     job = save(cluster, olga, stream)
-    assert job.state == "stopped" and "UNAVAILABLE: connection reset" in job.detail
+    assert job.state == "stopped" and "e: connection reset" in job.detail
     assert [step["state"] for step in job.steps] == ["failed", "not run", "not run"]
     assert files(directory) == []
     assert Snapshot.objects.get().state == "failed"

@@ -97,7 +97,7 @@ def test_key_list_shows_an_explanation_when_its_revision_is_compacted(
         {"prefix": show(prefix), "after": show(prefix + b"0"), "rev": old, "seen": 1},
     )
     assert response.status_code == 410
-    assert "OUT_OF_RANGE" in response.text
+    assert "required revision" in response.text
     [restart] = select(response, "#failure a.primary")
     assert "rev=" not in restart["href"]
 
@@ -265,7 +265,7 @@ def test_put_without_a_response_has_an_unknown_outcome(as_editor, prefix, monkey
     fields = {"key": show(prefix), "value": "typed"}
     response = as_editor.post(reverse("new_key", args=["one"]), fields)
     assert response.status_code == 504
-    assert "DEADLINE_EXCEEDED" in text_of(response, "#failure")
+    assert "timed out" in text_of(response, "#failure")
     assert "typed" in response.text
     assert AuditRow.objects.get().outcome == "sent"
 

@@ -51,7 +51,7 @@ def test_key_list_explains_a_denied_prefix_and_shows_a_permitted_one(browser) ->
     response = browser.get(reverse("keys", args=["g"]), {"prefix": "/other/"})
     assert response.status_code == 403
     assert "denied" in states(response)
-    assert "PERMISSION_DENIED" in response.text
+    assert "permission denied" in response.text
     assert "rita" in response.text
     assert "/pub/a" in browser.get(reverse("keys", args=["g"]), {"prefix": "/pub/"}).text
 
@@ -59,7 +59,7 @@ def test_key_list_explains_a_denied_prefix_and_shows_a_permitted_one(browser) ->
 def test_edit_form_keeps_its_input_when_the_put_is_denied(browser) -> None:
     response = browser.post(reverse("new_key", args=["g"]), {"key": "/pub/b", "value": "typed"})
     assert response.status_code == 403
-    assert "PERMISSION_DENIED" in text_of(response, "#failure")
+    assert "permission denied" in text_of(response, "#failure")
     assert "typed" in response.text
 
 

@@ -254,7 +254,7 @@ def test_unreachable_cluster_ends_the_size_analysis_with_an_error(cluster, olga)
 
     job = scan(cluster, olga, dependencies(EVENTS, FakeReader({b"a": b"1"}), replay=gone))
     assert (job.state, job.steps[2]["state"]) == ("stopped", "failed")
-    assert job.steps[2]["detail"] == "UNAVAILABLE: connection refused"
+    assert job.steps[2]["detail"] == "connection refused"
     assert usage_by_prefix(job, 0)[b""].live_keys == 1
 
 

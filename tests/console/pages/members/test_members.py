@@ -318,7 +318,7 @@ def test_membership_change_rejected_by_the_server_shows_its_error(
         clear_sampler_cache()
         response = as_operator.post(page("promote_member"), {"member": member_id})
         assert response.status_code == 422
-        assert "FAILED_PRECONDITION" in text_of(response, "#checks-error")
+        assert "in sync with leader" in text_of(response, "#checks-error")
         assert "in sync with leader" in response.text
         assert audit()[-1] == ("promote member", "refused")
     finally:
@@ -339,7 +339,7 @@ def test_page_says_when_the_outcome_of_a_membership_change_is_unknown(
     follower = next(n for name, n in ids(three).items() if name != leader_name(three))
     response = as_operator.post(page("remove_member"), {"member": follower, "reason": "it is old"})
     assert response.status_code == 504
-    assert "UNAVAILABLE" in text_of(response, "#checks-error")
+    assert "request timed out" in text_of(response, "#checks-error")
     assert "it is old" in response.text, "what was typed is kept"
     assert audit()[-1] == ("remove member", "sent")
     assert follower in ids(three).values()

@@ -122,7 +122,7 @@ def test_overview_explains_that_the_cluster_is_unreachable(dead_cluster: Cluster
     assert cell(overview.text, "Member") == dead_cluster.endpoint_list
     keys = browser.get(reverse("keys", args=["dead"]))
     assert keys.status_code == 503
-    assert "UNAVAILABLE" in keys.text
+    assert "connection refused" in keys.text and "ipv4:" not in keys.text
     assert "Reading a page of 100 keys" in keys.text
     assert ">Retry<" in keys.text
 

@@ -165,10 +165,10 @@ def test_unreachable_cluster_does_not_delay_the_palette(as_admin, cluster) -> No
     Cluster.objects.update(endpoints="http://127.0.0.1:1")
     assert "Audit log" in options(as_admin, "audit")
     response = as_admin.get(reverse("palette_keys", args=["one"]), {"q": "a"})
-    assert "UNAVAILABLE" in response.text
+    assert "connection refused" in response.text
     page = as_admin.get(reverse("palette"), {"q": "a"})
     assert page.status_code == 200
-    assert "UNAVAILABLE" in page.text
+    assert "connection refused" in page.text
     assert "Retry" in page.text
 
 

@@ -187,7 +187,7 @@ def test_failed_export_is_marked_as_incomplete_and_aborted(
     data += next(pages)
     with pytest.raises(Compacted):
         next(pages)
-    with pytest.raises(KeyFileError, match="not complete: OUT_OF_RANGE"):
+    with pytest.raises(KeyFileError, match="not complete: etcdserver: mvcc"):
         list(read_entries(io.BytesIO(data), "ndjson"))
 
 

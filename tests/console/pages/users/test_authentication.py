@@ -186,7 +186,7 @@ def test_user_and_role_pages_explain_that_the_root_role_is_required(as_rita: Bro
         text = plain(response.text)
         assert "needs-root" in states(response)
         assert fact(response, "user") == "rita"
-        assert "PERMISSION_DENIED" in text
+        assert "permission denied" in text
     response = as_rita.post(url("new_role"), {"name": "x"})
     assert response.status_code == 403
     assert last_row().outcome == "refused"

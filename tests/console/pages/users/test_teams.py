@@ -271,7 +271,7 @@ def test_pages_show_the_ranges_of_a_limited_user(bea: Browser, root: Store) -> N
         assert all(text in page.text for text in expected), address
         assert "foreign" not in page.text and f"{foreign:x}" not in page.text, address
     tree = bea.get(url("key_tree", prefix="/"), headers={"HX-Request": "true"})
-    assert "c/" in tree.text and "b/" not in tree.text and "PERMISSION_DENIED" not in tree.text
+    assert "c/" in tree.text and "b/" not in tree.text and "permission denied" not in tree.text
     assert "own-ranges" in states(bea.get(url("history")))
     assert bea.get(url("history", prefix="/b/")).status_code == 403
     export = bea.get(url("export_keys"))

@@ -276,7 +276,7 @@ def test_deleting_the_root_user_shows_the_servers_error(admin, auth_admin, clust
     assert "invalid auth management" in plain(response.text)
     row = last_row()
     assert row.outcome == "refused"
-    assert "root" in row.detail and "INVALID_ARGUMENT" in row.detail
+    assert "root" in row.detail and "invalid auth management" in row.detail
     assert auth.user_names(Reader(cluster)) == ["root"]
 
 

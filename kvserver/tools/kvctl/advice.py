@@ -1,0 +1,104 @@
+"""What to do after an error of `kvctl`, and which guide says more."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from kvserver import guides
+
+FIND_OUT = "recovery#find-out-what-is-wrong"
+
+
+class Advice(NamedTuple):
+    pattern: str
+    """A regular expression for the error messages that this applies to."""
+    next_step: str
+    guide: str = ""
+
+
+ADVICE = (
+    Advice(
+        "the write may have been applied",
+        "Check the result before you repeat the command. To check the cluster: kvctl doctor",
+        FIND_OUT,
+    ),
+    Advice(
+        "(client|server's|shows a) certificate|(use|requires) TLS|TLS handshake",
+        "Check --cacert, --cert and --key, and whether the address needs http:// or https://",
+        "tls#when-a-connection-fails",
+    ),
+    Advice(
+        ": connection refused|: the socket doesn't exist",
+        "Nothing listens there. Start the member, or correct the address (--endpoints)",
+        FIND_OUT,
+    ),
+    Advice("host name can't be resolved", "Check the spelling of the address, and your DNS"),
+    Advice("not a client port", "Use one of the member's --advertise-client-urls (port 2379)"),
+    Advice(
+        "no route to host|connection (attempt timed out|failed|was closed)",
+        "Check that the member runs, and that no firewall or proxy blocks it: kvctl doctor",
+        FIND_OUT,
+    ),
+    Advice(
+        "deadline exceeded|request timed out|no endpoint answers|signing in takes too long",
+        "The member is unreachable or busy, or its cluster has no quorum. To find out which: "
+        "kvctl doctor. To wait longer: --command-timeout",
+        FIND_OUT,
+    ),
+    Advice(
+        "etcdserver: no leader|unhealthy cluster|not enough started members",
+        "To see which members have a problem: kvctl doctor",
+        FIND_OUT,
+    ),
+    Advice("leader changed|too many requests", "Try again in a few seconds"),
+    Advice("not supported for learner", "Use the address of a voter: kvctl member list"),
+    Advice("user name is empty", "Sign in with --user NAME", "users#enable-authentication"),
+    Advice("invalid user ID or password", "Check --user and --password, or ETCDCTL_USER"),
+    Advice(
+        "etcdserver: permission denied",
+        "To see what the user's roles allow: kvctl user get NAME --detail",
+        "users#give-a-team-a-prefix",
+    ),
+    Advice(
+        "database space exceeded",
+        "Compact the history, defragment and disarm the alarm. For the commands: kvctl doctor",
+        "recovery#the-database-is-full",
+    ),
+    Advice(
+        "corrupt cluster",
+        "Compare the members: kvctl endpoint hashkv --cluster",
+        "recovery#the-members-have-different-data",
+    ),
+    Advice(
+        "revision has been compacted",
+        "Choose a later revision. Only a backup has the earlier ones",
+    ),
+    Advice("is a future revision", "To see the current revision: kvctl endpoint status -w json"),
+    Advice("Received message larger", "Read fewer keys at once, or raise --max-recv-bytes"),
+    Advice(
+        "request is too large|message larger than max",
+        "Send less at once, or raise --max-request-bytes of both kvctl and the members",
+    ),
+    Advice("too many operations in txn", "Split the transaction, or raise --max-txn-ops"),
+    Advice("lease not found", "It may have expired. To see the leases: kvctl lease list"),
+    Advice("member not found", "To see the IDs: kvctl member list"),
+    Advice("in sync with leader", "Start the learner, and try again when it has caught up"),
+    Advice("user name not found", "To see the users: kvctl user list"),
+    Advice("role name not found", "To see the roles: kvctl role list"),
+    Advice('"restore" for "kvctl snapshot"', "Use kvutl snapshot restore", "backup"),
+    Advice('"status" for "kvctl snapshot"', "Use kvutl snapshot status", "backup"),
+    Advice('"verify" for "kvctl snapshot"', "Use kvutl snapshot verify", "backup"),
+)
+"""The first entry that matches is used."""
+
+
+def advice_for(message: str) -> list[str]:
+    """Return the lines to print after an error message; none if there is nothing to add."""
+    for advice in ADVICE:
+        if re.search(advice.pattern, message):
+            lines = [f"Hint: {advice.next_step}"]
+            if advice.guide:
+                lines.append(f"Guide: {guides.command(advice.guide)}")
+            return lines
+    return []
