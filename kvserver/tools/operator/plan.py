@@ -355,6 +355,10 @@ def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
             else state.works(member.name) and member.has_caught_up
             for member in state.voters
         )
+    # The others aren't waited for if there is no quorum to protect. That also happens when the
+    # status was lost, and a learner that can't start counts as a voter.
+    if sum(_is_live(state, name) for name in state.known_voters) < quorum(len(state.known_voters)):
+        return True
     # A lost member can't be replaced before this one works, so it isn't waited for.
     staying = {i.name for i in _expected(state) if i.image and not (i.pod and i.pod.is_overdue)}
     others = staying & (state.known_voters - {instance.name})

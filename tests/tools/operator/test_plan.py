@@ -592,3 +592,12 @@ def test_member_that_stops_for_a_diverged_log_is_a_split() -> None:
     state = replace(state, instances=(starting, *others), last_disagreement=disagreement(state))
     assert first.name in disagreement(state)
     assert not disagreement(replace(state, instances=(replace(first, is_retired=True), *others)))
+
+
+def test_only_voter_gets_corrected_settings_although_its_learner_counts_as_a_voter() -> None:
+    state = settled(2).observe()
+    voter, learner = state.instances
+    voter = replace(voter, pod=Pod(REFUSING_SETTINGS, ready_seconds=inf))
+    learner = replace(learner, pod=Pod(state.revision, is_ready=False, problem="crash"))
+    state = replace(state, instances=(voter, learner), members=None)
+    assert plan(state) == steps.UpdatePod(voter.name)
