@@ -14,9 +14,10 @@ from kvserver.admin.activity import (
     activity_between,
     observed_seconds,
     sustained_p99_seconds,
+    with_metrics,
 )
 from kvserver.admin.metrics import LAST_REPAIR, QUOTA, VERSION, Metrics, read_metrics
-from kvserver.admin.observation import Member, Server
+from kvserver.admin.observation import Member
 from kvserver.client import ClientConfig, Endpoint
 
 INTERVAL_SECONDS = 10.0
@@ -106,23 +107,7 @@ def _fetch(url: str, config: ClientConfig) -> Metrics:
 
 
 def _with_reading(member: Member, reading: Reading) -> Member:
-    metrics = reading.metrics
-    if member.status is None or not metrics.samples:
-        return member
-    version = "".join(labels["version"] for labels, _ in metrics.values(VERSION))
-    status = replace(
-        member.status,
-        # Before 3.6, etcd has its quota only in the metrics.
-        db_quota_bytes=member.status.db_quota_bytes or int(metrics.total(QUOTA)),
-        keydeck_version=version,
-        server=Server.KEYDECK if version else Server.ETCD,
-    )
-    return replace(
-        member,
-        status=status,
-        last_repair=metrics.last_repair(),
-        p99_seconds=sustained_p99_seconds(reading.intervals),
-    )
+    return with_metrics(member, reading.metrics, sustained_p99_seconds(reading.intervals))
 
 
 member_metrics = MemberMetrics()

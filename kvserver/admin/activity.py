@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from kvserver.admin.diagnosis import LATENCY_LIMITS
-from kvserver.admin.metrics import CPU, LATENCIES, MEMORY, REQUESTS, STARTED, WATCHERS, Metrics
+from kvserver.admin.metrics import (
+    CPU,
+    LATENCIES,
+    MEMORY,
+    QUOTA,
+    REQUESTS,
+    STARTED,
+    VERSION,
+    WATCHERS,
+    Metrics,
+)
+from kvserver.admin.observation import Member, Server
 
 ACTIVITY_METRICS = (REQUESTS, CPU, MEMORY, STARTED, WATCHERS, *LATENCIES.values())
 SUSTAINED_INTERVALS = 3
@@ -74,3 +85,20 @@ def sustained_p99_seconds(intervals: Sequence[Activity]) -> dict[str, float]:
         if len(recent) == SUSTAINED_INTERVALS and min(recent) > LIMIT_FACTOR * limit:
             sustained[name] = min(recent)
     return sustained
+
+
+def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, float]) -> Member:
+    """Add what only a member's metrics tell: its program, its last repair and its latencies."""
+    if member.status is None or not metrics.samples:
+        return member
+    version = "".join(labels["version"] for labels, _ in metrics.values(VERSION))
+    status = replace(
+        member.status,
+        # Before 3.6, etcd has its quota only in the metrics.
+        db_quota_bytes=member.status.db_quota_bytes or int(metrics.total(QUOTA)),
+        keydeck_version=version,
+        server=Server.KEYDECK if version else Server.ETCD,
+    )
+    return replace(
+        member, status=status, last_repair=metrics.last_repair(), p99_seconds=p99_seconds
+    )

@@ -46,7 +46,7 @@ LATENCY_LIMITS = (
 )
 ALARM_TEXT = re.compile(r"(?:memberID:\s*(\d+)\s+)?alarm:\s*(\w+)")
 """etcd omits the ID 0, which means that it can't tell which member differs."""
-COMPACT_COMMAND = "kvctl compaction --physical --command-timeout=1h REVISION"
+COMPACT_COMMAND = "kvctl compaction --physical --command-timeout=1h"
 
 
 class Severity(IntEnum):
@@ -247,7 +247,7 @@ def diagnose(observation: Observation) -> Health:
         *_check_silent_members(observation, rows),
         *_check_certificates(observation),
         *_check_repairs(observation),
-        *_check_space(rows),
+        *_check_space(rows, alarms),
         *_check_raft(observation, rows, leader),
         *_check_latencies(members),
         *_check_clocks(members),
@@ -469,14 +469,16 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
             "kvctl endpoint hashkv --cluster",
         )
     if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
+        revision = max(status.revision for status in statuses)
         yield Finding(
             "database-full",
             Severity.DANGER,
             "Database full",
             f"NOSPACE on {', '.join(full)}: writes are refused. Reads and deletes still work.",
-            "Compact up to the oldest revision that you need, defragment, and disarm the alarm.",
+            "Delete keys that you don't need. Then discard the history, defragment, and disarm "
+            "the alarm. A lower revision keeps some of the history.",
             # defrag fails if a member is down or a learner, but still frees the others' space.
-            f"{COMPACT_COMMAND} && (kvctl defrag --cluster; kvctl alarm disarm)",
+            f"{COMPACT_COMMAND} {revision} && (kvctl defrag --cluster; kvctl alarm disarm)",
         )
     if statuses and not alarms:
         yield Finding("alarms", Severity.OK, "No alarms", "No alarms.")
@@ -561,9 +563,9 @@ def _check_endpoints(observation: Observation) -> Iterator[Finding]:
             "other-cluster",
             Severity.DANGER if is_needed else Severity.WARN,
             "Another cluster responds",
-            f"Another cluster than {observation.cluster_id:x} responds at "
-            f"{', '.join(observation.foreign_endpoints)}.",
-            "Unless you have restored or replaced the cluster, applications that use this address "
+            f"The cluster at {', '.join(observation.foreign_endpoints)} doesn't have the ID "
+            f"{observation.cluster_id:x}. Did you restore it?",
+            "If not, applications that use this address "
             "reach the wrong data: stop that server, or remove the address from their endpoints.",
         )
 
@@ -601,9 +603,15 @@ def _check_repairs(observation: Observation) -> Iterator[Finding]:
 
 
 def check_database(
-    name: str, size_bytes: int, in_use_bytes: int, quota_bytes: int, endpoint: str = ""
+    name: str,
+    size_bytes: int,
+    in_use_bytes: int,
+    quota_bytes: int,
+    endpoint: str = "",
+    revision: int = 0,
 ) -> Iterator[Finding]:
-    """Report a member's database file if it is almost full or fragmented."""
+    """Report a member's database file if it is almost full or fragmented. Its `endpoint` and
+    `revision` complete the finding's command."""
     free_bytes = size_bytes - in_use_bytes
     free = f"{_mebibytes(free_bytes)} of it are free pages"
     advice, command = "Defragment it.", f"kvctl defrag --endpoints={shlex.quote(endpoint)}"
@@ -611,20 +619,22 @@ def check_database(
     if _is_near_quota(size_bytes, quota_bytes):
         summary = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota; {free}."
         if not is_fragmented:
-            advice = "Compact and defragment, or raise --quota-backend-bytes."
-            command = f"{COMPACT_COMMAND} && kvctl defrag --cluster"
+            advice = "Discard the history and defragment, or raise --quota-backend-bytes."
+            command = f"{COMPACT_COMMAND} {revision} && kvctl defrag --cluster"
         yield Finding("near-quota", Severity.WARN, "Database almost full", summary, advice, command)
     elif is_fragmented and free_bytes > FREE_BYTES_MIN:
         summary = f"The database of {name} is fragmented; {free}."
         yield Finding("fragmented", Severity.WARN, "Database fragmented", summary, advice, command)
 
 
-def _check_space(rows: Sequence[MemberHealth]) -> list[Finding]:
+def _check_space(rows: Sequence[MemberHealth], alarms: Sequence[Alarm]) -> list[Finding]:
+    if any(alarm.kind == "NOSPACE" for alarm in alarms):
+        return []  # the alarm's finding covers all members
     findings: list[Finding] = []
     statuses = [(row.member, row.member.status) for row in rows if row.member.status]
     for member, status in statuses:
         sizes = status.db_size_bytes, status.db_in_use_bytes, status.db_quota_bytes
-        findings += check_database(member.label, *sizes, member.reached_at)
+        findings += check_database(member.label, *sizes, member.reached_at, status.revision)
     if statuses and not findings:
         largest = _mebibytes(max(status.db_size_bytes for _, status in statuses))
         return [Finding("space", Severity.OK, "Space", f"The largest database is {largest}.")]
@@ -666,7 +676,7 @@ def _check_latencies(members: Sequence[Member]) -> list[Finding]:
     def excess(member: Member) -> float:
         return max(member.p99_seconds.get(name, 0.0) / limit for name, limit, *_ in LATENCY_LIMITS)
 
-    findings = [
+    return [
         Finding(
             f"slow-{name}",
             Severity.WARN,
@@ -679,9 +689,6 @@ def _check_latencies(members: Sequence[Member]) -> list[Finding]:
         for name, limit, action, advice in LATENCY_LIMITS
         if (seconds := member.p99_seconds.get(name, 0.0)) > limit
     ]
-    if not findings and any(member.p99_seconds for member in members):
-        return [Finding("latency", Severity.OK, "Latency", "Disks and network are fast enough.")]
-    return findings
 
 
 def _check_clocks(members: Sequence[Member]) -> Iterator[Finding]:
@@ -710,12 +717,28 @@ def _check_versions(members: Sequence[Member]) -> Iterator[Finding]:
         )
         yield Finding("versions-differ", Severity.WARN, "Versions differ", summary, advice)
     elif versions:
-        summary = f"The members that respond run {min(versions.values())}."
-        yield Finding("versions", Severity.OK, "Versions", summary)
+        yield Finding("versions", Severity.OK, "Versions", _programs(members))
+
+
+def _programs(members: Sequence[Member]) -> str:
+    """Return a sentence such as "m1 and m2 run Keydeck 0.1.0, m3 runs etcd 3.7.5."."""
+    groups: dict[str, list[str]] = {}
+    for member in members:
+        if status := member.status:
+            program = f"{status.server or 'version'} {status.keydeck_version or status.version}"
+            groups.setdefault(program, []).append(member.label)
+    parts = [
+        f"{_listed(names)} {'runs' if len(names) == 1 else 'run'} {program}"
+        for program, names in groups.items()
+    ]
+    return f"{', '.join(parts)}."
 
 
 def _names(rows: Iterable[MemberHealth]) -> str:
-    names = [row.member.label for row in rows]
+    return _listed([row.member.label for row in rows])
+
+
+def _listed(names: Sequence[str]) -> str:
     return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
 
 

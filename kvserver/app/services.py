@@ -233,6 +233,7 @@ class Services:
         server_metrics.register_health(registry, member, app.health)
         server_metrics.register_promotions(registry, self.member_changes)
         server_metrics.register_unused(registry)
+        server_metrics.register_settings(registry, self._config)
         storage_metrics.register_disk(registry, storage, self._snapshot_receiver)
         storage_metrics.register_repairs(registry, core.recovered.record)
         register_repair(registry, RepairProgress)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvserver.admin.diagnosis import DAY_SECONDS, Health, Severity, State, diagnose
-from kvserver.admin.observation import Cause, Member, Observation
+from kvserver.admin.observation import Cause, Member, Observation, Server
 from tests.support.observations import health_of, responding, silent
 
 M1, M2, M3 = (responding(number) for number in (1, 2, 3))
@@ -311,3 +311,17 @@ def test_slowest_member_is_named_first() -> None:
     slightly = replace(responding(1), p99_seconds={"commit": 0.08})
     very = replace(responding(2), p99_seconds={"fsync": 0.06})
     assert health_of([slightly, very]).findings[0].title == "m2 has a slow disk"
+
+
+def test_full_database_is_one_finding_with_a_complete_command() -> None:
+    full = {"db_size_bytes": 99, "db_quota_bytes": 100, "errors": ("memberID:1 alarm:NOSPACE ",)}
+    members = [responding(number, revision=815, **full) for number in (1, 2, 3)]
+    [finding] = diagnose(confirmed(*members)).problems
+    assert " 815 && " in finding.command
+
+
+def test_programs_of_a_mixed_cluster_are_named() -> None:
+    keydeck = {"version": "3.7.5", "server": Server.KEYDECK, "keydeck_version": "0.1.0"}
+    etcd = responding(3, version="3.7.5", server=Server.ETCD)
+    health = diagnose(confirmed(responding(1, **keydeck), responding(2, **keydeck), etcd))
+    assert health.findings[-1].summary == "m1 and m2 run Keydeck 0.1.0, m3 runs etcd 3.7.5."

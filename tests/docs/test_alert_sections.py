@@ -28,7 +28,7 @@ def literal_kinds() -> Iterator[str]:
 
 def prometheus_alerts() -> list[str]:
     groups = yaml.safe_load((REPOSITORY / "deploy/chart/files/alerts.yaml").read_text())["groups"]
-    return [rule["alert"] for group in groups for rule in group["rules"]]
+    return [rule["alert"] for group in groups for rule in group["rules"] if "alert" in rule]
 
 
 def test_sections_of_the_monitoring_guide_are_the_kinds_of_alerts() -> None:

@@ -32,6 +32,7 @@ PARTS = {
     "chaos": "faults in clusters of real processes under load, and etcd's robustness suite",
     "planted-bugs": "bugs that the simulator and the models must find, and the Spin model of Raft",
     "host": "namespaces, mounts, files of other users, nginx and PostgreSQL",
+    "on-call": "the alert rules, and a drill of faults with Prometheus, on Keydeck and on etcd",
     "guides": "the examples of the documentation",
     "console": "accessibility and keyboard use of every page, and the pages' tests against etcd",
     "bench": "one short run of the benchmark",
@@ -42,6 +43,7 @@ DIRECTORIES = {
     "tests/console/browser/": pytest.mark.integration,
     "tests/e2e/": pytest.mark.integration,
     "tests/e2e/chaos/": pytest.mark.system("chaos"),
+    "tests/on_call/": pytest.mark.system("on-call"),
     "tests/kubernetes_node/": pytest.mark.system("kubernetes"),
 }
 """Markers for all tests in a directory."""

@@ -1,53 +1,82 @@
+# Members are the targets of the chart, and of jobs named keydeck, etcd or etcd-NAME. Each job is one
+# cluster, unless the labels namespace and keydeck_dev_cluster divide it.
 groups:
   - name: keydeck
     rules:
+      - record: keydeck:member_down
+        expr: >-
+          up{keydeck_dev_cluster!=""} == 0
+          or up{job=~"keydeck|etcd|etcd-.+"} == 0
+          or keydeck_repairing == 1
+      - record: keydeck:voter_has_leader
+        # A learner keeps reporting a leader that it has lost.
+        expr: etcd_server_has_leader == 1 unless etcd_server_is_learner == 1
+      - alert: EtcdQuorumLost
+        expr: keydeck:member_down unless on(job, namespace, keydeck_dev_cluster) keydeck:voter_has_leader
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is down, and its cluster has no leader"
+          description: Writes fail. Start the members that are down, or repair the network, and run `kvctl doctor`.
       - alert: EtcdNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.pod }} has no leader"
-          description: Writes fail. `kubectl describe ec` or the console's overview names the members that have to return.
+          summary: "{{ $labels.instance }} has no leader"
+          description: Writes through it fail. Run `kvctl doctor` to see which members have to return.
       - alert: EtcdMemberDown
-        expr: up{keydeck_dev_cluster!=""} == 0 or up{job="keydeck"} == 0 or keydeck_repairing == 1
+        expr: keydeck:member_down and on(job, namespace, keydeck_dev_cluster) keydeck:voter_has_leader
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.pod }} doesn't answer, or is repairing itself"
-          description: The cluster goes on as long as a majority of its members does.
+          summary: "{{ $labels.instance }} doesn't answer, or is repairing itself"
+          description: The others still have a quorum. Read its log, and start it again before another member fails.
+      - alert: EtcdDatabaseFull
+        expr: max without(server_id) (etcd_debugging_server_alarms{alarm_type="NOSPACE"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes, because the database is full"
+          description: Choose "Free up space" in the console, or run `kvctl doctor` for the commands.
+      - alert: EtcdDataCorrupt
+        expr: max without(server_id) (etcd_debugging_server_alarms{alarm_type="CORRUPT"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes, because the members' data differs"
+          description: Find the member that differs with `kvctl endpoint hashkv --cluster`, and replace it.
       - alert: EtcdDatabaseNearlyFull
         expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The database of {{ $labels.pod }} uses {{ $value | humanizePercentage }} of its quota"
+          summary: "The database of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota"
           description: When it is full, writes fail. Free space in the console, or raise quota-backend-bytes.
       - alert: EtcdDatabaseFillsUpSoon
-        expr: predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[4h], 24 * 3600) > etcd_server_quota_backend_bytes
+        expr: predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[4h], 24 * 3600) > (etcd_server_quota_backend_bytes > 0)
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "The database of {{ $labels.pod }} will be full within a day"
+          summary: "The database of {{ $labels.instance }} will be full within a day"
           description: Look for the prefix that grows, in the console or with `kvctl top`.
       - alert: EtcdSlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.pod }} takes {{ $value | humanizeDuration }} for a write"
+          summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a write"
           description: Every write waits for the disks of a majority. Use faster volumes, or move other programs away.
       - alert: EtcdManyLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[15m]) >= 4
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.pod }} has seen {{ $value | humanize }} leader changes in 15 minutes"
-          description: Members are overloaded, or the network between them fails now and then.
+          summary: "{{ $labels.instance }} has seen {{ $value | humanize }} leader changes in 15 minutes"
+          description: Run `kvctl doctor`, and look for overloaded members, slow disks and packet loss.
       - alert: EtcdProposalsFail
         expr: rate(etcd_server_proposals_failed_total[15m]) * 900 > 5
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Writes through {{ $labels.pod }} fail"
+          summary: "Writes through {{ $labels.instance }} fail"
           description: Its log says why.
   - name: keydeck-backup
     rules:
@@ -68,7 +97,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The continuous backup at {{ $labels.instance }} isn't running"
-          description: Its log says why it ends.
+          description: New changes aren't backed up. Read its log, and start it again.
   - name: keydeck-operator
     rules:
       - alert: KeydeckOperatorFails

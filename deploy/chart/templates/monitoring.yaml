@@ -12,7 +12,9 @@ spec:
   namespaceSelector: {any: true}
   selector: {matchExpressions: [{key: keydeck.dev/cluster, operator: Exists}]}
   podTargetLabels: [keydeck.dev/cluster]
-  podMetricsEndpoints: [{port: metrics}]
+  podMetricsEndpoints:
+    - port: metrics
+      relabelings: [{sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}]
 ---
 # Their continuous backups. The name becomes the label `job`, which an alert uses.
 apiVersion: monitoring.coreos.com/v1
@@ -47,7 +49,9 @@ metadata:
 spec:
   selector:
     matchLabels: {{- include "keydeck.selector" $labels | nindent 6 }}
-  endpoints: [{port: metrics}]
+  endpoints:
+    - port: metrics
+      relabelings: [{sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}]
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

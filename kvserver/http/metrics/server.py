@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from kvserver.apply.alarms import alarm_name
+from kvserver.config import Config
 from kvserver.config.values import GATES
 from kvserver.http.monitoring_app import HealthCounters
 from kvserver.member.loop import MemberLoop
@@ -86,6 +87,14 @@ def register_identity(registry: Registry, member: MemberLoop, features: Mapping[
     )
     registry.labelled(
         "etcd_server_feature_enabled", "gauge", "1 for enabled feature gates.", feature_gates
+    )
+
+
+def register_settings(registry: Registry, config: Config) -> None:
+    registry.gauge(
+        "keydeck_auto_compaction_enabled",
+        "1 if --auto-compaction-retention is set.",
+        lambda: bool(config.auto_compaction_seconds or config.auto_compaction_revisions),
     )
 
 

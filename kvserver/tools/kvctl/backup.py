@@ -176,7 +176,11 @@ def _stop_on_signals(runner: Runner) -> None:
     def stop(number: int, _frame: object) -> None:
         signal.signal(number, signal.SIG_DFL)  # a second one ends the process at once
         # In a thread, because the interrupted code may hold the lock that `stop` needs.
-        threading.Thread(target=runner.stop).start()
+        threading.Thread(target=log_and_stop, args=(signal.Signals(number).name,)).start()
+
+    def log_and_stop(name: str) -> None:
+        logging.getLogger(__name__).info("received %s; stopping the backup", name)
+        runner.stop()
 
     signal.signal(signal.SIGINT, stop)
     signal.signal(signal.SIGTERM, stop)

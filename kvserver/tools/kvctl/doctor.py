@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import shlex
 import sys
-import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from dataclasses import replace
 
 import click
 
 from kvserver import guides
-from kvserver.admin.diagnosis import Finding, Health, Severity, diagnose
+from kvserver.admin.diagnosis import Finding, Severity
 from kvserver.admin.revision_check import check_revisions
-from kvserver.client import CallFailed, Client, Endpoint
+from kvserver.client import CallFailed
+from kvserver.errors import KeydeckError
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import EXIT_FAILED
+from kvserver.tools.kvctl.backup import find_moment
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys
 
-RETRY_SECONDS = 0.5
+BACKUP_AGE_SECONDS_MAX = 60
 KEYS_COUNTED_MAX = 1_000_000
 MANY_KEYS = 100_000
 PREFIX_SHARE_MAX = 0.5
@@ -31,16 +30,23 @@ PREFIX_SHARE_MAX = 0.5
     "doctor",
     arguments=" ",
     help="Look for problems: quorum, alarms, space, slow disks and networks, clocks, versions, "
-    "certificates and prefixes with very many keys. Each problem comes with advice. The exit code "
-    "is 1 if there is a problem.",
+    "certificates, compaction, unprotected ports and prefixes with very many keys. Each problem "
+    "comes with advice. The exit code is 1 if there is a problem.",
 )
-def doctor(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
+@click.option("--backup", default="", metavar="URL", help="also check this continuous backup")
+def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> None:
+    # This takes a while to import, which `kvctl --help` shouldn't pay for.
+    from kvserver.admin.examination import examine
+
     connection = Connection(settings, signs_in=False)
     health = examine(connection.client, settings.command_timeout)
     findings = list(health.findings)
     if health.has_quorum and health.leader:
         findings = [*check_revisions(connection.client, health), *findings]
         findings += check_prefixes(connection)
+    if backup:
+        findings.append(check_backup(backup))
+    findings.sort(key=lambda finding: -finding.severity)
     connection.output.show(_lines(findings), data=[_fields(finding) for finding in findings])
     if any(finding.severity is not Severity.OK for finding in findings):
         click.get_current_context().exit(EXIT_FAILED)
@@ -48,7 +54,12 @@ def doctor(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 def _lines(findings: Sequence[Finding]) -> Iterator[str]:
     for finding in findings:
-        yield f"{'✓' if finding.severity is Severity.OK else '✗'} {finding.summary}"
+        if finding.severity is not Severity.OK:
+            yield f"✗ {finding.summary}"
+        elif finding.advice:
+            yield f"· {finding.summary}"
+        else:
+            yield f"✓ {finding.summary}"
         yield from (f"  → {text}" for text in (finding.advice, finding.command) if text)
         if finding.severity is not Severity.OK and sys.stdout.isatty():
             yield f"  → Guide: {guides.command(guides.for_finding(finding.id))}"
@@ -64,41 +75,19 @@ def _fields(finding: Finding) -> dict[str, object]:
     } | {name: text for name, text in advice.items() if text}
 
 
-def examine(client: Client, seconds: float) -> Health:
-    """Diagnose the cluster, including metrics and certificates. First waits briefly for a running
-    leader election to end."""
-    # These take a while to import, which other commands shouldn't pay for.
-    from kvserver.admin.endpoint_guard import EndpointGuard
-    from kvserver.admin.metrics import LAST_REPAIR, LATENCIES, QUOTA, read_metrics
-    from kvserver.admin.observer import Observer, certificate_end
-
-    observer = Observer(client, guard=EndpointGuard(client))
-    observation = observer.observe(seconds)
-    while diagnose(observation).has_finding("election"):
-        threading.Event().wait(RETRY_SECONDS)
-        observation = observer.observe(seconds)
-    members, certificate_ends = list(observation.members), {}
-    for index, member in enumerate(members):
-        if not member.status or not member.reached_at.startswith("http"):
-            continue
-        endpoint = Endpoint.parse(member.reached_at)
-        with suppress(OSError):
-            metrics = read_metrics(
-                client.config, endpoint, seconds, LAST_REPAIR, QUOTA, *LATENCIES.values()
-            )
-            offset = metrics.wall_seconds and metrics.wall_seconds - SystemClock().wall()
-            p99 = metrics.p99_seconds()
-            quota = member.status.db_quota_bytes or int(metrics.total(QUOTA))  # etcd before 3.6
-            members[index] = replace(
-                member,
-                status=replace(member.status, db_quota_bytes=quota),
-                p99_seconds=p99,
-                clock_offset_seconds=offset,
-                last_repair=metrics.last_repair(),
-            )
-        if endpoint.is_tls and (end := certificate_end(client.config, endpoint, seconds)):
-            certificate_ends[member.reached_at] = end
-    return diagnose(replace(observation, members=tuple(members), certificate_ends=certificate_ends))
+def check_backup(url: str) -> Finding:
+    """Check that the continuous backup at `url` can restore a recent moment."""
+    advice = "Check that `kvctl backup run` is running, and read its log."
+    try:
+        moment = find_moment(url, "", 0, 0)
+    except KeydeckError as error:
+        summary = f"The backup at {url} can't be read: {error}"
+        return Finding("backup-failed", Severity.DANGER, "Backup failed", summary, advice)
+    age_seconds = max(0, SystemClock().wall() - moment.time)
+    summary = f"The backup at {url} ends with revision {moment.revision}, {age_seconds:.0f} s ago."
+    if age_seconds > BACKUP_AGE_SECONDS_MAX:
+        return Finding("backup-overdue", Severity.DANGER, "Backup overdue", summary, advice)
+    return Finding("backup", Severity.OK, "Backup", summary)
 
 
 def check_prefixes(connection: Connection) -> Iterator[Finding]:

@@ -6,7 +6,18 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from kvserver.admin import observer
+from kvserver.admin.examination import (
+    AUTO_COMPACTION,
+    COMPACTED,
+    check_compaction,
+    check_exposure,
+    examine,
+)
+from kvserver.admin.metrics import Metrics
+from kvserver.admin.observation import Member
 from kvserver.client import Client
 from kvserver.tools.kvctl import doctor
 from tests.support.certificates import Authority
@@ -17,7 +28,7 @@ def test_quota_is_read_from_the_metrics_if_the_status_lacks_it(server, monkeypat
     status_of, sizes = observer.status_of, {"db_quota_bytes": 0, "db_size_bytes": 2**40}
     monkeypatch.setattr(observer, "status_of", lambda found: replace(status_of(found), **sizes))
     with Client(server.client_url) as client:
-        assert doctor.examine(client, 60).has_finding("near-quota")
+        assert examine(client, 60).has_finding("near-quota")
 
 
 def test_large_folder_at_the_top_level_is_reported(kvctl, done, monkeypatch) -> None:
@@ -35,4 +46,44 @@ async def test_certificate_is_read_with_mutual_tls_1_2(tmp_path: Path) -> None:
     flags = {"trusted_ca_file": str(ca), "client_cert_auth": True, "tls_max_version": "TLS1.2"}
     async with running(tmp_path / "data", listen_client_urls=urls, **files, **flags) as member:
         with Client(f"https://{member.address}", ca_file=ca, **files) as client:
-            assert (await asyncio.to_thread(doctor.examine, client, 60)).has_finding("certificate")
+            assert (await asyncio.to_thread(examine, client, 60)).has_finding("certificate")
+
+
+def test_earlier_writes_give_no_verdict_on_the_disk(kvctl, done) -> None:
+    done("put", "a", "b")
+    assert "· There were too few writes just now" in kvctl("doctor").out
+
+
+@pytest.mark.parametrize(
+    ("revision", "text", "expected"),
+    [
+        (50_000, f"{COMPACTED} -1", ["warn"]),
+        (50, f"{COMPACTED} 0\n{AUTO_COMPACTION} 0", ["ok"]),
+        (50_000, f"{COMPACTED} 0\n{AUTO_COMPACTION} 1", []),
+        (50_000, f"{COMPACTED} 7", []),
+        (50_000, "", []),
+    ],
+)
+def test_history_that_nothing_compacts_is_reported(revision: int, text: str, expected) -> None:
+    findings = check_compaction(revision, [Metrics.parse(text)])
+    assert [finding.severity.label for finding in findings] == expected
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("http://10.0.0.1:2379", ["no-tls", "no-users"]),
+        ("https://m1.example.com:2379", ["no-users"]),
+        ("http://localhost:2379", []),
+        ("http://[::1]:2379", []),
+    ],
+)
+def test_unprotected_network_address_is_reported(server, url: str, expected) -> None:
+    with Client(server.client_url) as client:
+        findings = check_exposure(client, [Member(1, "m1", False, (url,))])
+        assert [finding.id for finding in findings] == expected
+
+
+def test_missing_backup_is_a_finding(kvctl, tmp_path: Path) -> None:
+    result = kvctl("doctor", f"--backup={tmp_path}/missing")
+    assert result.out.startswith(f"✗ The backup at {tmp_path}/missing can't be read")

@@ -1,0 +1,173 @@
+"""The checks of `kvctl doctor` that take too long for a poll, or that judge settings."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from ipaddress import ip_address
+from itertools import pairwise
+from urllib.parse import urlsplit
+
+from kvserver.admin.activity import (
+    SUSTAINED_INTERVALS,
+    Activity,
+    activity_between,
+    observed_seconds,
+    sustained_p99_seconds,
+    with_metrics,
+)
+from kvserver.admin.auth_status import auth_status
+from kvserver.admin.diagnosis import Finding, Health, Severity, diagnose
+from kvserver.admin.endpoint_guard import EndpointGuard
+from kvserver.admin.metrics import LAST_REPAIR, LATENCIES, QUOTA, VERSION, Metrics, read_metrics
+from kvserver.admin.observation import Member
+from kvserver.admin.observer import Observer, certificate_end
+from kvserver.client import CallFailed, Client, Endpoint
+from kvserver.platform.clock import SystemClock
+
+RETRY_SECONDS = 0.5
+INTERVAL_SECONDS = 1.0
+INTERVALS_MAX = 5
+ROUND_TRIPS_MIN = 100
+"""Members probe each other only a few times a minute, so all probes since their start count."""
+UNCOMPACTED_REVISIONS_MAX = 10_000
+COMPACTED = "etcd_debugging_mvcc_compact_revision"
+AUTO_COMPACTION = "keydeck_auto_compaction_enabled"
+METRICS = (LAST_REPAIR, QUOTA, VERSION, COMPACTED, AUTO_COMPACTION, *LATENCIES.values())
+
+
+def examine(client: Client, seconds: float) -> Health:
+    """Diagnose a cluster with its metrics, certificates and settings. This waits for an election to
+    end, and watches the disks for a few seconds. `seconds` is the timeout of each request."""
+    observer = Observer(client, guard=EndpointGuard(client))
+    observation = observer.observe(seconds)
+    while diagnose(observation).has_finding("election"):
+        threading.Event().wait(RETRY_SECONDS)
+        observation = observer.observe(seconds)
+    samplers = [_Sampler(client, member, seconds) for member in observation.members]
+    if observation.has_quorum:
+        _watch_disks(samplers)
+    certificate_ends = {}
+    for url in (member.reached_at for member in observation.members):
+        if url.startswith("https") and (
+            end := certificate_end(client.config, Endpoint.parse(url), seconds)
+        ):
+            certificate_ends[url] = end
+    members = tuple(sampler.measured_member() for sampler in samplers)
+    health = diagnose(replace(observation, members=members, certificate_ends=certificate_ends))
+    if not health.has_quorum:
+        return health
+    findings = [
+        *health.findings,
+        *_check_samples(samplers, health),
+        *check_compaction(health.revision, [one.readings[0] for one in samplers if one.readings]),
+        *check_exposure(client, members),
+    ]
+    findings.sort(key=lambda finding: -finding.severity)
+    return replace(health, findings=tuple(findings))
+
+
+class _Sampler:
+    """Reads one member's metrics repeatedly, until a reading fails."""
+
+    def __init__(self, client: Client, member: Member, seconds: float) -> None:
+        self.member = member
+        self.readings: list[Metrics] = []
+        self._config = client.config
+        self._seconds = seconds
+        self._is_readable = member.reached_at.startswith("http")
+        self.read()
+        self._first_read_at = SystemClock().wall()
+
+    def read(self) -> None:
+        if self._is_readable:
+            endpoint = Endpoint.parse(self.member.reached_at)
+            try:
+                self.readings.append(read_metrics(self._config, endpoint, self._seconds, *METRICS))
+            except OSError:
+                self._is_readable = False
+
+    def intervals(self) -> list[Activity]:
+        found = [activity_between(*pair, INTERVAL_SECONDS) for pair in pairwise(self.readings)]
+        return [activity for activity in found if activity]
+
+    def sample_count(self) -> int:
+        """Return the number of intervals in which the member synced its log."""
+        return len(observed_seconds(self.intervals(), "fsync"))
+
+    def measured_member(self) -> Member:
+        if not self.readings:
+            return self.member
+        first = self.readings[0]
+        p99_seconds = sustained_p99_seconds(self.intervals())
+        if first.total(f"{LATENCIES['network']}_count") >= ROUND_TRIPS_MIN:
+            p99_seconds["network"] = first.p99_seconds()["network"]
+        offset = None if first.wall_seconds is None else first.wall_seconds - self._first_read_at
+        return replace(with_metrics(self.member, first, p99_seconds), clock_offset_seconds=offset)
+
+
+def _watch_disks(samplers: Sequence[_Sampler]) -> None:
+    """Sample until every disk can be judged. An idle cluster ends this after one interval."""
+    for _ in range(INTERVALS_MAX):
+        threading.Event().wait(INTERVAL_SECONDS)
+        for sampler in samplers:
+            sampler.read()
+        counts = [sampler.sample_count() for sampler in samplers if sampler.readings]
+        if not any(counts) or min(counts) >= SUSTAINED_INTERVALS:
+            return
+
+
+def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Finding]:
+    counts = {one.member.label: one.sample_count() for one in samplers if one.readings}
+    if idle := [name for name, count in counts.items() if count < SUSTAINED_INTERVALS]:
+        summary = f"There were too few writes just now to judge the disks ({', '.join(idle)})."
+        advice = "Run kvctl doctor again while clients are writing."
+        yield Finding("latency-unknown", Severity.OK, "Disks", summary, advice)
+    elif counts and not (health.has_finding("slow-fsync") or health.has_finding("slow-commit")):
+        yield Finding("latency", Severity.OK, "Disks", "The disks are fast enough at the moment.")
+
+
+def check_compaction(revision: int, readings: Sequence[Metrics]) -> Iterator[Finding]:
+    """Report a history that neither the members nor a client, such as Kubernetes, compacts."""
+    known = [metrics for metrics in readings if metrics.single(COMPACTED) is not None]
+    if not known or any(one.total(COMPACTED) > 0 or one.total(AUTO_COMPACTION) for one in known):
+        return
+    summary = f"The history has never been compacted, and has reached revision {revision}."
+    advice = (
+        "Start the members with --auto-compaction-retention=24h, unless a client compacts it. "
+        "Otherwise the database grows until it is full."
+    )
+    severity = Severity.WARN if revision > UNCOMPACTED_REVISIONS_MAX else Severity.OK
+    yield Finding("never-compacted", severity, "No compaction", summary, advice)
+
+
+def check_exposure(client: Client, members: Sequence[Member]) -> Iterator[Finding]:
+    """Report client URLs that other machines can use without TLS, or without any credentials."""
+    urls = {url for member in members for url in (*member.endpoints, member.reached_at)}
+    exposed = sorted(filter(_is_on_network, urls))
+    plain = [url for url in exposed if url.startswith("http://")]
+    if plain:
+        summary = f"Values and passwords cross the network unencrypted: {', '.join(plain)}."
+        advice = "Give the members certificates, and use https:// URLs."
+        yield Finding("no-tls", Severity.WARN, "No TLS", summary, advice, "kvctl guide tls")
+    # If this client has a certificate, the members probably require one.
+    unguarded = plain if client.config.tls_certificate else exposed
+    with suppress(CallFailed):  # it needs the role root, or etcd 3.5
+        if unguarded and not auth_status(client).enabled:
+            summary = f"Anyone who can reach {', '.join(unguarded)} can read and change all keys."
+            advice = "Create users, and enable authentication."
+            yield Finding(
+                "no-users", Severity.WARN, "No users", summary, advice, "kvctl guide users"
+            )
+
+
+def _is_on_network(url: str) -> bool:
+    if not url.startswith("http"):
+        return False
+    host = urlsplit(url).hostname or ""
+    try:
+        return not ip_address(host).is_loopback
+    except ValueError:
+        return host != "localhost"

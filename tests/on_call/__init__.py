@@ -1,0 +1,1 @@
+"""What the log, the alerts and `kvctl doctor` report when something fails."""
