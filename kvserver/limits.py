@@ -226,17 +226,6 @@ AUTH_NAME_BYTES_MAX: Final = 32_768
 """Maximum length of a user or role name. It is bbolt's key limit, so a backup couldn't contain a
 longer name."""
 
-# Profiles (http/pprof.py)
-PROFILE_SAMPLES_PER_SECOND: Final = 100
-PROFILE_SECONDS_DEFAULT: Final = 30
-PROFILE_SECONDS_MAX: Final = 60
-PROFILE_DEPTH_MAX: Final = 128
-PROFILE_STACKS_MAX: Final = 20_000
-"""The maximum number of distinct call stacks in a profile. Samples with further stacks are counted
-under their outermost function."""
-PROFILE_TASKS_MAX: Final = 1000
-"""The maximum number of asyncio tasks that the profiling endpoint lists."""
-
 assert TXN_OPS_MAX > 0
 assert LEASE_COST_BYTES < PUT_COST_BYTES < REQUEST_BYTES_MAX
 assert HEARTBEAT_SECONDS * 5 <= ELECTION_SECONDS

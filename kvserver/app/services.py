@@ -25,8 +25,6 @@ from kvserver.http.metrics import server as server_metrics
 from kvserver.http.metrics import storage as storage_metrics
 from kvserver.http.monitoring_app import MonitoringApp
 from kvserver.http.peer_app import PeerApp
-from kvserver.http.pprof import ROOT as PPROF_ROOT
-from kvserver.http.pprof import Pprof
 from kvserver.http.repair_app import RepairProgress, register_repair
 from kvserver.limits import (
     GRPC_OVERHEAD_BYTES,
@@ -55,7 +53,6 @@ from kvserver.rpc.concurrency.lock_queue import LockQueue
 from kvserver.rpc.diagnostics.busy_keys import BusyKeys
 from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.diagnostics.request_stats import RequestStats
-from kvserver.rpc.diagnostics.request_traces import TRACE_SECONDS, RequestTraces
 from kvserver.rpc.diagnostics.tracing import Tracing
 from kvserver.rpc.interceptor import Interceptor, error_status
 from kvserver.rpc.leader_guard import LeaderGuard
@@ -80,7 +77,7 @@ from kvserver.storage.datadir import DataDir
 from kvserver.transport import Method
 from kvserver.transport import Server as Transport
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.slow_calls import CallReporter, CompletedCall, SlowCall, report_all_calls
+from kvserver.transport.slow_calls import CallReporter, SlowCall, report_all_calls
 from kvserver.transport.traffic import Traffic
 from kvserver.transport.turns import Turns
 
@@ -94,8 +91,7 @@ def client_traffic(
     """Create the object that tracks the calls on the client port and reports slow ones."""
     slow_seconds = config.warning_unary_request_duration
     recent: deque[SlowCall] = deque(maxlen=SLOW_CALLS_KEPT)
-    threshold_seconds = min(slow_seconds or TRACE_SECONDS, TRACE_SECONDS)
-    return Traffic(loop, threshold_seconds, call_reporter(config, clock, log, recent), recent)
+    return Traffic(loop, slow_seconds, call_reporter(config, clock, log, recent), recent)
 
 
 def call_reporter(
@@ -105,13 +101,7 @@ def call_reporter(
     slow calls to `recent`."""
     slow_seconds = config.warning_unary_request_duration
     stats = RequestStats(clock, log, slow_seconds, recent, logs_all=config.log_level == "debug")
-    traces = RequestTraces(clock, log)
-
-    def report(call: CompletedCall) -> None:
-        stats.report(call)
-        traces.report(call)
-
-    return report
+    return stats.report
 
 
 def client_limits(limits: TransportLimits, config: Config) -> TransportLimits:
@@ -168,11 +158,9 @@ class Services:
             log,
             member.sliced_reads.backup_seconds,
         )
-        is_profiled = config.enable_pprof or config.log_level == "debug"
-        pprof = Pprof(clock) if is_profiled else None
-        if pprof is not None:
-            log.info("pprof is enabled", path=PPROF_ROOT)
-        app = self.monitoring_app = MonitoringApp(member, log, pprof)
+        if config.enable_pprof:
+            log.warn("--enable-pprof has no effect; profile this member with py-spy")
+        app = self.monitoring_app = MonitoringApp(member, log)
         shares = self._shares = connections_max(raise_limit())
         limits = TransportLimits(
             connections_max=shares.clients,

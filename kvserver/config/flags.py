@@ -261,7 +261,7 @@ _group(
 _group(
     OBSERVABILITY,
     ("enable-pprof", BOOL, "false",
-     "Serve profiles for `go tool pprof` under /debug/pprof/."),
+     "Has no effect. Profile a member with py-spy."),
     ("metrics", STRING, "basic", "basic, or extensive with a latency histogram for each method."),
     ("listen-metrics-urls", OPTIONAL_URLS, "",
      "Additional URLs to listen on that serve only metrics and health."),

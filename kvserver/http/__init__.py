@@ -1,1 +1,1 @@
-"""HTTP handlers on the client and peer ports: health, metrics, profiling, the JSON gateway."""
+"""HTTP handlers on the client and peer ports: health, metrics, the JSON gateway."""

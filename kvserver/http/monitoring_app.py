@@ -1,5 +1,5 @@
-"""Plain HTTP on the client port: /version, /health, /livez, /readyz, /metrics, /debug/vars, and
-/debug/pprof/ if enabled (spec/wire-api.md §6, spec/observability.md §3-§5).
+"""Plain HTTP on the client port: /version, /health, /livez, /readyz, /metrics and /debug/vars
+(spec/wire-api.md §6, spec/observability.md §3-§5).
 
 These endpoints need no token and accept only GET.
 """
@@ -20,8 +20,6 @@ from kvserver import errors
 from kvserver.apply.alarms import CORRUPT, NOSPACE, alarm_name
 from kvserver.config.sources import redacted_arguments
 from kvserver.http.canonical_path import redirect_to_canonical_path
-from kvserver.http.pprof import ROOT as PPROF_ROOT
-from kvserver.http.pprof import Pprof
 from kvserver.member.loop import MemberLoop
 from kvserver.observability.logs import Logger
 from kvserver.observability.metrics import CONTENT_TYPE, Registry
@@ -60,7 +58,7 @@ class ScrapeCounters:
 
 
 class MonitoringApp:
-    def __init__(self, member: MemberLoop, log: Logger, pprof: Pprof | None = None) -> None:
+    def __init__(self, member: MemberLoop, log: Logger) -> None:
         self.are_client_ports_open = False
         self.registry = Registry()
         self.health = HealthCounters()
@@ -73,7 +71,6 @@ class MonitoringApp:
             "/metrics": self._metrics,
             "/debug/vars": self._debug_vars,
         }
-        self._pprof = pprof
         self._rendering = asyncio.Lock()
         self._renderings, self._rendered = 0, b""
         self._checks: dict[str, Check] = {
@@ -110,8 +107,6 @@ class MonitoringApp:
                     return None
                 selected = (check_name,) if check_name else names
                 return functools.partial(self._probe, root=root[1:], names=selected)
-        if self._pprof is not None and f"{path}/".startswith(f"{PPROF_ROOT}/"):
-            return self._pprof.answer
         return self._routes.get(path)
 
     async def _version(self, request: HttpRequest) -> HttpResponse:

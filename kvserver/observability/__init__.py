@@ -1,4 +1,4 @@
-"""Logs, metrics and profiling.
+"""Logs and metrics.
 
 Metrics are plain counters, so a request only pays for additions. `metrics.py` writes them in the
 Prometheus text format when they are requested; `kvserver.http.metrics` assembles them. The library

@@ -22,16 +22,6 @@ class SystemClock:
     sleep = staticmethod(time.sleep)
 
 
-def thread_cpu_seconds(native_id: int) -> float:
-    """Return the CPU time that a thread of this process has used, or 0 if the thread has ended. On
-    Linux, the thread's clock ID is computed from `native_id` (CPUCLOCK_SCHED |
-    CPUCLOCK_PERTHREAD_MASK)."""
-    try:
-        return time.clock_gettime(~native_id << 3 | 0b110)
-    except OSError:
-        return 0.0
-
-
 def utc(wall_seconds: float) -> datetime:
     """A wall time as a `datetime` in UTC, for libraries that need one."""
     return datetime.fromtimestamp(wall_seconds, UTC)

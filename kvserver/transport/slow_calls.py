@@ -32,8 +32,6 @@ class CompletedCall(NamedTuple):
     code: int
     response_parts: Sequence[bytes]
     """The response; empty unless the code is OK."""
-    item_count: int = 0
-    """Number of items, such as keys, in a response that was sent in parts."""
 
     @property
     def response_bytes(self) -> int:
@@ -138,10 +136,6 @@ def observe_completion(call: UnaryCall, since: float, report: CallReporter) -> N
             earlier(code, parts)
         took = call.context.loop.time() - since
         remote = call.remote.address
-        report(
-            CompletedCall(
-                call.method.path, remote, took, call.request, code, parts, call.item_count
-            )
-        )
+        report(CompletedCall(call.method.path, remote, took, call.request, code, parts))
 
     call.on_end = ended

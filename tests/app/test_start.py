@@ -41,7 +41,7 @@ async def test_start_and_stop_log_etcds_messages(tmp_path: Path) -> None:
             line["msg"] for line in lines.lines if line["msg"] in {*LIFECYCLE_MESSAGES, before}
         ]
         assert messages == list(expected)
-        assert lines.find("pprof is enabled")
+        assert lines.find("--enable-pprof has no effect; profile this member with py-spy")
 
 
 async def test_member_that_starts_without_a_quorum_is_live_but_not_ready(tmp_path: Path) -> None:

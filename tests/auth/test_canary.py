@@ -29,7 +29,7 @@ ROOT, USER, NEXT, WRONG = SECRETS
 FOUND = b"the-key-is-found"
 SIGNED = b"canary-signing-secret-" + b"0123456789abcdef" * 4
 EXPORT = "opentelemetry.proto.collector.trace.v1.TraceService"
-PAGES = ("/metrics", "/debug/vars", "/debug/pprof/goroutine?debug=2", "/debug/pprof/cmdline")
+PAGES = ("/metrics", "/debug/vars")
 
 
 @dataclass

@@ -86,8 +86,8 @@ async def test_idle_websockets_keep_neither_their_last_request_nor_their_last_re
 
 
 async def test_large_query_is_refused(tmp_path: Path) -> None:
-    async with running(tmp_path, enable_pprof=True) as member:
-        for path in ("/health", "/livez", "/readyz", "/debug/pprof/symbol"):
+    async with running(tmp_path) as member:
+        for path in ("/health", "/livez", "/readyz"):
             assert (await member.get(f"{path}?{'&'.join('a' * 16)}"))[0] == 200
             assert (await member.get(f"{path}?{'&'.join('a' * 17)}"))[0] == 414
             assert (await member.get(f"{path}?exclude={'a' * 1024}"))[0] == 414

@@ -1,5 +1,4 @@
-"""Slow unary calls are logged once and without values (spec/observability.md §6, case 20), also as
-etcd's `trace[n]` lines."""
+"""Slow unary calls are logged once and without values (spec/observability.md §6, case 20)."""
 
 import asyncio
 from collections import deque
@@ -7,12 +6,10 @@ from pathlib import Path
 
 import grpc
 import pytest
-from google.protobuf.message import Message
 
-from kvserver.observability.logs import Logger, seconds_of
+from kvserver.observability.logs import Level, Logger
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.diagnostics.request_stats import LINES_PER_SECOND_MAX, RequestStats
-from kvserver.rpc.diagnostics.request_traces import TRACE_SECONDS, RequestTraces
 from kvserver.transport.slow_calls import CompletedCall
 from tests.rpc.member import slow_disk
 from tests.support.in_process import Lines, Member, running
@@ -70,85 +67,6 @@ async def test_every_call_is_logged_at_level_debug(tmp_path: Path) -> None:
         assert (bad["response size"], bad["request size"]) == (-1, 0)
 
 
-async def test_slow_kv_request_is_logged_as_a_trace(tmp_path: Path) -> None:
-    """The trace threshold is lower than that for warnings; the value isn't logged."""
-    async with running(tmp_path) as member:
-        with slow_disk():
-            await member.kv.Put(rpc_pb2.PutRequest(key=b"slow", value=b"sesame"))
-        async with asyncio.timeout(60):
-            while not (found := traces(member.log)):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-        (line,) = found
-        assert (line["msg"], line["level"]) == ("trace[1] put", "info")
-        assert line["detail"] == "{key:slow; req_size:14; response_revision:2; }"
-        assert seconds_of(line["end"]) - seconds_of(line["start"]) >= TRACE_SECONDS
-        assert line["duration"].endswith("ms") and (line["steps"], line["step_count"]) == ([], 0)
-
-
-def traces(log: Lines) -> list[dict]:
-    return [line for line in log.lines if line["msg"].startswith("trace[")]
-
-
-READ = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=b"a"))
-WRITE = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"a", value=b"sesame"))
-HEADER = rpc_pb2.ResponseHeader(revision=7)
-
-
-@pytest.mark.parametrize(
-    ("method", "request_", "response", "operation", "detail"),
-    [
-        (
-            "Range",
-            rpc_pb2.RangeRequest(key=b"a", range_end=b"\xff"),
-            rpc_pb2.RangeResponse(header=HEADER, count=9),
-            "range",
-            "{range_begin:a; range_end:\\xff; response_count:0; response_revision:7; }",
-        ),
-        (
-            "DeleteRange",
-            rpc_pb2.DeleteRangeRequest(key=b"a"),
-            rpc_pb2.DeleteRangeResponse(header=HEADER, deleted=1),
-            "delete_range",
-            "{key:a; range_end:; number_of_response:1; response_revision:7; }",
-        ),
-        (
-            "Txn",
-            rpc_pb2.TxnRequest(success=[READ], failure=[READ]),
-            rpc_pb2.TxnResponse(header=HEADER),
-            "transaction",
-            "{read_only:true; response_revision:7; number_of_response:0; }",
-        ),
-        (
-            "Txn",
-            rpc_pb2.TxnRequest(success=[READ], failure=[WRITE]),
-            None,
-            "transaction",
-            "{read_only:false; response_revision:0; number_of_response:0; }",
-        ),
-        (
-            "Compact",
-            rpc_pb2.CompactionRequest(revision=5),
-            rpc_pb2.CompactionResponse(header=HEADER),
-            "compact",
-            "{revision:5; response_revision:7; }",
-        ),
-    ],
-)
-def test_slow_request_trace_has_the_same_log_fields_as_in_etcd(
-    method: str, request_: Message, response: Message | None, operation: str, detail: str
-) -> None:
-    lines = Lines()
-    tracer = RequestTraces(Clock(), Logger((lines,)))  # type: ignore[arg-type]
-    parts = [] if response is None else [response.SerializeToString()]
-    request_bytes = request_.SerializeToString()
-    for path in (f"/etcdserverpb.KV/{method}", "/etcdserverpb.Maintenance/Defragment"):
-        tracer.report(CompletedCall(path, "h:1", 0.5, request_bytes, 0, parts))
-    tracer.report(CompletedCall(f"/etcdserverpb.KV/{method}", "h:1", 0.05, request_bytes, 0, parts))
-    (line,) = lines.lines  # the others were fast, or aren't KV requests
-    assert (line["msg"], line["detail"]) == (f"trace[1] {operation}", detail)
-    assert line["duration"] == "500ms"
-
-
 class Clock:
     def __init__(self) -> None:
         self.now = 100.0
@@ -163,7 +81,7 @@ class Clock:
 def test_number_of_slow_request_log_lines_is_limited() -> None:
     """The limit is ten lines per second; omitted lines are counted."""
     clock, lines = Clock(), Lines()
-    stats = RequestStats(clock, Logger((lines,)), 0.1, deque())  # type: ignore[arg-type]
+    stats = RequestStats(clock, Logger((lines,), Level.DEBUG), 0.1, deque())  # type: ignore[arg-type]
     call = CompletedCall("/etcdserverpb.KV/Put", "h:1", 0.5, b"", 0, [b""])
     stats.report(call._replace(took_seconds=0.09))
     for _ in range(LINES_PER_SECOND_MAX + 7):
@@ -176,11 +94,7 @@ def test_number_of_slow_request_log_lines_is_limited() -> None:
     assert first["requests left out"] == 7 and "requests left out" not in second
 
 
-async def test_multi_part_responses_are_logged_with_their_counts_and_size(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.rpc.diagnostics.request_traces.TRACE_SECONDS", 0)
-    monkeypatch.setattr("kvserver.rpc.diagnostics.request_stats.LINES_PER_SECOND_MAX", 1000)
+async def test_multi_part_responses_are_logged_with_their_counts_and_size(tmp_path: Path) -> None:
     flags = {"log_level": "debug", "warning_apply_duration": 1e-9, "max_txn_ops": 2000}
     puts = [{"request_put": {"key": b"k%04d" % number}} for number in range(2000)]
     async with running(tmp_path, **flags) as member:
@@ -188,8 +102,6 @@ async def test_multi_part_responses_are_logged_with_their_counts_and_size(
         found = await member.kv.Range(rpc_pb2.RangeRequest(key=b"k", range_end=b"l", limit=1300))
         warning = member.log.find("apply request took too long")[-1]
         assert warning["response"] == f"range_response_count:1300 size:{found.ByteSize()}"
-        (trace,) = member.log.find("trace[2] range")
-        assert "response_count:1300; response_revision:2;" in trace["detail"]
         delete = rpc_pb2.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)
         deleted = await member.kv.DeleteRange(delete)
         for line, response in zip((await stats(member, 3))[-2:], (found, deleted), strict=True):

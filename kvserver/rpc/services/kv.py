@@ -263,7 +263,7 @@ class KVService:
             self._check_revision(auth_revision)
             parts = cursor.response(member.header)
             times.note_range(request, arrived, began, parts, cursor.kv_count)
-            return reply_or_join(call, parts, cursor.kv_count)
+            return reply_or_join(call, parts)
 
         self._sliced_reads.start(cursor, call, answer)
         self._turns.check_clock()  # such a read may have taken as long as a hundred others

@@ -35,8 +35,6 @@ class UnaryCall(GrpcCall):
     on_end: Callable[[int, Sequence[bytes]], None] | None = None
     """A callback that runs when the call ends. It gets the gRPC status code and, on success, the
     encoded response (slow_calls.py)."""
-    item_count = 0
-    """Number of items, such as keys, in a response that is sent in parts. Used for logging."""
 
     def report_duration(self, report: Callable[[float], None]) -> None:
         """When the call ends, call `report` with the seconds that have passed since now."""
@@ -178,7 +176,7 @@ class UnaryCall(GrpcCall):
         self.reply(result)
 
 
-def reply_or_join(call: object, parts: list[bytes], item_count: int = 0) -> bytes | None:
+def reply_or_join(call: object, parts: list[bytes]) -> bytes | None:
     """Send the response that consists of the byte strings `parts`, and return None.
 
     If the call is in-process or there is only one part, return the concatenated response instead;
@@ -186,6 +184,5 @@ def reply_or_join(call: object, parts: list[bytes], item_count: int = 0) -> byte
     may only contain items of a repeated field."""
     if len(parts) == 1 or not isinstance(call, UnaryCall):
         return b"".join(parts)
-    call.item_count = item_count
     call.reply(parts[0], parts[1:])
     return None
