@@ -6,6 +6,7 @@ Names end with the unit, and with `MAX` or `MIN`. If a flag sets a value, its de
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
 # Requests (spec/kv.md §12, spec/wire-api.md §3.2)
@@ -225,6 +226,44 @@ the protobuf library doesn't drop unknown fields. Entries of etcd members aren't
 AUTH_NAME_BYTES_MAX: Final = 32_768
 """Maximum length of a user or role name. It is bbolt's key limit, so a backup couldn't contain a
 longer name."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkLimits:
+    """When a member splits work into steps, and when it defragments. These have no flags. Tests and
+    the simulator pass in lower values, because they have too little data to reach the defaults."""
+
+    long_delete_keys: int = 500
+    """A deletion of more keys than this updates the index in steps (`LongDelete`)."""
+    delete_step_keys: int = 100
+    """Keys removed from the index per step, which takes about half a millisecond."""
+    delete_pause_seconds: float = 0.001
+    """The pause between two such steps, in which other writes can finish."""
+    long_deletes_max: int = 64
+    """No entry is applied while this many long deletions are unfinished. Each one slows down key
+    lookups and delays the responses to its watchers."""
+    queued_deletions_max: int = 128
+    """A watch stream that waits for the events of this many long deletions takes no more."""
+    revision_events_max: int = 500
+    """A past revision with more events is encoded in steps (`LongRevision`)."""
+    revision_step_events: int = 100
+    first_read_events: int = 8
+    """How many past events are read first, to estimate the size of the following ones."""
+    sent_bytes_max: int = 32 * 1024 * 1024
+    """When the responses for a revision exceed this size, further watchers get it in steps, because
+    sending more at once would block the event loop."""
+    defrag_check_seconds: float = 2.0
+    defrag_free_bytes_min: int = 100 * 1024 * 1024
+    """The least gain for a defragmentation that isn't urgent."""
+    defrag_reserve_bytes: int = 4 * WAL_SEGMENT_BYTES
+    """The disk space that the copy must leave free, because the WAL grows meanwhile."""
+    defrag_turn_seconds_min: float = 60.0
+    defrag_bytes_per_second: int = 20 * 1024 * 1024
+    """A compaction makes all members due at once. They start in the order of their IDs, and each is
+    given the time that a slow disk needs."""
+
+
+WORK_LIMITS: Final = WorkLimits()
 
 assert TXN_OPS_MAX > 0
 assert LEASE_COST_BYTES < PUT_COST_BYTES < REQUEST_BYTES_MAX

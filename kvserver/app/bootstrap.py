@@ -17,8 +17,13 @@ from kvserver.auth.store import AuthStore
 from kvserver.config import Config
 from kvserver.errors import DamagedDatabase, DamagedLog, FatalError
 from kvserver.lease.lessor import Lessor, ttl_seconds_min
-from kvserver.limits import BACKEND_HEADROOM_BYTES, BACKEND_MAP_BYTES_MIN, WAL_SEGMENT_BYTES
-from kvserver.member.disk.storage import database_sizes, log_defragment
+from kvserver.limits import (
+    BACKEND_HEADROOM_BYTES,
+    BACKEND_MAP_BYTES_MIN,
+    WAL_SEGMENT_BYTES,
+    WorkLimits,
+)
+from kvserver.member.disk.defragmenter import database_sizes, log_defragment
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Member, Membership, cluster_id, member_id
 from kvserver.membership.codec import decode_conf_state, decode_member, encode_conf_context
@@ -432,13 +437,17 @@ def _conf_state(backend: FileBackend, snapshot: Snapshot | None) -> ConfState:
 
 
 def make_state(
-    backend: FileBackend, membership: Membership, auth: AuthStore, config: Config
+    backend: FileBackend,
+    membership: Membership,
+    auth: AuthStore,
+    config: Config,
+    limits: WorkLimits,
 ) -> StateMachines:
     """Create empty state machines."""
     lessor = Lessor(
         ttl_min=ttl_seconds_min(config.election_ticks, config.heartbeat_seconds),
         checkpoints=config.has_feature("LeaseCheckpoint"),
     )
-    store = Store(backend, lessor)
+    store = Store(backend, lessor, limits)
     store.compactions.batch_revisions = config.compaction_batch_limit
     return StateMachines(store, lessor, Alarms(backend), membership, auth)

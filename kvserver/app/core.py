@@ -19,7 +19,13 @@ from kvserver.auth.passwords import COST_DEFAULT, COSTS
 from kvserver.auth.store import AuthStore
 from kvserver.auth.token_options import make_tokens
 from kvserver.config import Config
-from kvserver.limits import APPEND_BYTES_MAX, APPLY_BYTES_MAX, INFLIGHT_APPENDS_MAX
+from kvserver.limits import (
+    APPEND_BYTES_MAX,
+    APPLY_BYTES_MAX,
+    INFLIGHT_APPENDS_MAX,
+    WORK_LIMITS,
+    WorkLimits,
+)
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.flush_thread import FlushThread
 from kvserver.member.disk.interfaces import Disk, LogThread
@@ -69,6 +75,7 @@ class Dependencies(NamedTuple):
     save_record: Callable[[MemberRecord], None]
     """Writes the member's record, without blocking the event loop."""
     raft_limits: RaftLimits = RaftLimits()
+    work_limits: WorkLimits = WORK_LIMITS
     authors: AuthorLog = DISABLED
     lag_probe_seconds: float = PROBE_SECONDS
     plan: Plan = plan_ready
@@ -82,12 +89,20 @@ class Core:
         self.config = config
         self.recovered = recovered
         self.bcrypt_cost = config.bcrypt_cost if config.bcrypt_cost in COSTS else COST_DEFAULT
-        runtime = Runtime(
-            deps.loop, deps.clock, deps.log, config, Wakeup(deps.loop), deps.scheduler
+        runtime = self.runtime = Runtime(
+            deps.loop,
+            deps.clock,
+            deps.log,
+            config,
+            Wakeup(deps.loop),
+            deps.scheduler,
+            deps.work_limits,
         )
         membership = Membership(recovered.backend, config.max_learners, recovered.known_members)
         auth = self._make_auth(deps, membership)
-        state = self.state = make_state(recovered.backend, membership, auth, config)
+        state = self.state = make_state(
+            recovered.backend, membership, auth, config, deps.work_limits
+        )
         interrupted_compaction = state.restore(recovered.backend)
         node = self._make_node(deps)
         disk = Disk(

@@ -21,7 +21,13 @@ from kvserver.auth.passwords import hash_password
 from kvserver.config import Config
 from kvserver.errors import FatalError, KeydeckError
 from kvserver.http.repair_app import RepairApp, RepairProgress
-from kvserver.limits import PEER_DIAL_SECONDS_BASE, QUOTA_BYTES_WARN, SHUTDOWN_GRACE_SECONDS_MIN
+from kvserver.limits import (
+    PEER_DIAL_SECONDS_BASE,
+    QUOTA_BYTES_WARN,
+    SHUTDOWN_GRACE_SECONDS_MIN,
+    WORK_LIMITS,
+    WorkLimits,
+)
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.flush_thread import FlushThread
 from kvserver.member.disk.storage import MemberStorage
@@ -61,7 +67,9 @@ class MemberServer:
         log: Logger,
         loop: asyncio.AbstractEventLoop,
         clock: Clock | None = None,
+        limits: WorkLimits = WORK_LIMITS,
     ) -> None:
+        self._limits = limits
         self._config = config
         self._log = log
         self._loop = loop
@@ -126,6 +134,7 @@ class MemberServer:
             hash_password=hash_password,
             log=self._log,
             save_record=self._save_record,
+            work_limits=self._limits,
             authors=AuthorLog(
                 self._layout.authors,
                 self._config.author_log_bytes,
@@ -261,8 +270,7 @@ class MemberServer:
         config, storage = self._config, self._core.storage
         Scrubber(self._scheduler, storage, config.scrub_interval).start()
         if config.auto_defrag:
-            state, quota = self._core.state, self._core.member.quota
-            AutoDefrag(self._scheduler, storage, state, quota, self._layout.snap, self._log).start()
+            AutoDefrag(self._core.runtime, self._core.member, storage, self._layout.snap).start()
 
     async def _serve_failpoints(self) -> None:
         """Open the failpoint endpoint if `GOFAIL_HTTP=host:port` is set. For tests only."""

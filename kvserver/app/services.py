@@ -83,6 +83,8 @@ from kvserver.transport.turns import Turns
 
 SLOW_CALLS_KEPT = 50
 SENDING_THREADS_MAX = 4
+TIMED_SECONDS_MIN = 0.1
+"""Calls are timed once they are this old. A higher value would make the times less precise."""
 
 
 def client_traffic(
@@ -91,7 +93,8 @@ def client_traffic(
     """Create the object that tracks the calls on the client port and reports slow ones."""
     slow_seconds = config.warning_unary_request_duration
     recent: deque[SlowCall] = deque(maxlen=SLOW_CALLS_KEPT)
-    return Traffic(loop, slow_seconds, call_reporter(config, clock, log, recent), recent)
+    threshold_seconds = min(slow_seconds or TIMED_SECONDS_MIN, TIMED_SECONDS_MIN)
+    return Traffic(loop, threshold_seconds, call_reporter(config, clock, log, recent), recent)
 
 
 def call_reporter(
@@ -222,7 +225,9 @@ class Services:
         server_metrics.register_promotions(registry, self.member_changes)
         server_metrics.register_unused(registry)
         server_metrics.register_settings(registry, self._config)
-        storage_metrics.register_disk(registry, storage, self._snapshot_receiver)
+        storage_metrics.register_disk(
+            registry, storage, member.defragmenter, self._snapshot_receiver
+        )
         storage_metrics.register_repairs(registry, core.recovered.record)
         register_repair(registry, RepairProgress)
         storage_metrics.register_store(registry, member, storage)

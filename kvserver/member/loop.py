@@ -16,11 +16,13 @@ from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.auth.checker import Checker
-from kvserver.limits import GRPC_OVERHEAD_BYTES, MISSED_TICKS_MAX, REMOVED_STOP_SECONDS
+from kvserver.limits import GRPC_OVERHEAD_BYTES, REMOVED_STOP_SECONDS
 from kvserver.member.applying.apply_loop import ApplyLoop, Boundary
 from kvserver.member.applying.snapshot_installer import SnapshotInstaller
 from kvserver.member.consensus.leader_checks import HeartbeatTimer, SlowDiskTransfer, TimeoutErrors
+from kvserver.member.consensus.pause_detector import PauseDetector
 from kvserver.member.consensus.raft_messages import Network, RaftInbox, RaftMessageQueue
+from kvserver.member.disk.defragmenter import Defragmenter
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.entry_forms import EntryForms
 from kvserver.member.event_log import EventLog
@@ -106,7 +108,9 @@ class MemberLoop:
         self._wakeup = runtime.wakeup
         self._log = runtime.log
         self.election_seconds = runtime.election_seconds
-        self._stall_seconds = MISSED_TICKS_MAX * runtime.config.heartbeat_seconds
+        self._pauses = PauseDetector(
+            runtime.clock.monotonic(), runtime.config.heartbeat_seconds, runtime.election_seconds
+        )
 
     def _init_status(self, node: RawNode) -> None:
         self.leader = 0
@@ -127,10 +131,6 @@ class MemberLoop:
         """The latest term in which this member, as the leader, has applied the term's first
         entry."""
         self._leadership_changed = asyncio.Event()
-        self._has_stalled = False
-        """Whether this leader was paused for so long that another may have been elected."""
-        self._long_pauses = 0
-        """How often the ticks have stopped for more than an election timeout."""
 
     def _init_reading(
         self, runtime: Runtime, node: RawNode, state: StateMachines, storage: MemberStorage
@@ -145,6 +145,7 @@ class MemberLoop:
             runtime.config.max_request_bytes + GRPC_OVERHEAD_BYTES,
             self.watch_times,
             lambda error: runtime.log.error("cancelling a watch that failed", error=repr(error)),
+            runtime.limits,
         )
         self.sliced_reads = SlicedReads(runtime.scheduler.requests, storage.read_ahead)
         self.reads = ReadIndexQueue(runtime, node, self.request_ids)
@@ -166,8 +167,15 @@ class MemberLoop:
         self.proposals = ProposalQueue(
             runtime, node, self.request_ids, EntryForms(state.membership)
         )
+        self.defragmenter = Defragmenter(runtime, storage)
         self.quota = QuotaAlarm(
-            node.id, self.applier, self.proposals, storage, self.compactions, runtime.log
+            runtime,
+            node.id,
+            self.applier,
+            self.proposals,
+            storage,
+            self.compactions,
+            self.defragmenter,
         )
 
     def _init_applying(
@@ -221,12 +229,14 @@ class MemberLoop:
             return
         if self.inbox.received:
             self.messages.step_received(
-                self.proposals.now, leads=self.is_leader, drops_appends=self._storage.is_disk_behind
+                self._pauses.ran_at,
+                leads=self.is_leader,
+                drops_appends=self._storage.is_disk_behind,
             )
         if self.proposals.new:
             self.proposals.give_to_raft(self._storage.may_append)
         if self.reads.waiting and self.leader:
-            self.reads.start_round(self.proposals.now)
+            self.reads.start_round(self._pauses.ran_at)
         self.run_ready()
 
     def step_peer_messages(self) -> None:
@@ -283,7 +293,7 @@ class MemberLoop:
             self._unsynced_hard_state = step.hard_state
             return
         if step.entries and self.apply_loop.applied_index >= self.node.history_index:
-            self.apply_loop.current_at = self.proposals.now
+            self.apply_loop.current_at = self._pauses.ran_at
         hard_state = step.hard_state or self._unsynced_hard_state
         self._unsynced_hard_state = None
         self._storage.append(hard_state, step.entries, partial(self._appended, step.number))
@@ -413,9 +423,10 @@ class MemberLoop:
             self.reads.fail_unconfirmed(errors.LeaderChanged())
             self.messages.release_held()
         self.leader = leader
-        was_leader, self.is_leader = self.is_leader, leader == self.member_id
+        was_leader = self.is_leader
+        self.is_leader = leader == self.member_id
         if not was_leader or not self.is_leader:
-            self._has_stalled = False
+            self._pauses.note_leadership_known()
         self.header.set_term(self.node.term)
         if was_leader and not self.is_leader:
             self.lessor.demote()
@@ -465,13 +476,13 @@ class MemberLoop:
         """Whether this leader can be sure that no other member has been elected. After its process
         was paused for several ticks, the result is False until a quorum confirms the leadership
         (spec/lease.md K7). The caller must check that this member is the leader."""
-        return not self._has_stalled and now - self.proposals.now <= self._stall_seconds
+        return not self._pauses.is_leadership_doubtful(now)
 
     def is_blocked(self, now: float) -> bool:
         """Whether this member's raft has stalled for so long that others may have a new leader."""
         return (
             self._ready_delay.is_active
-            and now - self.proposals.now > self._stall_seconds
+            and self._pauses.is_tick_overdue(now)
             and not self.node.is_alone
         )
 
@@ -491,20 +502,14 @@ class MemberLoop:
     async def confirm_leadership(self) -> None:
         """Check with a quorum whether this member still leads, so that `is_leader` is up to date.
         Raises `RequestError`."""
-        now = self.clock.monotonic()
-        self._has_stalled = not self.is_active_leader(now)
-        self._note_running(now)
-        term, long_pauses = self.node.term, self._long_pauses
+        pauses = self._pauses
+        pauses.note_running(self.clock.monotonic(), is_leader=True)
+        before = (self.node.term, pauses.long_pauses)
         if not self.node.is_alone:
             await self.reads.readable()
         # Responses that waited in a socket during a pause prove nothing about later requests.
-        if self.node.is_leader and (self.node.term, self._long_pauses) == (term, long_pauses):
-            self._has_stalled = False
-
-    def _note_running(self, now: float) -> None:
-        if now - self.proposals.now > self.election_seconds:
-            self._long_pauses += 1
-        self.proposals.now = now
+        if self.node.is_leader and (self.node.term, pauses.long_pauses) == before:
+            pauses.note_leadership_known()
 
     # -- expired leases
 
@@ -565,9 +570,7 @@ class MemberLoop:
         self.reads.expire(now)
         if self._ready_delay.is_active:
             return
-        if now - self.proposals.now > self._stall_seconds and self.node.leader == self.member_id:
-            self._has_stalled = True
-        self._note_running(now)
+        self._pauses.note_running(now, is_leader=self.node.leader == self.member_id)
         self._heartbeats.tick(now)
         self._tick_raft()
         self._campaign_alone()

@@ -103,7 +103,7 @@ class PeriodicTasks:
         self.lag.start()
         self._every(self._heartbeat_seconds, self._tick)
         self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._collect_expired)
-        self._every(PURGE_INTERVAL_SECONDS, self._storage.purge)
+        self._every(PURGE_INTERVAL_SECONDS, self._storage.retention.purge)
         self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._checkpoint_leases)
         if self._compactor is not None:
             self._every(min(self._compactor.step_seconds, 1.0), self._auto_compact)

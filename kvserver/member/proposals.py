@@ -97,8 +97,6 @@ class ProposalQueue:
         self.forms = forms
         self.refusal: type[errors.RequestError] | None = None
         """The error with which new proposals are currently rejected, if any."""
-        self.now = runtime.clock.monotonic()
-        """The monotonic time of the last raft tick or leadership check."""
         self.new: list[Proposal] = []
         """Proposals that haven't been passed to raft yet."""
         self.appended: dict[int, Proposal] = {}
@@ -181,7 +179,7 @@ class ProposalQueue:
             if dropped.reason is DropReason.NO_LEADER:
                 raise errors.NoLeader from None
             raise errors.RequestError("raft proposal dropped") from None
-        self._conf_waiters[request_id] = waiter, self.now
+        self._conf_waiters[request_id] = waiter, self._monotonic()
         self._wakeup.request()
 
     # -- to raft

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from kvserver.config import Config
-from kvserver.limits import REQUEST_TIMEOUT_BASE_SECONDS
+from kvserver.limits import REQUEST_TIMEOUT_BASE_SECONDS, WorkLimits
 from kvserver.observability.logs import Logger
 from kvserver.observability.request_times import RequestTimes
 from kvserver.platform.clock import Clock
@@ -59,6 +59,7 @@ class Runtime:
     config: Config
     wakeup: Wakeup
     scheduler: Scheduler
+    limits: WorkLimits = field(default_factory=WorkLimits)
     counters: Counters = field(default_factory=Counters)
     request_times: RequestTimes = field(default_factory=RequestTimes)
 

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.watch.delivery import CachedResponse, send_large
 from kvserver.watch.encoded_events import History
@@ -17,9 +18,7 @@ from kvserver.watch.unsynced_watchers import READ_WORK
 from kvserver.watch.watcher import Sink, StreamState, Watcher
 
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
-QUEUED_DELETIONS_MAX = 128  # not Final: the simulator changes it
-"""Limits on how much a watch stream may queue while the events of large deletions are being
-encoded. At a limit, the stream accepts no more responses."""
+"""How much a watch stream may queue while the events of large deletions are being encoded."""
 
 
 class DeletionResponse(NamedTuple):
@@ -33,7 +32,8 @@ class DeletionResponse(NamedTuple):
 class ResponseQueue:
     """Queues a watch stream's responses while the events of a large deletion are being encoded."""
 
-    def __init__(self, output: Sink, fragment_bytes: int) -> None:
+    def __init__(self, output: Sink, fragment_bytes: int, deletions_max: int) -> None:
+        self._deletions_max = deletions_max
         self._output = output
         self.responses: deque[bytes | DeletionResponse] = deque()
         self._fragment_bytes = fragment_bytes
@@ -42,7 +42,7 @@ class ResponseQueue:
 
     @property
     def writable(self) -> bool:
-        return self._bytes < QUEUED_BYTES_MAX and len(self._revisions) < QUEUED_DELETIONS_MAX
+        return self._bytes < QUEUED_BYTES_MAX and len(self._revisions) < self._deletions_max
 
     @property
     def batch_bytes_max(self) -> int:
@@ -118,25 +118,31 @@ class DeletionSender:
     The callback `fail(watchers, error)` cancels watchers whose events can't be read."""
 
     def __init__(
-        self, fragment_bytes: int, fail: Callable[[Iterable[Watcher], Exception], None]
+        self,
+        fragment_bytes: int,
+        limits: WorkLimits,
+        fail: Callable[[Iterable[Watcher], Exception], None],
     ) -> None:
         self.encoding: deque[LongRevision] = deque()
         self.queues: dict[StreamState, ResponseQueue] = {}
         self.ready: deque[StreamState] = deque()
         """Streams that may be able to send a queued response."""
         self._fragment_bytes = fragment_bytes
+        self._limits = limits
         self._fail = fail
 
     def add(self, deletion: History, watchers: list[Watcher], header: bytes) -> None:
         """Start sending a large deletion to `watchers`: queue a placeholder response for each of
         them. `encode` later fills in the events."""
-        encoder = LongRevision(deletion, deletion.revision, watchers, self._fragment_bytes)
+        encoder = LongRevision(
+            deletion, deletion.revision, watchers, self._fragment_bytes, self._limits
+        )
         self.encoding.append(encoder)
         for watcher in watchers:
             stream = watcher.stream
             if stream not in self.queues:
                 stream.sink = self.queues[stream] = ResponseQueue(
-                    stream.output, self._fragment_bytes
+                    stream.output, self._fragment_bytes, self._limits.queued_deletions_max
                 )
             response = DeletionResponse(watcher, header, encoder.response(watcher))
             self.queues[stream].add_deletion(response)

@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final
 
-from kvserver.limits import WATCH_CATCH_UP_REVISIONS_MAX
+from kvserver.limits import WATCH_CATCH_UP_REVISIONS_MAX, WorkLimits
 from kvserver.storage.mvcc.event import EVENTS_BYTES_MAX, Event
 from kvserver.watch.delivery import CachedResponse
 from kvserver.watch.encoded_events import EncodedEvents, History
@@ -18,13 +18,8 @@ BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
 """The maximum total size of the past watch events that are loaded into memory together."""
 RESPONSE_BYTES_MAX: Final = 4_000_000
 """The maximum size of a response with several revisions. Most gRPC clients accept only 4 MiB."""
-REVISION_EVENTS_MAX = 500  # not Final: the simulator changes it
-"""Maximum number of events that one revision may have in a `HistoryBatch`. A larger revision ends
-the batch, and `LongRevision` encodes it in steps."""
 READ_EVENTS_MAX: Final = 250
 """Maximum number of events in one read from the store, which takes a millisecond or less."""
-READ_EVENTS_FIRST = 8  # not Final: the simulator changes it
-"""How many past watch events are read first, to estimate the size of the following ones."""
 READ_BYTES: Final = 192 * 1024
 """The size limit for one read of past events from the store. A single event may exceed it."""
 SHARED_RANGES_MAX: Final = 256
@@ -38,7 +33,7 @@ class HistoryBatch:
     If there are too many events, `last` is lowered. If revision `first` alone has too many, the
     batch stays empty and the caller must use a `LongRevision`."""
 
-    def __init__(self, history: History, first: int, last: int) -> None:
+    def __init__(self, history: History, first: int, last: int, limits: WorkLimits) -> None:
         self.first = first
         self.last = last
         self.compact_revision = history.compact_revision
@@ -47,7 +42,8 @@ class HistoryBatch:
         self.is_complete = False
         self._history = history
         self._bytes = 0
-        self._next_read = READ_EVENTS_FIRST
+        self._next_read = limits.first_read_events
+        self._revision_events_max = limits.revision_events_max
         self._events: list[Event] = []
         self._revisions: list[int] = []
         self._positions: dict[bytes, list[int]] = {}
@@ -68,7 +64,7 @@ class HistoryBatch:
         elif (
             self._bytes >= BATCH_BYTES_MAX
             or len(self._events) >= BATCH_EVENTS_MAX
-            or events[-1].sub >= REVISION_EVENTS_MAX
+            or events[-1].sub >= self._revision_events_max
         ):
             self._complete(events[-1].main - 1)  # the newest revision may have more events
         else:

@@ -16,6 +16,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 from kvserver.errors import DamagedDatabase, FatalError
+from kvserver.limits import WorkLimits
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.event import Event
@@ -33,9 +34,6 @@ multiple of the normal limit."""
 MATCHES_MAX: Final = 100_000
 """The number of pairs of an event and a watched range above which the watchers of a revision get it
 in steps, like past events."""
-SENT_BYTES_MAX = 32 * 1024 * 1024  # not Final: tests change it
-"""When the responses for a revision would exceed this size, further watchers get it in steps,
-because sending more at once would block the event loop."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
@@ -53,8 +51,10 @@ class WatchHub:
         fragment_bytes: int,
         timer: WatchTimes,
         report: Callable[[Exception], None],
+        limits: WorkLimits,
     ) -> None:
         self._report = report
+        self._sent_bytes_max = limits.sent_bytes_max
         self.timer = timer
         self.revision = history.revision
         """The latest revision whose events have been passed to the synced watchers."""
@@ -65,7 +65,7 @@ class WatchHub:
         self.header = header
         self._fragment_bytes = fragment_bytes
         self._synced = SyncedWatchers()
-        self._unsynced = UnsyncedWatchers(history, fragment_bytes, self._advance)
+        self._unsynced = UnsyncedWatchers(history, fragment_bytes, limits, self._advance)
         self._future: list[tuple[int, int, Watcher]] = []
         self._future_max = 0
         """The size of `_future` at which its cancelled watchers are removed."""
@@ -75,8 +75,8 @@ class WatchHub:
         self._revision_bytes = 0
         """The size of the responses that have been sent for the current revision."""
         self._postponed: list[Watcher] = []
-        """The watchers that exceeded `SENT_BYTES_MAX` in the current revision."""
-        self._deletions = DeletionSender(fragment_bytes, self._fail)
+        """The watchers that exceeded `sent_bytes_max` in the current revision."""
+        self._deletions = DeletionSender(fragment_bytes, limits, self._fail)
         self._failed: list[tuple[list[Watcher], Exception]] = []
         """Synced watchers whose events couldn't be read. They are cancelled once the other watchers
         have received the current revision."""
@@ -386,8 +386,9 @@ class WatchHub:
         """Send encoded events of `size` bytes. Return the watchers whose stream is full."""
         before = self._revision_bytes
         self._revision_bytes += size * len(watchers)
-        if self._revision_bytes > SENT_BYTES_MAX:
-            ordered, count = list(watchers), max(0, (SENT_BYTES_MAX - before) // size + 1)
+        if self._revision_bytes > self._sent_bytes_max:
+            ordered = list(watchers)
+            count = max(0, (self._sent_bytes_max - before) // size + 1)
             self._postponed += ordered[count:]
             watchers = dict.fromkeys(ordered[:count])
         self.events_sent += len(entries) * len(watchers)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kvserver.limits import WorkLimits
 from kvserver.watch.delivery import CachedResponse
 from kvserver.watch.encoded_events import EncodedEvents, History
 from kvserver.watch.synced_watchers import SyncedWatchers
 from kvserver.watch.watcher import Watcher
 
-STEP_EVENTS = 100  # not Final: the simulator changes it
 STEP_MATCHES = 20_000
 """A step has fewer events if it could match more pairs of an event and a watched range."""
 
@@ -18,7 +18,12 @@ class LongRevision:
     """Reads and encodes one revision with very many events in steps, for the given watchers."""
 
     def __init__(
-        self, history: History, revision: int, watchers: Iterable[Watcher], fragment_bytes: int
+        self,
+        history: History,
+        revision: int,
+        watchers: Iterable[Watcher],
+        fragment_bytes: int,
+        limits: WorkLimits,
     ) -> None:
         self.compact_revision = history.compact_revision
         self.is_complete = False
@@ -26,6 +31,7 @@ class LongRevision:
         self._history = history
         self._revision = revision
         self._next_sub = 0
+        self._step_events = limits.revision_step_events
         self._joined_bytes_max = fragment_bytes // 16
         """The maximum size to which encoded events are concatenated. A response can be fragmented
         only between such concatenations."""
@@ -42,7 +48,7 @@ class LongRevision:
         """Read and encode the next events of the revision. Return the amount of work done: the
         number of events read plus the number encoded."""
         revision = self._revision
-        limit = min(STEP_EVENTS, 1 + STEP_MATCHES // (1 + len(self._responses)))
+        limit = min(self._step_events, 1 + STEP_MATCHES // (1 + len(self._responses)))
         events = self._history.events_from(revision, self._next_sub, revision, limit)
         encoded = EncodedEvents(events, self._history)
         count = len(events)

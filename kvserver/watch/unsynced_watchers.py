@@ -11,6 +11,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Final
 
+from kvserver.limits import WorkLimits
 from kvserver.platform import failpoints
 from kvserver.watch.delivery import CachedResponse
 from kvserver.watch.encoded_events import History
@@ -36,7 +37,11 @@ class UnsyncedWatchers:
     """Sends past events to watchers that are behind the current revision."""
 
     def __init__(
-        self, history: History, fragment_bytes: int, advance: Callable[[Watcher, int], None]
+        self,
+        history: History,
+        fragment_bytes: int,
+        limits: WorkLimits,
+        advance: Callable[[Watcher, int], None],
     ) -> None:
         # `advance(watcher, next_revision)` reports the progress of a watcher.
         self.ready: OrderedDict[Watcher, None] = OrderedDict()
@@ -44,6 +49,7 @@ class UnsyncedWatchers:
         OrderedDict because a plain dict is slow to find its first entry after many removals."""
         self._history = history
         self._fragment_bytes = fragment_bytes
+        self._limits = limits
         self._advance = advance
         self._batch: HistoryBatch | LongRevision | None = None
         self._pending: deque[Watcher] = deque()
@@ -87,7 +93,9 @@ class UnsyncedWatchers:
             self._recent_events //= 2
             head = self._take_turn(revision)
             self.ready.move_to_end(head, last=False)  # a failed read cancels the first watcher
-            current = self._batch = HistoryBatch(self._history, head.next_revision, revision)
+            current = self._batch = HistoryBatch(
+                self._history, head.next_revision, revision, self._limits
+            )
         count = 0
         if not current.is_complete:
             failpoints.hit("beforeSyncWatchers")
@@ -98,7 +106,9 @@ class UnsyncedWatchers:
                 self._sweep_first = current.last + 1
         if isinstance(current, HistoryBatch) and current.last < current.first:
             waiting = [other for other in self.ready if other.next_revision == current.first]
-            self._batch = LongRevision(self._history, current.first, waiting, self._fragment_bytes)
+            self._batch = LongRevision(
+                self._history, current.first, waiting, self._fragment_bytes, self._limits
+            )
         elif current.is_complete:
             self._pending.extend(self.ready)
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)

@@ -4,26 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 from itertools import count, repeat
 from pathlib import Path
 
 import grpc
 import pytest
 
-from kvserver.member.maintenance import auto_defrag
+from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.in_process import Member, running
 
 VALUE_BYTES = 100_000
 QUOTA_BYTES = 4_000_000
-
-
-@pytest.fixture(autouse=True)
-def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auto_defrag, "CHECK_SECONDS", 0.01)
-    monkeypatch.setattr(auto_defrag, "TURN_SECONDS_MIN", 0.01)
-    monkeypatch.setattr(auto_defrag, "SLOW_COPY_BYTES_PER_SECOND", 10**12)
-    monkeypatch.setattr(auto_defrag, "FREE_BYTES_MIN", 10 * VALUE_BYTES)
+LIMITS = WorkLimits(
+    defrag_check_seconds=0.01,
+    defrag_turn_seconds_min=0.01,
+    defrag_bytes_per_second=10**12,
+    defrag_free_bytes_min=10 * VALUE_BYTES,
+)
 
 
 async def churn(member: Member, kept: int, freed: int) -> None:
@@ -46,12 +45,12 @@ async def logs(member: Member, message: str) -> None:
 async def defragmentations(member: Member) -> int:
     """Return how many have begun after several more checks."""
     for _ in range(10):
-        await asyncio.sleep(auto_defrag.CHECK_SECONDS)
+        await asyncio.sleep(LIMITS.defrag_check_seconds)
     return len(member.log.find("starting defragment"))
 
 
 async def test_mostly_free_database_is_defragmented_but_not_again_at_once(tmp_path: Path) -> None:
-    async with running(tmp_path) as member:
+    async with running(tmp_path, LIMITS) as member:
         await churn(member, kept=2, freed=20)
         await logs(member, "finished defragment")
         assert (await member.maintenance.Status(rpc.StatusRequest())).dbSize < 4 * VALUE_BYTES
@@ -66,16 +65,13 @@ async def test_mostly_free_database_is_defragmented_but_not_again_at_once(tmp_pa
 async def test_no_defragmentation_with_little_free_space_or_if_it_is_turned_off(
     tmp_path: Path, kept: int, freed: int, is_enabled: bool
 ) -> None:
-    async with running(tmp_path, auto_defrag=is_enabled) as member:
+    async with running(tmp_path, LIMITS, auto_defrag=is_enabled) as member:
         await churn(member, kept, freed)
         assert await defragmentations(member) == 0
 
 
-async def test_no_defragmentation_without_disk_space_for_the_copy(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(auto_defrag, "DISK_RESERVE_BYTES", 1 << 60)
-    async with running(tmp_path) as member:
+async def test_no_defragmentation_without_disk_space_for_the_copy(tmp_path: Path) -> None:
+    async with running(tmp_path, replace(LIMITS, defrag_reserve_bytes=1 << 60)) as member:
         await churn(member, kept=2, freed=20)
         await logs(member, "too little disk space for an automatic defragmentation")
         assert await defragmentations(member) == 0
@@ -85,7 +81,7 @@ async def test_changes_are_flushed_while_the_database_is_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy makes no progress until a later put is in the file."""
-    async with running(tmp_path, auto_defrag=False) as member:
+    async with running(tmp_path, LIMITS, auto_defrag=False) as member:
         await churn(member, kept=10, freed=1)
         before = (await member.maintenance.Status(rpc.StatusRequest())).dbSizeInUse
         with monkeypatch.context() as patch:
@@ -117,7 +113,7 @@ async def has_alarm(member: Member) -> bool:
 
 
 async def test_full_member_takes_writes_again_after_each_compaction(tmp_path: Path) -> None:
-    async with running(tmp_path, quota_backend_bytes=QUOTA_BYTES) as member:
+    async with running(tmp_path, LIMITS, quota_backend_bytes=QUOTA_BYTES) as member:
         for _ in range(10):
             revision = await fill(member, repeat(b"key"))
             await member.kv.Compact(rpc.CompactionRequest(revision=revision))
@@ -129,7 +125,7 @@ async def test_full_member_takes_writes_again_after_each_compaction(tmp_path: Pa
 
 @pytest.mark.parametrize("size", [VALUE_BYTES, 1_400_000])
 async def test_alarm_stays_while_the_live_data_does_not_fit(tmp_path: Path, size: int) -> None:
-    async with running(tmp_path, quota_backend_bytes=QUOTA_BYTES) as member:
+    async with running(tmp_path, LIMITS, quota_backend_bytes=QUOTA_BYTES) as member:
         revision = await fill(member, (b"%d" % number for number in count()), size)
         await member.kv.Compact(rpc.CompactionRequest(revision=revision, physical=True))
         await logs(member, "finished defragment")
@@ -138,7 +134,7 @@ async def test_alarm_stays_while_the_live_data_does_not_fit(tmp_path: Path, size
 
 
 async def test_full_member_recovers_although_no_whole_page_is_free(tmp_path: Path) -> None:
-    async with running(tmp_path, quota_backend_bytes=QUOTA_BYTES) as member:
+    async with running(tmp_path, LIMITS, quota_backend_bytes=QUOTA_BYTES) as member:
         with pytest.raises(grpc.RpcError, match="database space exceeded"):
             for number in count():
                 keys = [b"%d/%d" % (n, number) if n % 3 == 0 else b"%d" % n for n in range(120)]
@@ -152,9 +148,9 @@ async def test_full_member_recovers_although_no_whole_page_is_free(tmp_path: Pat
 async def test_alarm_from_before_a_restart_is_cleared_if_the_quota_was_raised(
     tmp_path: Path, is_enabled: bool
 ) -> None:
-    async with running(tmp_path, quota_backend_bytes=QUOTA_BYTES) as member:
+    async with running(tmp_path, LIMITS, quota_backend_bytes=QUOTA_BYTES) as member:
         await fill(member, repeat(b"key"))
-    async with running(tmp_path, auto_defrag=is_enabled) as member:
+    async with running(tmp_path, LIMITS, auto_defrag=is_enabled) as member:
         if is_enabled:
             await logs(member, "clearing the NOSPACE alarm, because there is room again")
         assert await defragmentations(member) == 0

@@ -1,15 +1,16 @@
 """While very many keys are deleted, the member answers other requests."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from kvserver.member.applying import apply_loop
+from kvserver.limits import WorkLimits
 from kvserver.member.disk.worker_thread import WorkerThread
 from kvserver.proto import rpc_pb2
-from kvserver.watch import hub, long_revision
+from kvserver.watch import hub
 from tests.support.fake_member import until
 from tests.support.in_process import Member, running
 
@@ -18,12 +19,11 @@ ALL = {"key": b"k", "range_end": b"l"}
 DELETE = rpc_pb2.DeleteRangeRequest(**ALL)
 LEASE = 5
 GRANT = rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=600)
+LIMITS = WorkLimits(delete_pause_seconds=3600, revision_step_events=1)
 
 
 @pytest.fixture(autouse=True)
 def keys_stay_pending(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(apply_loop, "DELETION_PAUSE_SECONDS", 3600)
-    monkeypatch.setattr(long_revision, "STEP_EVENTS", 1)
     monkeypatch.setattr(hub, "STEP_WORK_MAX", 1)
 
 
@@ -39,7 +39,7 @@ async def put_keys(member: Member) -> None:
 async def test_requests_are_answered_while_many_keys_are_being_deleted(
     tmp_path: Path, is_revoke: bool
 ) -> None:
-    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+    async with running(tmp_path, LIMITS, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         if is_revoke:
             await member.lease.LeaseRevoke(rpc_pb2.LeaseRevokeRequest(ID=LEASE))
@@ -66,24 +66,24 @@ async def test_deletion_of_many_keys_finishes_without_further_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.undo()
-    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+    async with running(tmp_path, LIMITS, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         await member.kv.DeleteRange(DELETE)
         await until(lambda: not pending(member))
 
 
 async def test_mass_deletion_waits_while_too_many_earlier_mass_deletions_are_unfinished(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
-    monkeypatch.setattr(apply_loop, "LONG_DELETES_MAX", 1)
-    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+    limits = replace(LIMITS, long_deletes_max=1)
+    async with running(tmp_path, limits, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=b"k", range_end=KEYS[800]))
         assert (await member.kv.DeleteRange(DELETE)).deleted == pending(member) == 1200
 
 
 async def test_deletion_of_many_keys_returns_all_previous_values(tmp_path: Path) -> None:
-    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+    async with running(tmp_path, LIMITS, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         deleted = await member.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL, prev_kv=True))
         assert (deleted.header.revision, deleted.deleted) == (3, len(KEYS))
@@ -101,7 +101,7 @@ async def test_watchers_receive_a_mass_deletion_even_if_its_revision_is_compacte
         (rpc_pb2.WatchCreateRequest(**ALL, filters=[rpc_pb2.WatchCreateRequest.NODELETE]), []),
         (rpc_pb2.WatchCreateRequest(key=b"x", range_end=b"y"), []),
     ]
-    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+    async with running(tmp_path, LIMITS, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         revision = 3
 
@@ -125,11 +125,9 @@ async def test_watchers_receive_a_mass_deletion_even_if_its_revision_is_compacte
             stream.cancel()
 
 
-async def test_burst_of_deletions_and_a_compaction_cancel_no_watcher(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.storage.mvcc.store.LONG_KEYS", 5)
-    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+async def test_burst_of_deletions_and_a_compaction_cancel_no_watcher(tmp_path: Path) -> None:
+    limits = replace(LIMITS, long_delete_keys=5)
+    async with running(tmp_path, limits, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         stream = member.watch.Watch()
         await stream.write(rpc_pb2.WatchRequest(create_request=ALL))
@@ -149,7 +147,7 @@ async def test_wal_thread_can_run_while_many_delete_events_are_sent_to_watchers(
 ) -> None:
     calls: list[WorkerThread] = []
     monkeypatch.setattr(WorkerThread, "yield_gil", lambda thread: calls.append(thread))
-    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
+    async with running(tmp_path, LIMITS, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         stream = member.watch.Watch()
         await stream.write(rpc_pb2.WatchRequest(create_request=ALL))

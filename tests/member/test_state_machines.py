@@ -6,10 +6,10 @@ from typing import Any
 
 from kvserver.apply.alarms import Alarms
 from kvserver.lease.lessor import Lessor
+from kvserver.limits import WORK_LIMITS
 from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.storage.mvcc.long_delete import LONG_KEYS
 from kvserver.storage.mvcc.store import Store
 from tests.support.memory_backend import MemoryBackend
 
@@ -22,7 +22,11 @@ def test_lease_keys_are_filtered_once_per_long_deletion() -> None:
     store = Store(backend, lessor)
     state = StateMachines(store, lessor, Alarms(backend), Membership(backend), NO_AUTH)
     lessor.grant(LEASE, 60, 0.0)
-    for key in (*(b"a%04d" % number for number in range(2 * LONG_KEYS)), b"b", b"c"):
+    for key in (
+        *(b"a%04d" % number for number in range(2 * WORK_LIMITS.long_delete_keys)),
+        b"b",
+        b"c",
+    ):
         store.put(rpc.PutRequest(key=key, lease=LEASE))
     store.delete_range(rpc.DeleteRangeRequest(key=b"a", range_end=b"b"))
     assert list(state.lease_keys(LEASE)) == [b"b", b"c"]

@@ -9,9 +9,9 @@ from typing import Any
 import grpc
 import pytest
 
+from kvserver.limits import WORK_LIMITS
 from kvserver.proto import election_pb2, election_pb2_grpc, rpc_pb2
 from kvserver.storage.mvcc.hash_job import HashJob
-from kvserver.storage.mvcc.long_delete import LONG_KEYS
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn_response import TxnResponse
 from kvserver.tools.kvutl.main import run
@@ -69,7 +69,7 @@ async def test_unreadable_history_cancels_only_the_watch_that_needs_it(
     assert logged(member) == ["cancelling a watch that failed"]
 
 
-@pytest.mark.parametrize("count", [1, 2, LONG_KEYS + 1])
+@pytest.mark.parametrize("count", [1, 2, WORK_LIMITS.long_delete_keys + 1])
 async def test_unreadable_previous_value_cancels_only_the_watch_that_needs_it(
     member: Member, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
@@ -106,7 +106,7 @@ async def test_election_observe_stream_fails_if_a_stored_event_cannot_be_read(
 async def test_error_in_a_multi_step_read_fails_only_its_call(
     member: Member, monkeypatch: pytest.MonkeyPatch, job: type
 ) -> None:
-    await put(member, *[b"k%d" % number for number in range(LONG_KEYS + 1)])
+    await put(member, *[b"k%d" % number for number in range(WORK_LIMITS.long_delete_keys + 1)])
     monkeypatch.setattr(job, "step", damaged)
     with pytest.raises(grpc.RpcError) as failure:
         if job is HashJob:

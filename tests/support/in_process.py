@@ -14,6 +14,7 @@ import grpc.aio
 from kvserver.app.server import MemberServer
 from kvserver.config import Config
 from kvserver.config.complete import complete
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.observability.logs import Level, Logger
 from kvserver.proto import rpc_pb2_grpc
 from tests.support import logged_exceptions
@@ -87,11 +88,15 @@ class Member:
 
 
 @asynccontextmanager
-async def running(data_dir: Path, **flags: Any) -> AsyncIterator[Member]:
+async def running(
+    data_dir: Path, limits: WorkLimits = WORK_LIMITS, **flags: Any
+) -> AsyncIterator[Member]:
     """Run a member until the block ends, then stop it as SIGTERM does."""
     log = Lines()
     logger = Logger((log,), Level.DEBUG)
-    server = MemberServer(config(data_dir, **flags), logger, asyncio.get_running_loop())
+    server = MemberServer(
+        config(data_dir, **flags), logger, asyncio.get_running_loop(), limits=limits
+    )
     try:
         await server.start()
         member = Member(server, log)

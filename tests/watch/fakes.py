@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from itertools import islice
 
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.observability.watch_times import WatchTimes
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.mvcc.event import Event
@@ -83,13 +84,15 @@ def encode_header(revision: int) -> bytes:
     return b"\x0a" + varint(len(body)) + body
 
 
-def new_hub(history: History, fragment_bytes: int = 2_097_152) -> WatchHub:
+def new_hub(
+    history: History, fragment_bytes: int = 2_097_152, limits: WorkLimits = WORK_LIMITS
+) -> WatchHub:
     """A hub that raises the errors which it would log."""
 
     def report(error: Exception) -> None:
         raise error
 
-    return WatchHub(history, encode_header, fragment_bytes, WatchTimes(lambda: 0.0), report)
+    return WatchHub(history, encode_header, fragment_bytes, WatchTimes(lambda: 0.0), report, limits)
 
 
 class FakeSink:
@@ -128,9 +131,9 @@ class FakeSink:
 class HubHarness:
     """A hub over a fake history, and one stream whose answers are read at once."""
 
-    def __init__(self, fragment_bytes: int = 2_097_152) -> None:
+    def __init__(self, fragment_bytes: int = 2_097_152, limits: WorkLimits = WORK_LIMITS) -> None:
         self.history = FakeHistory()
-        self.hub = new_hub(self.history, fragment_bytes)
+        self.hub = new_hub(self.history, fragment_bytes, limits)
         self.sink = FakeSink()
         self.stream = WatchStream(self.hub, self.sink)
 

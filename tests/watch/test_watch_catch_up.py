@@ -8,6 +8,7 @@ from copy import copy
 import pytest
 
 from kvserver.errors import FatalError
+from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.watch import history_batch, hub, unsynced_watchers
 from kvserver.watch.stream import WatchStream
@@ -544,10 +545,9 @@ def test_response_with_large_previous_values_ends_early_between_revisions(
 def test_revision_for_many_streams_is_sent_in_steps_without_copies(
     monkeypatch: pytest.MonkeyPatch, key_count: int
 ) -> None:
-    monkeypatch.setattr("kvserver.watch.hub.SENT_BYTES_MAX", 50_000, raising=False)
     sent: list[list[bytes]] = []
     monkeypatch.setattr(FakeSink, "send_parts", lambda sink, parts: sent.append(parts))
-    harness = HubHarness()
+    harness = HubHarness(limits=WorkLimits(sent_bytes_max=50_000))
     for _ in range(10):
         harness.create(b"k", b"l")
     harness.put(*[b"k%d" % n for n in range(key_count)], value=bytes(20_000 // key_count))

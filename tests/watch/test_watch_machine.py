@@ -9,9 +9,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
+from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.watch import deletion_sender as deletion_sender
-from kvserver.watch import history_batch, hub, long_revision
+from kvserver.watch import history_batch, hub
 from kvserver.watch.stream import WatchStream
 from tests.support.watch_checks import StreamLog
 from tests.watch.fakes import FakeHistory, FakeSink, new_hub
@@ -27,10 +28,7 @@ values = st.one_of(st.none(), st.binary(max_size=30))
 def short_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the limits, so that reads end within revisions, some revisions are long, and queues
     fill up."""
-    monkeypatch.setattr(history_batch, "READ_EVENTS_FIRST", 2)
     monkeypatch.setattr(history_batch, "READ_EVENTS_MAX", 5)
-    monkeypatch.setattr(history_batch, "REVISION_EVENTS_MAX", 1)
-    monkeypatch.setattr(long_revision, "STEP_EVENTS", 2)
     monkeypatch.setattr(deletion_sender, "QUEUED_BYTES_MAX", 300)
 
 
@@ -41,7 +39,8 @@ class WatchMachine(RuleBasedStateMachine):
     def begin(self, work: int, fragment_bytes: int) -> None:
         self.work = work
         self.history = FakeHistory()
-        self.hub = new_hub(self.history, fragment_bytes)
+        limits = WorkLimits(first_read_events=2, revision_events_max=1, revision_step_events=2)
+        self.hub = new_hub(self.history, fragment_bytes, limits)
         self.sinks = [FakeSink(room) for room in (2, 5, 1000)]
         self.streams = [WatchStream(self.hub, sink) for sink in self.sinks]
         self.logs = [StreamLog() for _ in self.sinks]

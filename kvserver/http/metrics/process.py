@@ -23,6 +23,12 @@ def register_process(registry: Registry) -> None:
     def files_max() -> int:
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
+    def received_bytes() -> int:
+        return sum(one.bytes_recv for one in psutil.net_io_counters(pernic=True).values())
+
+    def sent_bytes() -> int:
+        return sum(one.bytes_sent for one in psutil.net_io_counters(pernic=True).values())
+
     def memory_max() -> float:
         limit = resource.getrlimit(resource.RLIMIT_AS)[0]
         return float(2**64 - 1 if limit == resource.RLIM_INFINITY else limit)
@@ -48,16 +54,8 @@ def register_process(registry: Registry) -> None:
     registry.gauge("os_fd_used", "Open file descriptors.", open_files)
     registry.gauge("process_max_fds", "The limit of file descriptors.", files_max)
     registry.gauge("os_fd_limit", "The limit of file descriptors.", files_max)
-    registry.counter(
-        "process_network_receive_bytes_total",
-        "Received bytes.",
-        lambda: psutil.net_io_counters().bytes_recv,
-    )
-    registry.counter(
-        "process_network_transmit_bytes_total",
-        "Sent bytes.",
-        lambda: psutil.net_io_counters().bytes_sent,
-    )
+    registry.counter("process_network_receive_bytes_total", "Received bytes.", received_bytes)
+    registry.counter("process_network_transmit_bytes_total", "Sent bytes.", sent_bytes)
 
 
 def register_event_loop(

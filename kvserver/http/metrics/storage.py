@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from kvserver.member.disk.storage import DISK_BUCKETS, MemberStorage
+from kvserver.member.disk.defragmenter import Defragmenter
+from kvserver.member.disk.stats import DISK_BUCKETS
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.loop import MemberLoop
 from kvserver.observability.histogram import Histogram
 from kvserver.observability.metrics import Registry
@@ -10,7 +12,12 @@ from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.storage.member_record import MemberRecord
 
 
-def register_disk(registry: Registry, storage: MemberStorage, received: SnapshotReceiver) -> None:
+def register_disk(
+    registry: Registry,
+    storage: MemberStorage,
+    defragmenter: Defragmenter,
+    received: SnapshotReceiver,
+) -> None:
     stats = storage.stats
     empty = Histogram(DISK_BUCKETS)
     commit, save = "etcd_debugging_disk_backend_commit", "etcd_debugging_snap_save"
@@ -37,12 +44,12 @@ def register_disk(registry: Registry, storage: MemberStorage, received: Snapshot
         lambda: storage.is_installing,
     )
     registry.gauge(
-        "etcd_disk_defrag_inflight", "1 during a defragmentation.", lambda: storage.is_defragmenting
+        "etcd_disk_defrag_inflight", "1 during a defragmentation.", lambda: defragmenter.is_running
     )
     registry.gauge(
         "keydeck_defrag_progress_ratio",
         "The share of the database that a running defragmentation has copied.",
-        lambda: storage.defragmented_share,
+        lambda: defragmenter.copied_share,
     )
     registry.counter(
         "keydeck_scrub_passes_total", "Scrubs that found no damage.", lambda: stats.scrubs

@@ -50,12 +50,6 @@ from kvserver.wire.plain_requests import PlainPut, PlainTxn
 from kvserver.wire.response_header import ResponseHeaderEncoder
 
 BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
-LONG_DELETES_MAX = 64  # not Final: the simulator changes it
-"""No raft entry is applied while this many deletions of very many keys are unfinished. Each such
-deletion slows key lookups and delays responses to its watchers."""
-DELETION_PAUSE_SECONDS = 0.001  # not Final: the simulator changes it
-"""The pause between two steps of deleting very many keys. It lets other writes finish without
-waiting for several steps."""
 
 
 class Boundary(Enum):
@@ -112,6 +106,8 @@ class ApplyLoop:
         self._sliced_reads = sliced_reads
         self._quota = quota
         self._events = events
+        self._long_deletes_max = runtime.limits.long_deletes_max
+        self._delete_pause_seconds = runtime.limits.delete_pause_seconds
         self._scheduler = runtime.scheduler
         self._deleting = Job(runtime.scheduler.maintenance, self._step_deletions)
 
@@ -161,7 +157,8 @@ class ApplyLoop:
         while queue and boundary is None and times.clock_read_at <= end:
             if is_armed and self._paused is None and self._is_delayed(queue[0], may_wait=may_wait):
                 break
-            if max(len(self._store.index.deletions), self._hub.deletion_count) >= LONG_DELETES_MAX:
+            long_deletes = max(len(self._store.index.deletions), self._hub.deletion_count)
+            if long_deletes >= self._long_deletes_max:
                 self._hub.step()
                 self._store.index.step_deletions()
                 break
@@ -304,7 +301,7 @@ class ApplyLoop:
         if deletions:
             history = DeletionHistory(self._store, deletions, events)
             self._hub.notify_deletion([deletion.keys for deletion in deletions], history, events)
-            self._deleting.wake(DELETION_PAUSE_SECONDS)
+            self._deleting.wake(self._delete_pause_seconds)
         elif events:
             self._hub.notify(events[0].main, events)
         else:
@@ -322,7 +319,7 @@ class ApplyLoop:
     def _step_deletions(self) -> bool:
         self._store.index.step_deletions()
         if self._store.index.deletions:
-            self._deleting.wake(DELETION_PAUSE_SECONDS)
+            self._deleting.wake(self._delete_pause_seconds)
         return False
 
 

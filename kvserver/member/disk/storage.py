@@ -1,8 +1,8 @@
-"""Coordinates a member's disk writes: WAL appends, backend flushes and raft snapshots.
+"""Coordinates a member's disk writes: WAL appends, backend flushes and received snapshots.
 
 The WAL is the source of truth. Applied changes collect in the backend's buffer and are written to
-LMDB a tenth of a second later, together with the applied index. A snapshot record follows once LMDB
-has durably passed its index; only then are older WAL segments released (spec/storage.md §3).
+LMDB a tenth of a second later, together with the applied index. log_retention.py then discards the
+entries that LMDB has made unnecessary.
 
 Used only on the event loop."""
 
@@ -10,83 +10,40 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
 from kvserver.limits import (
-    CATCH_UP_MEMORY_SHARE,
     FLUSH_BYTES_MAX,
     FLUSH_INTERVAL_SECONDS,
     FLUSH_RECORDS_MAX,
-    LOG_BYTES_PER_ENTRY,
-    LOG_HELD_BYTES_MAX,
-    LOG_HELD_ENTRY_BYTES,
-    LOG_HELD_MEMORY_SHARE,
-    SNAPSHOT_CATCH_UP_ENTRIES,
-    SNAPSHOT_ENTRIES,
     UNFLUSHED_BYTES_MAX,
     UNWRITTEN_BYTES_MAX,
 )
 from kvserver.member.disk.interfaces import Disk
+from kvserver.member.disk.log_retention import LogRetention
 from kvserver.member.disk.read_ahead import ReadAhead
+from kvserver.member.disk.stats import StorageStats
 from kvserver.member.runtime import Runtime
 from kvserver.membership.codec import encode_conf_state
 from kvserver.membership.legacy_image import encode_legacy_image
 from kvserver.membership.membership import Membership
-from kvserver.observability.histogram import Histogram, exponential
-from kvserver.observability.logs import Logger
 from kvserver.platform import failpoints
-from kvserver.platform.process_limits import available_memory_bytes
 from kvserver.raft.rawnode import RawNode
-from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
-from kvserver.storage.backend.api import BackendSnapshot, Defragmented, FileBackend, Job
+from kvserver.storage.backend.api import BackendSnapshot, Job
 from kvserver.storage.mvcc.index_builder import ReceivedIndex
 
 INSTALL_RETRY_SECONDS: Final = 0.005
-DISK_BUCKETS: Final = exponential(0.001, 2, 14)
 
 
-def may_hold(log: MemoryStorage, last: int, database_bytes: int, memory_bytes: int) -> bool:
-    """Whether the raft entries up to index `last`, which are due for compaction, are small enough
-    to be kept in memory for a follower that is receiving a snapshot."""
-    if last < log.first_index:
-        return True
-    held_bytes = 0
-    for entry in log.slice(log.first_index, last):
-        held_bytes += len(entry.data) + LOG_HELD_ENTRY_BYTES
-    affordable_bytes = int(memory_bytes * LOG_HELD_MEMORY_SHARE)
-    return held_bytes <= max(LOG_HELD_BYTES_MAX, min(database_bytes, affordable_bytes))
+class _Flusher(Enum):
+    """What the flush thread is doing."""
 
-
-def database_sizes(backend: FileBackend) -> dict[str, int]:
-    """Return the database's sizes as log fields."""
-    return {
-        "current_db_size_bytes": backend.size_bytes,
-        "current_db_size_in_use_bytes": backend.size_in_use_bytes,
-    }
-
-
-def log_defragment(log: Logger, outcome: Defragmented, **fields: float) -> None:
-    if outcome.failure:
-        log.warn("failed to defragment", **fields, error=outcome.failure)
-    else:
-        before, after = outcome.size_bytes_before, outcome.size_bytes_after
-        log.info("finished defragment", **fields, size_before=before, size_after=after)
-
-
-class StorageStats:
-    """Durations and sizes of writes, for the metrics."""
-
-    def __init__(self) -> None:
-        self.wal_fsync = Histogram(DISK_BUCKETS)
-        self.wal_bytes = 0
-        self.backend_commit = Histogram(DISK_BUCKETS)
-        self.defragment = Histogram(exponential(0.1, 2, 13))
-        self.scrubs = 0
-        self.scrubbed_rows = 0
-        self.snapshot_marshalling = Histogram(DISK_BUCKETS)
-        self.snapshot_save = Histogram(DISK_BUCKETS)
+    IDLE = auto()
+    FLUSHING = auto()
+    OTHER_JOB = auto()
 
 
 class MemberStorage:
@@ -102,9 +59,7 @@ class MemberStorage:
         self.applied_index = disk.backend.applied_position.consistent_index
         """The index of the last raft entry whose changes are in the backend or its write buffer."""
         self.appends_under_way = 0
-        self.is_defragmenting = False
-        self.defragmented_share = 0.0
-        """How much of the database a running defragmentation has copied, from 0 to 1."""
+        self.retention = LogRetention(runtime, disk, node, membership, self.stats)
         self.is_installing = False
         """Whether a database from the leader is about to replace this one."""
         self._loop = runtime.loop
@@ -117,17 +72,8 @@ class MemberStorage:
         self._wal_thread = disk.wal_thread
         self._node = node
         self._membership = membership
-        self._snapshot_index = node.storage.snapshot.index
         self._flush_interval_seconds = config.backend_batch_interval or FLUSH_INTERVAL_SECONDS
         self._flush_records = config.backend_batch_limit or FLUSH_RECORDS_MAX
-        self._snapshot_entries = config.snapshot_count
-        self._catch_up_entries = config.snapshot_catchup_entries
-        self._snapshot_bytes = max(self._snapshot_entries, SNAPSHOT_ENTRIES) * LOG_BYTES_PER_ENTRY
-        self._logged_bytes = 0
-        """The size of the entries after the last snapshot, up to `_logged_index`."""
-        self._logged_index = 0
-        self._wal_files_max = config.max_wals
-        self._snapshot_files_max = config.max_snapshots
         self._conf_state = node.conf_state
         self._conf_state_bytes = encode_conf_state(node.conf_state)
         self._conf_state_index = 0
@@ -135,15 +81,9 @@ class MemberStorage:
         self._append_started = 0.0
         self._is_backlogged = False
         """Whether changes are applied faster than the disk can write them."""
-        self._is_job_under_way = False
-        self._is_step_under_way = False
-        """Whether that job is a step of a defragmentation."""
-        self._defragment_waiters: list[Callable[[str], None]] = []
-        self._next_defragment: list[Callable[[str], None]] = []
-        self._defragment_started = 0.0
-        self._is_snapshot_under_way = False
-        self._log_holds = 0
-        self._memory_bytes = available_memory_bytes()
+        self._flusher = _Flusher.IDLE
+        self._other_job: tuple[Callable[[], Job], Callable[[Job], None]] | None = None
+        """The arguments of `run_between_flushes`, until the flush thread is free."""
         self._is_flush_wanted = False
         self._timer: asyncio.TimerHandle | None = None
         self._flush_started = 0.0
@@ -228,23 +168,24 @@ class MemberStorage:
     def flush_now(self) -> None:
         """Flush the backend's buffer to LMDB, as soon as the flush thread is free."""
         self.cancel_flush_timer()
-        if self._is_job_under_way or self.is_installing:
+        if self._flusher is not _Flusher.IDLE or self.is_installing:
             self._is_flush_wanted = True
             return
         self._is_flush_wanted = False
         job = self.backend.begin_flush()
         if job is not None:
-            self._is_job_under_way = True
+            self._flusher = _Flusher.FLUSHING
             self._flush_started = self._clock.monotonic()
             self.flushed_bytes += self.backend.pending_bytes
             self._flush_thread.submit(job, self._flushed)
 
     def _flushed(self, job: Job) -> None:
-        self._is_job_under_way = False
+        self._flusher = _Flusher.IDLE
         durable = self.backend.finish_flush(job)
         self.stats.backend_commit.observe(self._clock.monotonic() - self._flush_started)
         self._after_job(durable)
-        self._maybe_snapshot(durable)
+        if not self.is_installing and durable >= self._conf_state_index:
+            self.retention.snapshot_if_due(durable, self._conf_state)
         self._is_backlogged = self.backend.pending_bytes > UNFLUSHED_BYTES_MAX
         self._wakeup.request()  # proposals may have waited for this
 
@@ -253,7 +194,7 @@ class MemberStorage:
         self._waiters = [pair for pair in self._waiters if pair[0] > durable]
         for callback in due:
             callback()
-        self._start_step()
+        self._start_other_job()
         if self._is_flush_wanted or self._waiters:
             self.flush_now()
 
@@ -266,7 +207,7 @@ class MemberStorage:
 
     def _when_durable(self, callback: Callable[[], None]) -> None:
         # A compaction's deletions don't advance the index.
-        is_flushing = self._is_job_under_way and not self._is_step_under_way
+        is_flushing = self._flusher is _Flusher.FLUSHING
         has_changes = is_flushing or self.backend.pending_records
         if self.backend.durable_index >= self.applied_index and not has_changes:
             callback()
@@ -274,126 +215,30 @@ class MemberStorage:
         self._waiters.append((self.applied_index, callback))
         self.flush_now()
 
-    # -- defragmentation
+    # -- other work for the flush thread
 
-    def defragment(self, done: Callable[[str], None]) -> None:
-        """Rewrite the backend's file while requests are served. Call `done` with the error text, or
-        with "" on success. If that is already under way, it is done again afterwards."""
-        self._next_defragment.append(done)
-        self._start_defragment()
+    def run_between_flushes(self, make_job: Callable[[], Job], done: Callable[[Job], None]) -> None:
+        """Make a job and run it as soon as the flush thread is free. Flushes then wait until `done`
+        calls `resume_flushes`. There can be only one such job at a time."""
+        self._other_job = (make_job, done)
+        self._start_other_job()
 
-    def _start_defragment(self) -> None:
-        if self.is_defragmenting or not self._next_defragment:
+    def _start_other_job(self) -> None:
+        if self._other_job is None or self._flusher is not _Flusher.IDLE or self.is_installing:
             return
-        self.is_defragmenting = True
-        self._defragment_started = self._clock.monotonic()
-        self._log.info("starting defragment", **database_sizes(self.backend))
+        make_job, done = self._other_job
+        self._other_job = None
+        self._flusher = _Flusher.OTHER_JOB
+        self._flush_thread.submit(make_job(), done)
 
-        def begin() -> None:
-            self._defragment_waiters, self._next_defragment = self._next_defragment, []
-            self._start_step()
-
-        self.when_durable(begin)
-
-    def _start_step(self) -> None:
-        """Start the next step of a defragmentation, if the flush thread is free."""
-        if self._defragment_waiters and not (self._is_job_under_way or self.is_installing):
-            job = self.backend.begin_defragment()
-            assert job is not None
-            self._is_job_under_way = self._is_step_under_way = True
-            self._flush_thread.submit(job, self._step_done)
-
-    def _step_done(self, job: Job) -> None:
-        """Steps and flushes take turns, so that neither can hold up the other."""
-        self._is_job_under_way = self._is_step_under_way = False
-        outcome, close = self.backend.finish_defragment(job)
+    def resume_flushes(self) -> None:
+        self._flusher = _Flusher.IDLE
         if self._is_flush_wanted:
             self.flush_now()
-        if not outcome.is_finished:
-            total = max(self.backend.size_in_use_bytes, outcome.size_bytes_after, 1)
-            self.defragmented_share = outcome.size_bytes_after / total
-            self._start_step()
-            return
+
+    def close_replaced(self, close: Job) -> None:
+        """Run the job that closes a replaced database file, which can take seconds."""
         self._flush_thread.submit(close, lambda _: None)
-        self.is_defragmenting, self.defragmented_share = False, 0.0
-        took = self._clock.monotonic() - self._defragment_started
-        self.stats.defragment.observe(took)
-        log_defragment(self._log, outcome, took=took)
-        waiters, self._defragment_waiters = self._defragment_waiters, []
-        for done in waiters:
-            done(outcome.failure)
-        self._start_defragment()
-
-    # -- raft snapshots
-
-    def _maybe_snapshot(self, durable: int) -> None:
-        if self._is_snapshot_under_way or self.is_installing or durable < self._conf_state_index:
-            return
-        log = self._node.storage
-        first = max(self._logged_index + 1, log.first_index)
-        if first <= durable:
-            self._logged_bytes += sum([len(entry.data) for entry in log.slice(first, durable)])
-            self._logged_index = durable
-        if (
-            durable - self._snapshot_index <= self._snapshot_entries
-            and self._logged_bytes <= self._snapshot_bytes
-        ):
-            return
-        self._logged_bytes = 0
-        self._is_snapshot_under_way = True
-        self._log.info("triggering snapshot", local_member_snapshot_index=durable)
-        began = self._clock.monotonic()
-        snapshot = self._node.storage.create_snapshot(
-            durable, self._conf_state, encode_legacy_image(self._membership)
-        )
-        self.stats.snapshot_marshalling.observe(self._clock.monotonic() - began)
-        self._wal_thread.submit(
-            partial(self._snapshotter.save, snapshot),
-            lambda took: self._record_snapshot(snapshot, took),
-        )
-
-    def _record_snapshot(self, snapshot: Snapshot, took_seconds: float) -> None:
-        """Record a saved raft snapshot in the WAL, then allow older WAL segments to be deleted. The
-        commit index is written first, because a restart ignores a snapshot beyond the stored commit
-        index."""
-        self.stats.snapshot_save.observe(took_seconds)
-        status = self._node.status()
-        hard_state = HardState(status.term, status.vote, status.committed)
-        commit = self._wal.encode(hard_state, [], True)
-        record = self._wal.encode_snapshot(snapshot.index, snapshot.term, snapshot.conf_state)
-
-        def write() -> None:
-            self._wal.write(commit)
-            self._wal.write(record)
-            self._wal.release_to(snapshot.index)
-            self._snapshotter.release_databases(snapshot.index)
-
-        def done(took: float) -> None:
-            self._is_snapshot_under_way = False
-            self._snapshot_index = max(self._snapshot_index, snapshot.index)
-            self._log.info("saved snapshot", snapshot_index=snapshot.index)
-            self._compact_log(snapshot.index)
-
-        self._wal_thread.submit(write, done)
-
-    def _compact_log(self, index: int) -> None:
-        """Compact the in-memory raft log, keeping some entries for slow followers (spec/storage.md
-        §3). Large entries are kept only if sending them costs less than sending the database."""
-        log = self._node.storage
-        room = max(self._catch_up_entries, SNAPSHOT_CATCH_UP_ENTRIES) * LOG_BYTES_PER_ENTRY
-        affordable_bytes = int(self._memory_bytes * CATCH_UP_MEMORY_SHARE)
-        room = max(room, min(self.database_bytes, LOG_HELD_BYTES_MAX, affordable_bytes))
-        last = index
-        while last > max(index - self._catch_up_entries, log.offset):
-            room -= len(log.entries[last - log.first_index].data)
-            if room < 0:
-                break
-            last -= 1
-        if self._log_holds and may_hold(log, last, self.database_bytes, self._memory_bytes):
-            return
-        if last > log.offset:
-            log.compact(last)
-            self._log.info("compacted Raft logs", compact_index=last)
 
     # -- the applied state, for a member that lags too far behind
 
@@ -412,12 +257,10 @@ class MemberStorage:
         return self.backend.size_in_use_bytes + self.backend.pending_bytes
 
     def hold_log(self) -> None:
-        """Postpone raft log compaction while a snapshot is sent to a member, unless the log grows
-        too large (spec/peer.md §4.2)."""
-        self._log_holds += 1
+        self.retention.hold()
 
     def release_log(self) -> None:
-        self._log_holds -= 1
+        self.retention.release()
 
     # -- snapshots of the leader
 
@@ -438,32 +281,21 @@ class MemberStorage:
     def install(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
         """Replace the backend's file with the database that was received with `snapshot`, then call
         `done`. Waits until the flush thread is free."""
-        if self._is_job_under_way:
+        if self._flusher is not _Flusher.IDLE:
             self._loop.call_later(INSTALL_RETRY_SECONDS, self.install, snapshot, done)
             return
         self.cancel_flush_timer()
         failpoints.hit("applyBeforeOpenSnapshot")
         path = self._snapshotter.database_path(snapshot.index)
-        self._flush_thread.submit(self.backend.adopt(path), lambda _: None)
+        self.close_replaced(self.backend.adopt(path))
         failpoints.hit("applyAfterOpenSnapshot")
         self._is_backlogged = False
         self.note_conf_state(snapshot.conf_state, snapshot.index)
         self.applied_index = snapshot.index
-        self._logged_bytes = 0
-        self._snapshot_index = max(self._snapshot_index, snapshot.index)
+        self.retention.installed(snapshot.index)
         done()
         self.is_installing = False
         self._after_job(self.backend.durable_index)
-
-    def purge(self) -> None:
-        """Delete the oldest WAL segments and snapshot files if there are more than `--max-wals` and
-        `--max-snapshots` allow. Called every 30 s."""
-
-        def purge() -> None:
-            self._wal.purge(self._wal_files_max)
-            self._snapshotter.purge(self._snapshot_files_max)
-
-        self._wal_thread.submit(purge, lambda took: None)
 
     def cancel_flush_timer(self) -> None:
         if self._timer is not None:

@@ -7,26 +7,18 @@ it has caught up and, if necessary, reclaimed that space. The other members enfo
 
 from __future__ import annotations
 
-import math
 from contextlib import suppress
 
 from kvserver import errors
 from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind
-from kvserver.member.disk.storage import MemberStorage, database_sizes
+from kvserver.member.disk.defragmenter import Defragmenter, database_sizes
+from kvserver.member.disk.storage import MemberStorage
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
+from kvserver.member.maintenance.space_policy import NEAR_QUOTA_SHARE, Remedy, Sizes, choose_remedy
 from kvserver.member.proposals import CallbackWaiter, ProposalQueue
-from kvserver.observability.logs import Logger
+from kvserver.member.runtime import Runtime
 from kvserver.proto import rpc_pb2
-
-RECLAIM_SIZE_SHARE = 0.8
-RECLAIM_FREE_SHARE = 0.1
-"""After a replay, a file is defragmented if its size and its free space exceed these shares of the
-quota."""
-RECLAIM_FREE_BYTES_MIN = 128 * 1024
-"""More than the free pages of a file that was just defragmented."""
-RESOLVED_SHARE = 0.9
-"""The alarm is cleared if the file and the refused write are below this share of the quota."""
 
 
 class QuotaAlarm:
@@ -35,17 +27,20 @@ class QuotaAlarm:
 
     def __init__(
         self,
+        runtime: Runtime,
         member_id: int,
         applier: Applier,
         proposals: ProposalQueue,
         storage: MemberStorage,
         compactions: CompactionRunner,
-        log: Logger,
+        defragmenter: Defragmenter,
     ) -> None:
         self.member_id = member_id
         self._applier = applier
         self._proposals = proposals
-        self._log = log
+        self._log = runtime.log
+        self._free_bytes_min = runtime.limits.defrag_free_bytes_min
+        self._defragmenter = defragmenter
         self._storage = storage
         self._compactions = compactions
         self._is_proposed = False
@@ -90,23 +85,19 @@ class QuotaAlarm:
         """Treat an alarm in a state that was loaded or received as this member's own."""
         self._is_own = self._is_own or self._is_active
 
-    def _room_bytes(self) -> float:
-        """Return by how much the file could grow before the alarm would no longer be cleared."""
-        backend, quota = self._storage.backend, self._applier.quota_bytes
-        needed = backend.size_bytes + backend.pending_bytes + self._refused_bytes
-        return math.inf if quota < 0 else RESOLVED_SHARE * quota - needed
-
-    def is_full(self) -> bool:
-        """Whether writes are refused, and this member has too little room. The alarm may be another
-        member's: this one would raise the next."""
-        return self._applier.alarms.has_nospace and self._room_bytes() <= 0
-
-    def are_free_pages_enough(self) -> bool:
-        """Whether this member would be well below its quota without its free pages."""
+    def _sizes(self) -> Sizes:
         backend = self._storage.backend
-        free = backend.size_bytes - backend.size_in_use_bytes
-        margin = max(RECLAIM_FREE_SHARE * self._applier.quota_bytes, RECLAIM_FREE_BYTES_MIN)
-        return self._room_bytes() + free > margin
+        coming_bytes = backend.pending_bytes + self._refused_bytes
+        return Sizes(
+            backend.size_bytes, backend.size_in_use_bytes, coming_bytes, self._applier.quota_bytes
+        )
+
+    def remedy(self, *, has_caught_up: bool = False) -> Remedy:
+        """Return what this member should do about its space now; see `choose_remedy`."""
+        has_alarm = self._applier.alarms.has_nospace
+        return choose_remedy(
+            self._sizes(), self._free_bytes_min, has_alarm=has_alarm, has_caught_up=has_caught_up
+        )
 
     def clear_if_resolved(self) -> None:
         """Propose to deactivate the alarm that this member has raised, if it has room again."""
@@ -114,7 +105,7 @@ class QuotaAlarm:
             return
         if not self._is_active:
             self._refused_bytes = 0
-        elif self._is_own and self._room_bytes() > 0:
+        elif self._is_own and self.remedy() is Remedy.CLEAR_ALARM:
             sizes = database_sizes(self._storage.backend)
             self._log.info("clearing the NOSPACE alarm, because there is room again", **sizes)
             self._propose(rpc_pb2.AlarmRequest.DEACTIVATE)
@@ -143,10 +134,7 @@ class QuotaAlarm:
             self._reclaim()
 
     def _may_be_bloated(self) -> bool:
-        backend, applier = self._storage.backend, self._applier
-        size = backend.size_bytes + backend.pending_bytes
-        is_compacted = applier.store.compact_revision > 0
-        return is_compacted and 0 < RECLAIM_SIZE_SHARE * applier.quota_bytes < size
+        return self._applier.store.compact_revision > 0 and self._sizes().exceeds(NEAR_QUOTA_SHARE)
 
     def _reclaim(self, failure: str = "") -> None:
         """Finish the compactions and defragment, again and again while that can help."""
@@ -158,15 +146,15 @@ class QuotaAlarm:
         self._compactions.when_finished(lambda: self._storage.when_durable(self._defragment))
 
     def _defragment(self) -> None:
-        backend = self._storage.backend
-        free = backend.size_bytes - backend.size_in_use_bytes
-        if free > max(RECLAIM_FREE_SHARE * self._applier.quota_bytes, RECLAIM_FREE_BYTES_MIN):
-            self._storage.defragment(self._reclaim)
+        if self.remedy(has_caught_up=True) is Remedy.DEFRAGMENT_NOW:
+            self._defragmenter.run(self._reclaim)
         else:
             self._reclaimed()
 
     def _reclaimed(self) -> None:
-        is_exceeded, self._is_exceeded, self._is_reclaiming = self._is_exceeded, False, False
+        is_exceeded = self._is_exceeded
+        self._is_exceeded = False
+        self._is_reclaiming = False
         self._applier.is_quota_suspended = self.is_replaying
         if is_exceeded and not self._applier.has_room_for(1):
             self.activate()

@@ -109,7 +109,7 @@ class MaintenanceService:
         if len(self._defragmenting) == 1:
             if self._health is not None:
                 self._health.set_serving(False)
-            self._storage.defragment(self._defragmented)
+            self._member.defragmenter.run(self._defragmented)
 
     def _defragmented(self, failure: str) -> None:
         if self._health is not None:

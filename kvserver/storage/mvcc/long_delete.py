@@ -17,12 +17,8 @@ from kvserver.storage.backend.api import Pair
 from kvserver.storage.mvcc.revision import RevisionKey, tombstone_key
 from kvserver.wire.key_value import encode_tombstone
 
-LONG_KEYS = 500  # not Final: the simulator changes it
-"""A deletion of more keys than this updates the index in steps (`LongDelete`)."""
 LONG_BYTES = 32 * 1024
-"""So does a deletion whose keys are larger than this together, because it doesn't copy them."""
-STEP_KEYS = 100  # not Final: the simulator changes it
-"""Keys removed from the index per step, which takes about half a millisecond."""
+"""A deletion is also long if its keys together exceed this size, because it doesn't copy them."""
 
 
 def tombstone_pair(key: bytes, main: int, sub: int) -> tuple[RevisionKey, bytes]:
@@ -62,6 +58,7 @@ class LongDelete:
         remove: Callable[[bytes, RevisionKey], None],
         *,
         is_revoke: bool,
+        step_keys: int,
     ) -> None:
         # `remove(key, tombstone)` removes a key from the index and from its lease.
         self.keys = keys
@@ -73,13 +70,14 @@ class LongDelete:
         self.leases: set[int] = set()
         """The IDs of the leases from which all of `keys` have already been detached."""
         self._remove = remove
+        self._step_keys = step_keys
         self._is_pending = bytearray(b"\1") * len(keys)
         self._first = 0
         """All of `keys` before this position have been removed from the key index."""
 
     def step(self) -> bool:
         """Remove the next deleted keys from the key index. Return True when none is left."""
-        last = min(self._first + STEP_KEYS, len(self.keys))
+        last = min(self._first + self._step_keys, len(self.keys))
         for position in range(self._first, last):
             self._remove_at(position)
         self._first = last

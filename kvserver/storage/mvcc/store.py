@@ -13,13 +13,14 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from kvserver.errors import Compacted, FutureRev, KeyNotFound, LeaseNotFound
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.mvcc.compaction import NEVER_COMPACTED, CompactionJob, Compactions
 from kvserver.storage.mvcc.event import EVENTS_BYTES_MAX, Event, event_of
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.index_builder import IndexBuilder
-from kvserver.storage.mvcc.long_delete import LONG_BYTES, LONG_KEYS, LongDelete, Tombstones
+from kvserver.storage.mvcc.long_delete import LONG_BYTES, LongDelete, Tombstones
 from kvserver.storage.mvcc.range_query import interval_end
 from kvserver.storage.mvcc.revision import (
     SUB_ZERO,
@@ -71,10 +72,13 @@ class Counters:
 class Store:
     """The multi-version key-value store of one member."""
 
-    def __init__(self, backend: Backend, lessor: LeaseBinder) -> None:
+    def __init__(
+        self, backend: Backend, lessor: LeaseBinder, limits: WorkLimits = WORK_LIMITS
+    ) -> None:
         """Creates an empty store. `restore` reads the content of the backend."""
         self.backend = backend
         self.lessor = lessor
+        self.limits = limits
         self.counters = Counters()
         self.index = Index()
         self.leases: dict[bytes, int] = {}
@@ -244,13 +248,21 @@ class Store:
 
     def _write_deletes(self, keys: list[bytes], main: int, sub: int, *, is_revoke: bool) -> None:
         """Write the deletion of live keys, given in ascending order."""
-        # A transaction can have hundreds of deletes.
-        are_few = len(keys) <= (LONG_KEYS if sub <= LONG_KEYS else LONG_KEYS // 5)
-        if are_few and sum([len(key) for key in keys]) <= LONG_BYTES:
+        keys_max = self.limits.long_delete_keys
+        if sub > keys_max:
+            keys_max //= 5  # a transaction can have hundreds of deletes
+        if len(keys) <= keys_max and sum([len(key) for key in keys]) <= LONG_BYTES:
             for position, key in enumerate(keys):
                 self._write_delete(key, main, sub + position)
             return
-        deletion = LongDelete(keys, main, sub, self._remove_pending, is_revoke=is_revoke)
+        deletion = LongDelete(
+            keys,
+            main,
+            sub,
+            self._remove_pending,
+            is_revoke=is_revoke,
+            step_keys=self.limits.delete_step_keys,
+        )
         self._long_deletes.append(deletion)
         self.index.begin_deletion(deletion)
         self.backend.append_tombstones(Tombstones(keys, main, sub))

@@ -7,8 +7,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvserver.member.disk import storage as storage_module
-from kvserver.member.disk.storage import may_hold
+from kvserver.member.disk import log_retention
+from kvserver.member.disk.log_retention import may_hold
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import Entry, EntryType
@@ -18,8 +18,8 @@ from tests.support.in_process import running
 @pytest.fixture
 def log(monkeypatch: pytest.MonkeyPatch) -> MemoryStorage:
     """A log of entries 1 to 20, of 100 bytes each, whose first 5 are compacted."""
-    monkeypatch.setattr(storage_module, "LOG_HELD_BYTES_MAX", 2000)
-    monkeypatch.setattr(storage_module, "LOG_HELD_ENTRY_BYTES", 100)
+    monkeypatch.setattr(log_retention, "LOG_HELD_BYTES_MAX", 2000)
+    monkeypatch.setattr(log_retention, "LOG_HELD_ENTRY_BYTES", 100)
     log = MemoryStorage(
         entries=[Entry(index, 1, EntryType.NORMAL, bytes(100)) for index in range(1, 21)]
     )
@@ -42,7 +42,7 @@ def test_log_held_during_a_transfer_grows_with_the_database_within_the_memory(
 async def test_large_refused_writes_stay_neither_in_the_log_nor_come_back_at_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(storage_module, "LOG_BYTES_PER_ENTRY", 100)
+    monkeypatch.setattr(log_retention, "LOG_BYTES_PER_ENTRY", 100)
     request = rpc.PutRequest(key=b"k", value=bytes(100_000), lease=1)
     async with running(tmp_path, backend_batch_interval=0.001) as member:
         for _ in range(200):

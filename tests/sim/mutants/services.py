@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvserver.limits import WorkLimits
 from kvserver.rpc.concurrency import lock_queue
 from kvserver.storage.mvcc import event
 from kvserver.watch.deletion_sender import ResponseQueue
@@ -13,10 +14,7 @@ from kvserver.wire.varint import read_varint
 from tests.sim.mutants.mutant import Mutant, by_name
 from tests.support.sim import machine
 
-EVERY_DELETION_IS_LONG = (
-    ("storage.mvcc.store.LONG_KEYS", 0),
-    ("watch.long_revision.STEP_EVENTS", 1),
-)
+EVERY_DELETION_IS_LONG = WorkLimits(long_delete_keys=0, revision_step_events=1)
 
 
 def ends_writes_with_deadline_exceeded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,7 +72,7 @@ MUTANTS = by_name(
         1,
         "not ordered",
         faults=("slow disk",),
-        changes={"thresholds": EVERY_DELETION_IS_LONG},
+        changes={"work_limits": EVERY_DELETION_IS_LONG},
     ),
     Mutant(
         assumes_that_every_record_has_a_key,

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from kvserver.errors import DuplicateKey, RequestError
+from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc import (
     compaction,
@@ -21,10 +22,8 @@ from kvserver.storage.mvcc import (
     hash_job,
     index,
     key_tree,
-    long_delete,
     range_cursor,
     range_slices,
-    store,
 )
 from kvserver.storage.mvcc.compaction import CompactionJob
 from kvserver.storage.mvcc.deletion_history import DeletionHistory
@@ -132,6 +131,9 @@ def _txns(children: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 txns = st.recursive(_txns(puts), _txns, max_leaves=3)
 
 
+LIMITS = WorkLimits(long_delete_keys=1, delete_step_keys=2)
+
+
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Lower the limits, so that sliced work takes many steps and few changes are remembered."""
@@ -151,8 +153,6 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(compaction, "STEP_HISTORIES", 2)
     monkeypatch.setattr(compaction, "COMPACTION_BATCH_REVISIONS", 2)
     monkeypatch.setattr(key_tree, "LEAF_KEYS_MAX", 2)
-    monkeypatch.setattr(long_delete, "STEP_KEYS", 2)
-    monkeypatch.setattr(store, "LONG_KEYS", 1)
     yield
 
 
@@ -163,7 +163,7 @@ class StoreMachine(RuleBasedStateMachine):
         super().__init__()
         self.leases = Leases(*LEASES)
         self.backend = MemoryBackend()
-        self.store = Store(self.backend, self.leases)
+        self.store = Store(self.backend, self.leases, LIMITS)
         self.store.restore()
         self.model = Model(leases=set(LEASES))
         self.jobs: list[tuple[CompactionJob, int | None]] = []
@@ -386,7 +386,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.model, unfinished = deepcopy(self.saved)
         self.backend = self.backend.after_crash()
         self.leases = Leases(*self.model.leases)
-        self.store = Store(self.backend, self.leases)
+        self.store = Store(self.backend, self.leases, LIMITS)
         job = self.store.restore()
         self.cursors.clear()
         self.responses.clear()

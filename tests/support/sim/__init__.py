@@ -13,7 +13,6 @@
     shapes     grows and shrinks the cluster, and forces a new one
     old_reads  makes leaders confirm reads as etcd 3.6 does
     backup     the backup from which some runs are restored
-    thresholds          sizes above which the server splits work into steps, lowered by some seeds
     users, hashing      clients that log in while permissions change; a cheap password hasher
     faults     the faults and settings of a seed, and the nemesis that injects them
     damage     damages files, which the members must repair themselves

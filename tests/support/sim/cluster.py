@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 from kvserver.membership import Member
@@ -15,7 +16,6 @@ from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Role
 from tests.support.linearizability import Operation, Start, check
-from tests.support.sim import thresholds
 from tests.support.sim.admin import Admin
 from tests.support.sim.backup import Backup
 from tests.support.sim.clients import Client, ClientContext, History
@@ -143,7 +143,12 @@ class Cluster:
 
     def add_machine(self, name: str) -> Machine:
         machine = Machine(
-            self.world, self.fabric, self.invariants, self.profile.settings, name, self.founders
+            self.world,
+            self.fabric,
+            self.invariants,
+            replace(self.profile.settings, work_limits=self.profile.work_limits),
+            name,
+            self.founders,
         )
         self.machines[name] = machine
         return machine
@@ -184,8 +189,7 @@ class Cluster:
         was_enabled = gc.isenabled()
         gc.disable()
         try:
-            with thresholds.applied(self.profile.thresholds):
-                self._run()
+            self._run()
         except DeadEnd:
             self._wait_until_idle()
             self._check_history(self.invariants.truth())

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from kvserver.app.core import RaftLimits
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.platform import failpoints
 from tests.support.sim.machine import Machine, Process, Settings
 from tests.support.sim.network import LinkConditions, split
 from tests.support.sim.shapes import SHAPES
-from tests.support.sim.thresholds import Thresholds, low_thresholds
 from tests.support.sim.transfer import LIMITS
 from tests.support.sim.transfer_faults import SHARE, TransferFaults
 from tests.support.sim.world import Death
@@ -66,7 +66,7 @@ AUTH_SHARE = 0.25
 DISTANCE_SHARE = 0.15
 """Share of the seeds with distant members: a round trip exceeds `READ_RETRY_SECONDS`."""
 DISTANCE_SECONDS = (0.26, 0.3, 0.35)
-LOW_THRESHOLDS_SHARE = 0.5
+LOW_LIMITS_SHARE = 0.5
 CONTENDERS_SHARE = 0.35
 RESTORED_SHARE = 0.25
 DAMAGE_SHARE = 0.5
@@ -94,7 +94,7 @@ class Profile:
     has_auth: bool = False
     """Whether authentication is enabled, with users who log in while permissions change
     (users.py)."""
-    thresholds: Thresholds = ()
+    work_limits: WorkLimits = WORK_LIMITS
     contenders: int = 0
     """The number of clients of the Lock and Election services."""
     bump: int | None = None
@@ -152,13 +152,27 @@ def profile_of(seed: int) -> Profile:
         encodes=rng.random() < 0.2,
         distance_seconds=distance.choice(DISTANCE_SECONDS) if is_distant else 0.0,
         has_auth=random.Random(f"{seed}/auth").random() < AUTH_SHARE,
-        thresholds=low_thresholds(features) if features.random() < LOW_THRESHOLDS_SHARE else (),
+        work_limits=_low_limits(features) if features.random() < LOW_LIMITS_SHARE else WORK_LIMITS,
         contenders=3 if features.random() < CONTENDERS_SHARE else 0,
         bump=features.choice((0, 1, 1000)) if features.random() < RESTORED_SHARE else None,
     )
     if seed >= SHAPES_SEED_MIN:
         return _with_shape(profile, random.Random(f"{seed}/shape"))
     return profile
+
+
+def _low_limits(rng: random.Random) -> WorkLimits:
+    """Return limits that the few keys of a run can reach."""
+    return WorkLimits(
+        long_delete_keys=rng.choice((0, 0, 1, 2)),
+        delete_step_keys=rng.choice((1, 1, 2)),
+        revision_step_events=rng.choice((1, 1, 2)),
+        first_read_events=rng.choice((1, 2, 8)),
+        revision_events_max=rng.choice((1, 2, 500)),
+        queued_deletions_max=rng.choice((1, 3, 128)),
+        long_deletes_max=rng.choice((1, 3, 64)),
+        delete_pause_seconds=rng.choice((0.001, 0.05, 0.5)),
+    )
 
 
 def _with_shape(profile: Profile, rng: random.Random) -> Profile:
@@ -431,9 +445,9 @@ class Nemesis:
     def _defragment(self) -> None:
         machine = self._some()
         if machine is not None and machine.process is not None:
-            storage = machine.process.core.storage
-            if not storage.is_defragmenting:
-                storage.defragment(lambda failure: None)
+            defragmenter = machine.process.core.member.defragmenter
+            if not defragmenter.is_running:
+                defragmenter.run(lambda failure: None)
 
     def _break_databases(self) -> None:
         def later(seconds: float, act: Callable[[], None]) -> None:

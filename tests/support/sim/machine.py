@@ -22,7 +22,7 @@ from kvserver.config import Config
 from kvserver.config.complete import complete
 from kvserver.errors import FatalError
 from kvserver.http.peer_app import PeerApp
-from kvserver.limits import GRPC_OVERHEAD_BYTES
+from kvserver.limits import GRPC_OVERHEAD_BYTES, WORK_LIMITS, WorkLimits
 from kvserver.member.applying.apply_loop import BEFORE_NORMAL
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.storage import MemberStorage
@@ -81,6 +81,7 @@ class Settings:
     snapshot_entries: int = 10_000
     catch_up_entries: int = 5000
     segment_bytes: int = 1 << 16
+    work_limits: WorkLimits = WORK_LIMITS
     raft_limits: RaftLimits = field(default_factory=RaftLimits)
     compaction_batch: int = 1000
     fsync_seconds: float = 0.0005
@@ -340,6 +341,7 @@ class Process:
             log=self.log,  # type: ignore[arg-type]
             save_record=self._save_record,
             raft_limits=settings.raft_limits,
+            work_limits=settings.work_limits,
             lag_probe_seconds=3600.0,
             plan=self._plan,
         )

@@ -1,0 +1,41 @@
+"""Notices that a member's process was paused, for example by swapping or a frozen virtual machine.
+
+Raft counts ticks, so a leader that wakes up doesn't know that the others may have replaced it. It
+must not renew leases until a quorum has confirmed it again (spec/lease.md K7)."""
+
+from __future__ import annotations
+
+from kvserver.limits import MISSED_TICKS_MAX
+
+
+class PauseDetector:
+    """Measures the gaps between a member's ticks. Times are monotonic seconds. Used only on the
+    event loop."""
+
+    def __init__(self, now: float, heartbeat_seconds: float, election_seconds: float) -> None:
+        self.ran_at = now
+        """The time of the last tick or check of the leadership."""
+        self.long_pauses = 0
+        """The number of gaps that were longer than an election timeout."""
+        self._gap_seconds_max = MISSED_TICKS_MAX * heartbeat_seconds
+        self._election_seconds = election_seconds
+        self._was_paused_as_leader = False
+
+    def is_tick_overdue(self, now: float) -> bool:
+        return now - self.ran_at > self._gap_seconds_max
+
+    def is_leadership_doubtful(self, now: float) -> bool:
+        """Whether this leader has been paused since it was elected or last confirmed."""
+        return self._was_paused_as_leader or self.is_tick_overdue(now)
+
+    def note_running(self, now: float, *, is_leader: bool) -> None:
+        """End the current gap."""
+        if is_leader and self.is_tick_overdue(now):
+            self._was_paused_as_leader = True
+        if now - self.ran_at > self._election_seconds:
+            self.long_pauses += 1
+        self.ran_at = now
+
+    def note_leadership_known(self) -> None:
+        """Forget earlier pauses, because the leadership has begun, ended or been confirmed."""
+        self._was_paused_as_leader = False

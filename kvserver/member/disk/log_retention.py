@@ -1,0 +1,164 @@
+"""Decides how much of the raft log a member keeps, in memory and on disk (spec/storage.md §3).
+
+When the database durably holds enough new entries, a raft snapshot records its position. Older WAL
+segments may then be deleted, and the log in memory is cut to what a slow follower may need."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from kvserver.limits import (
+    CATCH_UP_MEMORY_SHARE,
+    LOG_BYTES_PER_ENTRY,
+    LOG_HELD_BYTES_MAX,
+    LOG_HELD_ENTRY_BYTES,
+    LOG_HELD_MEMORY_SHARE,
+    SNAPSHOT_CATCH_UP_ENTRIES,
+    SNAPSHOT_ENTRIES,
+)
+from kvserver.member.disk.interfaces import Disk
+from kvserver.member.disk.stats import StorageStats
+from kvserver.member.runtime import Runtime
+from kvserver.membership.legacy_image import encode_legacy_image
+from kvserver.membership.membership import Membership
+from kvserver.platform.process_limits import available_memory_bytes
+from kvserver.raft.rawnode import RawNode
+from kvserver.raft.storage import MemoryStorage
+from kvserver.raft.types import ConfState, HardState, Snapshot
+
+
+def may_hold(log: MemoryStorage, last: int, database_bytes: int, memory_bytes: int) -> bool:
+    """Whether the raft entries up to index `last`, which are due for compaction, are small enough
+    to be kept in memory for a follower that is receiving a snapshot."""
+    if last < log.first_index:
+        return True
+    held_bytes = 0
+    for entry in log.slice(log.first_index, last):
+        held_bytes += len(entry.data) + LOG_HELD_ENTRY_BYTES
+    affordable_bytes = int(memory_bytes * LOG_HELD_MEMORY_SHARE)
+    return held_bytes <= max(LOG_HELD_BYTES_MAX, min(database_bytes, affordable_bytes))
+
+
+class LogRetention:
+    """Takes raft snapshots, and discards the log before them. Used only on the event loop."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        disk: Disk,
+        node: RawNode,
+        membership: Membership,
+        stats: StorageStats,
+    ) -> None:
+        self._config = runtime.config
+        self._clock = runtime.clock
+        self._log = runtime.log
+        self._backend = disk.backend
+        self._wal = disk.wal
+        self._wal_thread = disk.wal_thread
+        self._snapshotter = disk.snapshotter
+        self._node = node
+        self._membership = membership
+        self._stats = stats
+        self._snapshot_index = node.storage.snapshot.index
+        self._logged_bytes = 0
+        """The size of the entries after the last snapshot, up to `_logged_index`."""
+        self._logged_index = 0
+        self._is_snapshot_under_way = False
+        self._log_holds = 0
+        self._memory_bytes = available_memory_bytes()
+
+    def installed(self, index: int) -> None:
+        """Count from `index` on, the position of a snapshot from the leader."""
+        self._logged_bytes = 0
+        self._snapshot_index = max(self._snapshot_index, index)
+
+    def snapshot_if_due(self, durable: int, conf_state: ConfState) -> None:
+        """Take a snapshot at the index `durable`, up to which the database is flushed, if enough
+        has been logged since the last one. `conf_state` is the configuration at that index."""
+        if self._is_snapshot_under_way:
+            return
+        log = self._node.storage
+        first = max(self._logged_index + 1, log.first_index)
+        if first <= durable:
+            self._logged_bytes += sum([len(entry.data) for entry in log.slice(first, durable)])
+            self._logged_index = durable
+        entries_max = self._config.snapshot_count
+        bytes_max = max(entries_max, SNAPSHOT_ENTRIES) * LOG_BYTES_PER_ENTRY
+        if durable - self._snapshot_index <= entries_max and self._logged_bytes <= bytes_max:
+            return
+        self._logged_bytes = 0
+        self._is_snapshot_under_way = True
+        self._log.info("triggering snapshot", local_member_snapshot_index=durable)
+        began = self._clock.monotonic()
+        snapshot = self._node.storage.create_snapshot(
+            durable, conf_state, encode_legacy_image(self._membership)
+        )
+        self._stats.snapshot_marshalling.observe(self._clock.monotonic() - began)
+        self._wal_thread.submit(
+            partial(self._snapshotter.save, snapshot),
+            lambda took: self._record_snapshot(snapshot, took),
+        )
+
+    def _record_snapshot(self, snapshot: Snapshot, took_seconds: float) -> None:
+        """Record a saved raft snapshot in the WAL, then allow older WAL segments to be deleted. The
+        commit index is written first, because a restart ignores a snapshot beyond the stored commit
+        index."""
+        self._stats.snapshot_save.observe(took_seconds)
+        status = self._node.status()
+        hard_state = HardState(status.term, status.vote, status.committed)
+        commit = self._wal.encode(hard_state, [], True)
+        record = self._wal.encode_snapshot(snapshot.index, snapshot.term, snapshot.conf_state)
+
+        def write() -> None:
+            self._wal.write(commit)
+            self._wal.write(record)
+            self._wal.release_to(snapshot.index)
+            self._snapshotter.release_databases(snapshot.index)
+
+        def done(took: float) -> None:
+            self._is_snapshot_under_way = False
+            self._snapshot_index = max(self._snapshot_index, snapshot.index)
+            self._log.info("saved snapshot", snapshot_index=snapshot.index)
+            self._compact_log(snapshot.index)
+
+        self._wal_thread.submit(write, done)
+
+    def _compact_log(self, index: int) -> None:
+        """Compact the in-memory raft log, keeping some entries for slow followers (spec/storage.md
+        §3). Large entries are kept only if sending them costs less than sending the database."""
+        log = self._node.storage
+        kept_entries = self._config.snapshot_catchup_entries
+        database_bytes = self._backend.size_in_use_bytes + self._backend.pending_bytes
+        room = max(kept_entries, SNAPSHOT_CATCH_UP_ENTRIES) * LOG_BYTES_PER_ENTRY
+        affordable_bytes = int(self._memory_bytes * CATCH_UP_MEMORY_SHARE)
+        room = max(room, min(database_bytes, LOG_HELD_BYTES_MAX, affordable_bytes))
+        last = index
+        while last > max(index - kept_entries, log.offset):
+            room -= len(log.entries[last - log.first_index].data)
+            if room < 0:
+                break
+            last -= 1
+        if self._log_holds and may_hold(log, last, database_bytes, self._memory_bytes):
+            return
+        if last > log.offset:
+            log.compact(last)
+            self._log.info("compacted Raft logs", compact_index=last)
+
+    def hold(self) -> None:
+        """Postpone raft log compaction while a snapshot is sent to a member, unless the log grows
+        too large (spec/peer.md §4.2)."""
+        self._log_holds += 1
+
+    def release(self) -> None:
+        self._log_holds -= 1
+
+    def purge(self) -> None:
+        """Delete the oldest WAL segments and snapshot files if there are more than `--max-wals` and
+        `--max-snapshots` allow. Called every 30 s."""
+
+        def purge() -> None:
+            self._wal.purge(self._config.max_wals)
+            self._snapshotter.purge(self._config.max_snapshots)
+
+        self._wal_thread.submit(purge, lambda took: None)
