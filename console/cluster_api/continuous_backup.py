@@ -1,6 +1,6 @@
 """Records and reads a connection's continuous backup with `kvserver.backup`.
 
-An admin can let a connection lead to another cluster, such as a restored one. Each gets the next
+An admin can let a connection lead to another cluster, and each cluster ID gets the next
 target, `<connection's directory>/continuous/<number>`. Functions that read raise `BackupError` or
 `OSError`.
 """
@@ -45,7 +45,7 @@ class ConnectionRunner(backup.Runner):
         policy = backup.Policy(retention=backup.Retention(seconds=keep_days * 86400.0))
         target = _target(self._directory, max(_numbers(self._directory), default=1))
         self._connection = clients.connect(with_stored_user(cluster))
-        super().__init__(self._connection.client, target, policy)
+        super().__init__(backup.Source(self._connection.client), target, policy)
 
     def start(self) -> None:
         threading.Thread(target=self._check_endpoints, name="backup guard", daemon=True).start()
@@ -53,16 +53,15 @@ class ConnectionRunner(backup.Runner):
 
     def stop(self) -> None:
         super().stop()
-        self.client.close()
+        self._connection.client.close()
 
     def _check_endpoints(self) -> None:
         """Use members that have returned, and avoid addresses that now lead to another cluster."""
         while not self.stopping.wait(CHECK_SECONDS):
             self._connection.guard.check(CHECK_SECONDS)
 
-    def _record(self) -> None:
+    def before_series(self) -> None:
         self._connection.guard.check(CHECK_SECONDS)
-        super()._record()
 
     def next_target(self, refusal: backup.ForeignBackup) -> backup.Target:
         return _target(self._directory, max(_numbers(self._directory)) + 1)

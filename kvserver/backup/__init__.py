@@ -3,10 +3,10 @@ kvctl, kvutl, the console and the operator use it, and a member doesn't.
 
     target = open_target("s3://bucket/prefix")     # or a directory
     save_snapshot(client, target)                  # once
-    Runner(client, target, Policy()).start()       # or continuously, until `stop`
+    Runner(Source(client), target).start()         # or continuously, until `stop`
 
     catalog = read_catalog(target)                 # periods, snapshots, lag_seconds(now)
-    moment = catalog.find(time=unix_time)          # or revision=…, or the newest
+    moment = catalog.find(time=unix_time)          # or revision=…, or the newest; see `of_timeline`
     read_keys(moment, prefix_range(b"app/"))
     write_snapshot(moment, file)                   # for kvutl or etcdutl
     verify(moment)
@@ -20,11 +20,12 @@ what is guaranteed.
 from kvserver.backup.catalog import Catalog, Moment, Period, read_catalog
 from kvserver.backup.errors import Damaged, ForeignBackup, NotRestorable, TargetError
 from kvserver.backup.format import StoredSnapshot, time_text
+from kvserver.backup.policy import Policy
 from kvserver.backup.restore import Restored, read_keys, snapshot_file, write_snapshot
-from kvserver.backup.retention import Retention, apply_retention, delete_history
+from kvserver.backup.retention import Retention, apply_retention, delete_timeline
 from kvserver.backup.runner import Runner
-from kvserver.backup.series_writer import Policy
-from kvserver.backup.single import adopt, save_snapshot, store_snapshot
+from kvserver.backup.single import save_snapshot, store_snapshot
+from kvserver.backup.source import Source
 from kvserver.backup.target import Target, open_target
 from kvserver.backup.verification import find_problems, listed_problems, verify
 
@@ -39,12 +40,12 @@ __all__ = [
     "Restored",
     "Retention",
     "Runner",
+    "Source",
     "StoredSnapshot",
     "Target",
     "TargetError",
-    "adopt",
     "apply_retention",
-    "delete_history",
+    "delete_timeline",
     "find_problems",
     "listed_problems",
     "open_target",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import pairwise, takewhile
@@ -118,8 +118,8 @@ class Period:
     """Oldest first. Each but the last ends where the next one begins."""
 
     @property
-    def history(self) -> int:
-        return format.history_of(self.series[-1].name)
+    def timeline(self) -> int:
+        return format.timeline_of(self.series[-1].name)
 
     @property
     def cluster_id(self) -> int:
@@ -310,13 +310,13 @@ class Catalog:
             )
         ]
 
-    def of_history(self, history: int) -> Catalog:
-        """Return the catalog of one history. Raises `NotRestorable` if there is none."""
+    def of_timeline(self, timeline: int) -> Catalog:
+        """Return the catalog of one timeline. Raises `NotRestorable` if there is none."""
         series = {
-            name: one for name, one in self.series.items() if format.history_of(name) == history
+            name: one for name, one in self.series.items() if format.timeline_of(name) == timeline
         }
         if not series:
-            raise NotRestorable(f"there is no history {history} in {self.target.url}")
+            raise NotRestorable(f"there is no timeline {timeline} in {self.target.url}")
         return catalog_of(self.target, series)
 
     def newest(self) -> Period:
@@ -333,14 +333,18 @@ class Catalog:
 
     def find(self, *, time: float | None = None, revision: int = 0) -> Moment:
         """Return the moment at a Unix time or a revision; by default, the newest one. Raises
-        `NotRestorable`, `Damaged` or `TargetError`."""
+        `NotRestorable`, also if several timelines have it, `Damaged` or `TargetError`."""
         newest = self.newest()
         if time is not None:
             moment = self._at_time(time)
+        elif revision:
+            moment = self._at_revision(revision)
         else:
-            moment = self._at_revision(revision or newest.last_revision)
-            moment = replace(moment, notes=(*moment.notes, *self._other_histories(moment.period)))
-        notes = [*moment.notes, *([f"{moment.period.problem}."] if moment.period.problem else [])]
+            _require_one_timeline(self.periods, "the backup has")
+            moment = self._at_revision(newest.last_revision)
+        notes = list(moment.notes)
+        if moment.period.problem:
+            notes.append(f"{moment.period.problem}.")
         if time is None and not revision:
             notes += self._unusable_after(newest)
         return replace(moment, notes=tuple(notes))
@@ -357,34 +361,19 @@ class Catalog:
         ][-1:]
 
     def _at_revision(self, revision: int) -> Moment:
-        """Revisions repeat in a restored cluster. The newest history that has this one is used."""
-        for history in dict.fromkeys((p.target, p.history) for p in reversed(self.periods)):
-            periods = [p for p in reversed(self.periods) if (p.target, p.history) == history]
-            for period in periods:
-                if period.snapshots[0].revision <= revision <= period.last_revision:
-                    return period.at_revision(revision)
-            for period in reversed(periods):
-                if period.first_revision <= revision <= period.last_revision:
-                    later = period.snapshots[0]
-                    note = (
-                        f"Revision {revision} comes from the history in a later snapshot. The "
-                        "time, the users and the leases are that snapshot's."
-                    )
-                    return Moment(period, later, revision, later.time, notes=(note,))
-        raise NotRestorable(f"revision {revision} is not in the backup, {self._near(revision)}")
-
-    def _other_histories(self, period: Period) -> Iterator[str]:
-        ends = {(found.target, found.history): found for found in self.periods}
-        del ends[period.target, period.history]
-        for other in list(ends.values())[-1:]:
-            if other.target is not period.target:
-                yield f"The backup also has another cluster's data, up to {time_text(other.end)}."
-                continue
-            yield (
-                f"This is history {period.history}. The backup also has history {other.history}, "
-                f"with other data up to {time_text(other.end)}; restore that with "
-                f"--history {other.history}."
-            )
+        periods = [p for p in self.periods if p.first_revision <= revision <= p.last_revision]
+        if not periods:
+            raise NotRestorable(f"revision {revision} is not in the backup, {self._near(revision)}")
+        _require_one_timeline(periods, f"revision {revision} is in")
+        for period in reversed(periods):
+            if period.snapshots[0].revision <= revision:
+                return period.at_revision(revision)
+        later = periods[0].snapshots[0]
+        note = (
+            f"Revision {revision} comes from the history in a later snapshot. The time, the users "
+            "and the leases are that snapshot's."
+        )
+        return Moment(periods[0], later, revision, later.time, notes=(note,))
 
     def _at_time(self, time: float) -> Moment:
         """A time occurs twice if the clock was set back. The later series then has the corrected
@@ -409,14 +398,14 @@ class Catalog:
                         between.append((period, position, is_set_back))
         if not (inside or between):
             raise NotRestorable(self._outside(time))
-        *others, (period, position, is_set_back) = inside or between
+        found = inside or between
+        _require_one_timeline([period for period, _, _ in found], f"{time_text(time)} is in")
+        *others, (period, position, is_set_back) = found
         moment = period.at_time(time, position)
         note = ""
         if is_set_back:
             moment = replace(moment, time=min(moment.time, period.series[position].end.time))
             note = "The clock was set back after this was recorded, so the time may be wrong."
-        elif any((p.target, p.history) != (period.target, period.history) for p, _, _ in others):
-            note = f"This time was recorded twice. This is the later history, {period.history}."
         elif any(p.at_time(time, at).revision != moment.revision for p, at, _ in others[-1:]):
             note = "This time was recorded twice, as after a clock was set back. This is the later."
         return replace(moment, notes=(*moment.notes, note)) if note else moment
@@ -441,6 +430,22 @@ class Catalog:
         if before and after:
             return f"which has a gap between revisions {before} and {after}"
         return f"which {'begins' if after else 'ends'} at revision {after or before}"
+
+
+def _require_one_timeline(periods: Sequence[Period], subject: str) -> None:
+    """Raise `NotRestorable` if the periods belong to several timelines. The newest may be that of a
+    member that has lost its data, so only a person can choose."""
+    last_periods = {(period.target, period.timeline): period for period in periods}
+    if len(last_periods) > 1:
+        ends = "; ".join(
+            f"timeline {period.timeline} ends with revision {period.last_revision} at "
+            f"{time_text(period.end)}"
+            for period in last_periods.values()
+        )
+        raise NotRestorable(
+            f"{subject} several timelines ({ends}): choose a time that only one has, or name one "
+            "with --timeline"
+        )
 
 
 def read_catalog(target: Target) -> Catalog:
@@ -474,8 +479,8 @@ def catalog_of(target: Target, series: Mapping[str, Series]) -> Catalog:
     }
     found = (period_up_to(target, series, name) for name in series if name not in continued)
     paths = list(filter(None, found))
-    newest = {period.history: period.series[-1].name for period in paths}
-    periods = sorted(paths, key=lambda period: (newest[period.history], period.last_revision))
+    newest = {period.timeline: period.series[-1].name for period in paths}
+    periods = sorted(paths, key=lambda period: (newest[period.timeline], period.last_revision))
     return Catalog(target, tuple(periods), series)
 
 

@@ -6,13 +6,13 @@
     compactions/<series>/<since: revision>-<time>-<compact revision>
     heads/<series>-<start: revision>-<time>[-<parent series>-<its end: revision>-<time>]
 
-A *series* is one uninterrupted recording, named `<number>-<history>-<cluster ID>-<random>`. Numbers
-and indexes give the order; times never do. Series whose revisions mean the same have the same
-*history*, which is the number of the first of them. A series begins with a snapshot, or continues a
-*parent*. A snapshot that was saved alone is a series without a head.
+A *series* is one uninterrupted recording, named `<number>-<timeline>-<cluster ID>-<random>`.
+Numbers and indexes give the order; times never do. Series whose revisions mean the same have the
+same *timeline*, which is the number of the first of them. A series begins with a snapshot, or
+continues a *parent*. A snapshot that was saved alone is a series without a head.
 
 Only the process that started a series writes to it, and only until a later series has a head or
-another history. The *head* says how far a series is complete, and is the only object that is ever
+another timeline. The *head* says how far a series is complete, and is the only object that is ever
 overwritten. Times in names are Unix milliseconds, except a snapshot's. A compaction has only a
 name, and so has a change of users, whose `since` and `until` are each a revision and a time.
 
@@ -34,7 +34,7 @@ import re
 import secrets
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -61,15 +61,15 @@ _COMPACTION = re.compile(rf"{COMPACTIONS}/{_SERIES}/{_TWO}-(\d+)")
 _HEAD = re.compile(rf"{HEADS}/{_SERIES}-{_TWO}(?:-{_SERIES}-{_TWO})?")
 
 
-def new_series(number: int, history: int, cluster_id: int) -> str:
-    return f"{number:08}-{history:08}-{cluster_id:016x}-{secrets.token_hex(4)}"
+def new_series(number: int, timeline: int, cluster_id: int) -> str:
+    return f"{number:08}-{timeline:08}-{cluster_id:016x}-{secrets.token_hex(4)}"
 
 
 def number_of(series: str) -> int:
     return int(series.split("-")[0])
 
 
-def history_of(series: str) -> int:
+def timeline_of(series: str) -> int:
     return int(series.split("-")[1])
 
 
@@ -174,8 +174,6 @@ class Head:
     digest: str = ""
     """The SHA-256 of the events of `revision`, if a watch has sent them."""
     users_files: int = 0
-    source: str = ""
-    """Digests of the cluster's addresses, separated by spaces."""
     surplus_min: int = 2**63
     """That of the sample at `time`."""
     has_snapshot: bool = False
@@ -201,7 +199,8 @@ def write_head(target: Target, origin: Origin, head: Head) -> None:
 
 
 def read_head(target: Target, origin: Origin) -> Head:
-    return Head(**_read(target, origin.name)[0])
+    stored = _read(target, origin.name)[0]
+    return Head(**{field.name: stored.get(field.name, field.default) for field in fields(Head)})
 
 
 # Changes

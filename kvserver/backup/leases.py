@@ -5,11 +5,11 @@ has an unknown TTL: it may have ended, or the member may have lost its data."""
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
-from kvserver.client import Client
+from kvserver.proto import rpc_pb2
 
 PARALLEL_CALLS = 32
 CALLS_PER_ROUND = 1024
@@ -36,48 +36,45 @@ def is_read(revisions: Iterable[Ttls]) -> bool:
 class LeaseReader:
     """The leases whose TTLs are missing. It is thread-safe; one thread calls `read_some`."""
 
-    def __init__(self) -> None:
-        self._changed = threading.Condition()
+    def __init__(self, wake: Callable[[], None] = lambda: None) -> None:
+        """`wake` is called, in any thread, when there is something to read again."""
+        self._wake = wake
+        self._lock = threading.RLock()
         self._waiting: dict[int, list[tuple[Ttls, int]]] = {}
 
     def request(self, leases: Iterable[int], revision: int) -> Ttls:
         """Return a dictionary that is filled later, by a member that has `revision`."""
         ttls: Ttls = dict.fromkeys(leases)
-        with self._changed:
+        with self._lock:
+            if ttls and not self._waiting:
+                self._wake()
             for lease in ttls:
                 self._waiting.setdefault(lease, []).append((ttls, revision))
-            if ttls:
-                self._changed.notify_all()
         return ttls
 
-    def wait_for_request(self, seconds: float) -> None:
-        with self._changed:
-            self._changed.wait_for(lambda: self._waiting, seconds)
+    @property
+    def has_requests(self) -> bool:
+        with self._lock:
+            return bool(self._waiting)
 
     def give_up(self) -> None:
-        """Leave the missing TTLs unknown. In another history, the IDs may mean other leases."""
-        with self._changed:
+        """Leave the missing TTLs unknown. In another timeline, the IDs may mean other leases."""
+        with self._lock:
             for lease in list(self._waiting):
                 self._answer(lease, 0, 2**63)
 
-    def wait_for(self, revisions: list[Ttls], seconds: float) -> None:
-        with self._changed:
-            self._changed.wait_for(lambda: is_read(revisions), seconds)
-
-    def read_some(self, client: Client) -> bool:
+    def read_some(self, get_lease: Callable[[int], rpc_pb2.LeaseTimeToLiveResponse]) -> bool:
         """Read the oldest requests, and return whether more are due. Raises `CallFailed`."""
-        with self._changed:
+        with self._lock:
             leases = list(islice(self._waiting, CALLS_PER_ROUND))
         answered = 0
         with ThreadPoolExecutor(PARALLEL_CALLS) as pool:
-            for lease, response in zip(leases, pool.map(client.get_lease, leases), strict=True):
+            for lease, response in zip(leases, pool.map(get_lease, leases), strict=True):
                 answered += self._answer(lease, response.grantedTTL, response.header.revision)
-        with self._changed:
-            self._changed.notify_all()
         return answered == CALLS_PER_ROUND
 
     def _answer(self, lease: int, ttl_seconds: int, member_revision: int) -> bool:
-        with self._changed:
+        with self._lock:
             for ttls, revision in self._waiting.pop(lease, ()):
                 if revision <= member_revision:
                     ttls[lease] = max(ttl_seconds, 0)

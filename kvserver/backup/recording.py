@@ -75,8 +75,8 @@ def digest_of(events: bytes) -> str:
 
 
 class Recording:
-    """The changes after the sample `first`, or after the head of a `parent`. It does no I/O, and is
-    thread-safe.
+    """The changes after the sample `first`, or after the head of a `parent`. It does no I/O. It is
+    thread-safe, because it is the queue between the watch's thread and the `SeriesWriter`.
 
     `unobserved_seconds_max` is the longest time between two observations. After a longer one,
     even an equal revision may be a restored cluster's."""
@@ -87,14 +87,17 @@ class Recording:
         unobserved_seconds_max: float,
         leases: LeaseReader,
         parent: Head | None = None,
+        pending_bytes_max: int = PENDING_BYTES_MAX,
     ) -> None:
+        self._pending_bytes_max = pending_bytes_max
         self.ended = threading.Event()
         self.end_reason = ""
         self._unobserved_seconds_max = unobserved_seconds_max
         self._leases = leases
         self._changed = threading.Condition()
         self._samples = [first]
-        self._observed, self._heard = first, first.asked
+        self._observed = first
+        self._heard = first.asked
         if parent and parent.revision < first.revision:
             earlier = replace(first, revision=parent.revision, asked=parent.time)
             self._samples.insert(0, replace(earlier, compact_revision=parent.compact_revision))
@@ -122,7 +125,8 @@ class Recording:
         with self._changed:
             if reason := self._discontinuity(sample):
                 self.end(reason)
-            self._observed, self._heard = sample, max(self._heard, sample.asked)
+            self._observed = sample
+            self._heard = max(self._heard, sample.asked)
             return not self.ended.is_set()
 
     def note_data(self, now: float) -> None:
@@ -146,7 +150,8 @@ class Recording:
     def _discontinuity(self, sample: Sample) -> str:
         """Return why a sample would end the series, or ""."""
         last = self._observed
-        unobserved, set_back = sample.answered - self._heard, last.asked - sample.answered
+        unobserved = sample.answered - self._heard
+        set_back = last.asked - sample.answered
         if sample.cluster_id != last.cluster_id:
             return "another cluster answers"
         if sample.revision < last.revision or sample.term < last.term:
@@ -167,7 +172,7 @@ class Recording:
         number = events[0].kv.mod_revision
         digest = digest_of(data := encoded(events))
         with self._changed:
-            self._changed.wait_for(self._has_room)
+            self._changed.wait_for(self.has_room)
             if number == self.received and self._received_digest not in ("", digest):
                 self.end(f"revision {number} is no longer the one that was recorded")
             elif number not in (self.received, self.received + 1):
@@ -184,8 +189,8 @@ class Recording:
             self.received, self._received_digest = number, digest
             self._changed.notify_all()
 
-    def _has_room(self) -> bool:
-        return self._pending_bytes < PENDING_BYTES_MAX or self.ended.is_set()
+    def has_room(self) -> bool:
+        return self._pending_bytes < self._pending_bytes_max or self.ended.is_set()
 
     def _time_ms(self, number: int, now: float) -> int:
         position = bisect_left(self._samples, number, key=_REVISION)
@@ -193,15 +198,6 @@ class Recording:
             now = min(now, self._samples[position].answered)
         self._received_time_ms = max(self._received_time_ms, math.ceil(now * 1000))
         return self._received_time_ms
-
-    def wait_for(self, revision: int, seconds: float) -> None:
-        """Wait until `revision` is received, or until no more can be received for now."""
-
-        def is_over() -> bool:
-            return self.received >= revision or self.ended.is_set() or not self._has_room()
-
-        with self._changed:
-            self._changed.wait_for(is_over, seconds)
 
     def batch(self) -> list[Revision]:
         """Return the oldest revisions that aren't stored yet."""

@@ -1,4 +1,4 @@
-"""Deletes what a retention policy no longer needs, and histories that a person names."""
+"""Deletes what a retention policy no longer needs, and timelines that a person names."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """What to keep; 0 means no limit. The last state of each history is always kept."""
+    """What to keep; 0 means no limit. The last state of each timeline is always kept."""
 
     seconds: float = 0.0
     """Every moment of this recent time stays restorable, unless `snapshots` is exceeded."""
@@ -47,15 +47,15 @@ def _latest_times(catalog: Catalog, now: float) -> dict[str, float]:
     return latest
 
 
-def _held_histories(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[int]:
-    """Return the histories with a recording to which no snapshot leads, if that is recent or their
+def _held_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[int]:
+    """Return the timelines with a recording to which no snapshot leads, if that is recent or their
     last. What it lacks may be put back, and nobody knows what else it then needs."""
     held = set()
     for series in catalog.cut_off:
-        history = format.history_of(series.name)
+        timeline = format.timeline_of(series.name)
         later = (p for p in catalog.periods if p.series[-1].name > series.name)
-        if is_recent(series.name) or all(period.history != history for period in later):
-            held.add(history)
+        if is_recent(series.name) or all(period.timeline != timeline for period in later):
+            held.add(timeline)
     for period in catalog.periods:
         series, first = period.series[0], period.snapshots[0]
         begins_alone = first.index == 0 and series.origin and not series.origin.parent
@@ -63,7 +63,7 @@ def _held_histories(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[i
             changes = next(format.list_changes(catalog.target, series.name), None)
             users = _users_before(catalog.target, series.name, first.revision)
             if (changes and changes.last <= first.revision) or len(users) > 1:
-                held.add(period.history)
+                held.add(period.timeline)
     return held
 
 
@@ -96,27 +96,30 @@ def apply_retention(
         ends = [*(s.name for s in period.snapshots[1:]), period.series[-1].name]
         needed |= {s for s, end in zip(period.snapshots, ends, strict=True) if is_recent(end)}
     needed &= set(catalog.snapshots[-retention.snapshots :])
-    last_periods = {period.history: period for period in catalog.periods}
+    last_periods = {period.timeline: period for period in catalog.periods}
     needed.update(period.snapshots[-1] for period in last_periods.values())
-    held = _held_histories(catalog, is_recent)
+    held = _held_timelines(catalog, is_recent)
     old = [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
-    expiring = {format.history_of(snapshot.series) for snapshot in old}
-    for history in held & expiring:
-        log.warning("nothing of history %d is deleted, because an object is missing", history)
-    for history in (expiring - held) & last_periods.keys():
+    expiring = {format.timeline_of(snapshot.series) for snapshot in old}
+    for timeline in held & expiring:
+        log.warning("nothing of timeline %d is deleted, because an object is missing", timeline)
+    for timeline in (expiring - held) & last_periods.keys():
         # Until it is deleted, a snapshot can replace the next one of its period.
         pairs = (
-            pair for p in catalog.periods if p.history == history for pair in pairwise(p.snapshots)
+            pair
+            for p in catalog.periods
+            if p.timeline == timeline
+            for pair in pairwise(p.snapshots)
         )
         bases = [later for earlier, later in pairs if earlier not in needed and later in needed]
         try:
-            for kept in (*bases, last_periods[history].snapshots[-1]):
+            for kept in (*bases, last_periods[timeline].snapshots[-1]):
                 if not _is_intact(target, kept, now // 3600):
                     raise Damaged(f"{kept.name} is damaged")
         except BackupError as error:
-            log.warning("nothing of history %d is deleted: %s", history, error)
-            held.add(history)
-    old = [s for s in old if format.history_of(s.series) not in held][:count_max]
+            log.warning("nothing of timeline %d is deleted: %s", timeline, error)
+            held.add(timeline)
+    old = [s for s in old if format.timeline_of(s.series) not in held][:count_max]
     for snapshot in old:
         target.delete(snapshot.name)
         when = time_text(snapshot.time)
@@ -124,7 +127,7 @@ def apply_retention(
     remaining = {
         name: replace(series, snapshots=tuple(s for s in series.snapshots if s not in old))
         for name, series in catalog.series.items()
-        if format.history_of(name) not in held
+        if format.timeline_of(name) not in held
     }
     needed_after: dict[str, tuple[int, int]] = {}
     for period in catalog_of(target, remaining).periods:
@@ -142,23 +145,23 @@ def apply_retention(
     return old
 
 
-def is_being_recorded(catalog: Catalog, now: float) -> bool:
+def _is_being_recorded(catalog: Catalog, now: float) -> bool:
     heads = [series.head for series in catalog.series.values() if series.origin][-1:]
     return any(not head.is_stopped and abs(now - head.time) < STOPPED_SECONDS for head in heads)
 
 
-def delete_history(target: Target, history: int, now: float) -> None:
-    """Delete all objects of a history, unless it is the only one or is being recorded at the Unix
+def delete_timeline(target: Target, timeline: int, now: float) -> None:
+    """Delete all objects of a timeline, unless it is the only one or is being recorded at the Unix
     time `now`. Raises `NotRestorable` or `TargetError`."""
     catalog = read_catalog(target)
-    found = catalog.of_history(history).series.values()
-    if {period.history for period in catalog.periods} <= {history}:
+    found = catalog.of_timeline(timeline).series.values()
+    if {period.timeline for period in catalog.periods} <= {timeline}:
         raise NotRestorable(
-            f"history {history} is the only one in {target.url}, and wasn't deleted"
+            f"timeline {timeline} is the only one in {target.url}, and wasn't deleted"
         )
-    if history == catalog.newest().history and is_being_recorded(catalog, now):
+    if timeline == catalog.newest().timeline and _is_being_recorded(catalog, now):
         raise NotRestorable(
-            f"history {history} is still being recorded: stop its backup, and wait a minute"
+            f"timeline {timeline} is still being recorded: stop its backup, and wait a minute"
         )
     for series in found:
         delete_series(target, series)

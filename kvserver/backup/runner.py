@@ -2,30 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 from contextlib import suppress
 from itertools import pairwise
 
-from kvserver.backup import format, lineage, source
+from kvserver.backup import format, lineage
 from kvserver.backup.catalog import Catalog, read_catalog
 from kvserver.backup.errors import Damaged, ForeignBackup, TargetError
 from kvserver.backup.leases import LeaseReader
+from kvserver.backup.policy import RETRY_SECONDS, Policy, backoff
+from kvserver.backup.progress import FAILURES, Progress
 from kvserver.backup.retention import apply_retention
-from kvserver.backup.series_writer import (
-    CHECK_SECONDS,
-    FAILURES,
-    RETRY_SECONDS,
-    STOP_SECONDS,
-    Policy,
-    Progress,
-    SeriesWriter,
-    UnreadLeases,
-    backoff,
-)
-from kvserver.backup.source import clock
+from kvserver.backup.series_writer import SeriesWriter, UnreadLeases
+from kvserver.backup.source import Source
 from kvserver.backup.target import Target
-from kvserver.client import Client
+from kvserver.backup.threads import in_thread, wait_until
 from kvserver.errors import BackupError
 
 LEASE_SECONDS = 0.005
@@ -37,40 +30,60 @@ log = logging.getLogger(__name__)
 
 class Runner:
     """Stores a cluster's snapshots and changes in a target until `stop` is called. It runs once.
-    The client's user needs the root role. Progress and failures go to the package's logger.
+    Progress and failures go to the package's logger.
 
-    Other threads may read `progress`. Other processes get the lag from `read_catalog`."""
+    One event loop owns its state. Other threads may read `progress` and set `stopping`. Other
+    processes get the lag from `read_catalog`."""
 
-    def __init__(self, client: Client, target: Target, policy: Policy = Policy()) -> None:
-        self.client, self.target, self.policy = client, target, policy
+    _loop: asyncio.AbstractEventLoop
+    _leases_requested: asyncio.Event
+
+    def __init__(self, source: Source, target: Target, policy: Policy = Policy()) -> None:
+        self.source = source
+        self.target = target
+        self.policy = policy
         self.stopping = threading.Event()
-        self.progress = Progress(policy.unobserved_seconds_max)
-        self._leases = LeaseReader()
+        self.progress = Progress(source.clock, policy.unobserved_seconds_max)
+        self._leases = LeaseReader(self._wake_lease_task)
         self._writer: SeriesWriter | None = None
         self._own_series: set[str] = set()
-        self._clock_offset = clock.wall() - clock.monotonic()
+        self._clock_offset = self.source.clock.wall() - self.source.clock.monotonic()
         self._leaps: list[tuple[float, float]] = []
+        self._is_expiring = False
         self._thread = threading.Thread(target=self._run_in_thread, name="backup", daemon=True)
 
     def run(self) -> None:
         """Run in this thread. Raises `BackupError` or `CallFailed` if it can't begin or can't store
         the last changes, and `ForeignBackup`. Other failures are retried."""
-        ended = threading.Event()
-        threading.Thread(target=self._read_leases, args=[ended], daemon=True).start()
-        retention = threading.Thread(target=self._expire_regularly, args=[ended], daemon=True)
-        retention.start()
+        asyncio.run(self.serve())
+
+    async def serve(self) -> None:
+        """Like `run`, on the caller's event loop."""
+        self._loop = asyncio.get_running_loop()
+        self._leases_requested = asyncio.Event()
+        tasks = [
+            asyncio.create_task(self._read_leases()),
+            asyncio.create_task(self._expire_regularly()),
+        ]
         try:
             pauses = backoff(10 * RETRY_SECONDS)
             while not self.stopping.is_set():
                 try:
-                    self._record()
+                    await self._record()
                     pauses = backoff(10 * RETRY_SECONDS)
                 except FAILURES as error:
-                    self._handle(error)
-                self.stopping.wait(next(pauses))
+                    await self._handle(error)
+                await self._pause(next(pauses))
         finally:
-            ended.set()
-            retention.join(STOP_SECONDS)
+            await wait_until(
+                lambda: not self._is_expiring, self.policy.stop_seconds, self.policy.poll_seconds
+            )
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _pause(self, seconds: float) -> None:
+        await wait_until(self.stopping.is_set, seconds, self.policy.poll_seconds)
 
     def start(self) -> None:
         """Run in a new thread, which retries after all failures and reports them in `progress`."""
@@ -82,12 +95,15 @@ class Runner:
         if self._thread.is_alive():
             self._thread.join()
 
+    def before_series(self) -> None:
+        """Subclasses can check their connection here. It may block."""
+
     def next_target(self, refusal: ForeignBackup) -> Target:
-        """Return the target for another cluster than the one in `target`. Subclasses have one."""
+        """Return where to back up a cluster with another ID. By default, raise the refusal."""
         raise refusal
 
     def _run_in_thread(self) -> None:
-        pauses = backoff()
+        pauses = backoff(self.policy.check_seconds)
         while not self.stopping.is_set():
             try:
                 self.run()
@@ -95,56 +111,55 @@ class Runner:
                 self.progress.note_failure("start", error)
                 self.stopping.wait(next(pauses))
 
-    def _handle(self, error: Exception) -> None:
+    async def _handle(self, error: Exception) -> None:
         if isinstance(error, ForeignBackup):
             self._writer = None
             self._leases.give_up()
-            self.target = self.next_target(error)
+            self.target = await in_thread(self.next_target, error)
             return
         if self.progress.has_begun and not self.stopping.is_set():
             self.progress.note_failure("start", error)
             return
         with suppress(TargetError):
-            if self._make_room([error]) and not self.stopping.is_set():
+            if await self._make_room([error]) and not self.stopping.is_set():
                 return
         raise error
 
-    def _make_room(self, errors: list[Exception]) -> bool:
+    async def _make_room(self, errors: list[Exception]) -> bool:
         """If the target may be full, delete its oldest expired snapshot. Waiting whether the clock
         is corrected would stop the backup."""
         if not (self._writer and any(isinstance(error, TargetError) for error in errors)):
             return False
-        return bool(apply_retention(self.target, self.policy.retention, clock.wall(), count_max=1))
+        now = self.source.clock.wall()
+        return bool(
+            await in_thread(apply_retention, self.target, self.policy.retention, now, count_max=1)
+        )
 
-    def _record(self) -> None:
-        client, catalog = self.client, read_catalog(self.target)
+    async def _record(self) -> None:
+        """Record one series."""
+        await in_thread(self.before_series)
+        catalog = await in_thread(read_catalog, self.target)
         if catalog.periods and not self.progress.restorable_until:
-            self.progress.restorable_until = catalog.periods[-1].end
-            self._note_leap(clock.wall() - catalog.periods[-1].end)
-            series = [one for one in catalog.series.values() if one.origin or one.snapshots]
-            for before, after in pairwise(series):
-                self._note_leap(after.start - before.end.time, clock.wall() - after.start)
-        self._refuse_second_writer(catalog)
-        sample = source.read_sample(client)
-        source.check_watch(client)
-        try:
-            place = lineage.find_place(client, catalog, sample)
-        except ForeignBackup:
-            if not self.policy.adopts:
-                raise
-            lineage.check_cluster_id(catalog, sample.cluster_id)
-            place = lineage.Place(catalog.next_number, reason="the cluster was replaced")
+            self.progress.restorable_until = catalog.newest().end
+            self._note_earlier_leaps(catalog)
+        await self._refuse_second_writer(catalog)
+        sample = await in_thread(self.source.sample)
+        await in_thread(self.source.check_access, sample)
+        place = await in_thread(lineage.find_place, self.source, catalog, sample)
         if place.reason:
             self.progress.gaps += 1
             self._leases.give_up()
-            log.warning("a new period begins, because %s", place.reason)
-        name = format.new_series(catalog.next_number, place.history, sample.cluster_id)
+            lineage.warn_of_new_timeline(catalog, place.reason)
+        name = format.new_series(catalog.next_number, place.timeline, sample.cluster_id)
         self._own_series.add(name)
-        earlier = self._writer.unread_leases if self._writer else self._unread(catalog, place)
+        if self._writer:
+            unread = self._writer.unread_leases
+        else:
+            unread = await in_thread(self._unread, catalog, place)
         self._writer = SeriesWriter(
-            client, self.target, self.policy, self.progress, self._leases, earlier
+            self.source, self.target, self.policy, self.progress, self._leases, unread
         )
-        reason = self._writer.run(name, place, sample, self.stopping)
+        reason = await self._writer.run(name, place, sample, self.stopping)
         if not self.stopping.is_set():
             log.warning("the recording is interrupted, because %s", reason)
 
@@ -160,45 +175,66 @@ class Runner:
                         found.append((file, [self._leases.request(unread, file.last)]))
         return found
 
-    def _refuse_second_writer(self, catalog: Catalog) -> None:
+    async def _refuse_second_writer(self, catalog: Catalog) -> None:
         """Fail while another runner is writing. One that merely stalls is replaced: it sees the
         next series before its next upload, and then fails here."""
-        for series in [one for one in catalog.series.values() if one.origin][-1:]:
-            if series.origin and not (series.head.is_stopped or series.name in self._own_series):
-                self._writer = None  # the other's retention applies
-                self.stopping.wait(2.5 * self.policy.upload_seconds)
-                with suppress(Damaged):
-                    if format.read_head(self.target, series.origin) != series.head:
-                        raise BackupError(
-                            f"another backup is writing to {self.target.url}: stop it, or use "
-                            "another URL"
-                        )
+        last = next((one for one in reversed([*catalog.series.values()]) if one.origin), None)
+        if not (last and last.origin) or last.head.is_stopped or last.name in self._own_series:
+            return
+        self._writer = None  # the other's retention applies
+        await self._pause(2.5 * self.policy.upload_seconds)
+        with suppress(Damaged):
+            if await in_thread(format.read_head, self.target, last.origin) != last.head:
+                raise BackupError(
+                    f"another backup is writing to {self.target.url}: stop it, or use another URL"
+                )
 
-    def _read_leases(self, ended: threading.Event) -> None:
-        pause = LEASE_SECONDS
-        while not ended.wait(pause):
-            self._leases.wait_for_request(pause := RETRY_SECONDS)
+    def _wake_lease_task(self) -> None:
+        self._loop.call_soon_threadsafe(self._leases_requested.set)
+
+    async def _read_leases(self) -> None:
+        while True:
+            self._leases_requested.clear()
+            if not self._leases.has_requests:
+                self.progress.note_success("leases")
+                await self._leases_requested.wait()
+            pause = RETRY_SECONDS
             with self.progress.retried("leases"):
-                pause = 0.0 if self._leases.read_some(self.client) else LEASE_SECONDS
+                has_more = await in_thread(self._leases.read_some, self.source.get_lease)
+                pause = 0.0 if has_more else LEASE_SECONDS
+            await asyncio.sleep(pause)
 
-    def _expire_regularly(self, ended: threading.Event) -> None:
+    async def _expire_regularly(self) -> None:
         """Apply the retention, also while nothing can be stored: the target may be full."""
-        while not ended.wait(min(self.policy.snapshot_seconds / 2, CHECK_SECONDS)):
-            if self._writer:
+        while True:
+            await asyncio.sleep(min(self.policy.snapshot_seconds / 2, self.policy.check_seconds))
+            if self._writer and not self.stopping.is_set():
+                self._is_expiring = True
                 with self.progress.retried("retention"):
-                    self._expire()
-                    self._make_room(self.progress.errors)
+                    await in_thread(
+                        apply_retention, self.target, self.policy.retention, self._trusted_time()
+                    )
+                    await self._make_room(self.progress.errors)
+                self._is_expiring = False
 
-    def _expire(self) -> None:
-        """Apply the retention as if the recent leaps of the clock hadn't happened."""
-        now, monotonic = clock.wall(), clock.monotonic()
+    def _trusted_time(self) -> float:
+        """Return the Unix time as if the recent leaps of the clock hadn't happened."""
+        now = self.source.clock.wall()
+        monotonic = self.source.clock.monotonic()
         self._note_leap(now - monotonic - self._clock_offset)
         self._clock_offset = now - monotonic
-        doubted = sum(seconds for seconds, until in self._leaps if monotonic < until)
-        apply_retention(self.target, self.policy.retention, now - doubted)
+        return now - sum(seconds for seconds, until in self._leaps if monotonic < until)
+
+    def _note_earlier_leaps(self, catalog: Catalog) -> None:
+        """Count every interruption of the backup as a possible leap of the clock."""
+        now = self.source.clock.wall()
+        self._note_leap(now - catalog.newest().end)
+        series = [one for one in catalog.series.values() if one.origin or one.snapshots]
+        for before, after in pairwise(series):
+            self._note_leap(after.start - before.end.time, now - after.start)
 
     def _note_leap(self, seconds: float, ago_seconds: float = 0.0) -> None:
         """After the time has leapt ahead, wait whether the clock is corrected."""
         remaining = min(seconds, LEAP_DOUBTED_SECONDS_MAX) - abs(ago_seconds)
         if remaining > 1:
-            self._leaps.append((seconds, clock.monotonic() + remaining))
+            self._leaps.append((seconds, self.source.clock.monotonic() + remaining))

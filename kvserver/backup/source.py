@@ -1,21 +1,23 @@
-"""Reads samples, changes and snapshots from a cluster. All functions raise `CallFailed`."""
+"""Reads samples, changes and snapshots from a cluster."""
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing, contextmanager
-from dataclasses import replace
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import BinaryIO
 
 from kvserver.backup import format, users
 from kvserver.backup.errors import Damaged
 from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.recording import Recording, Sample
-from kvserver.backup.target import temporary_file
+from kvserver.backup.threads import in_thread
 from kvserver.client import CallFailed, Client, Compacted
 from kvserver.client.config import Endpoint
 from kvserver.client.key_ranges import FROM_NUL
@@ -27,7 +29,7 @@ from kvserver.client.watch_stream import (
     refuse_proxy,
 )
 from kvserver.errors import BackupError
-from kvserver.platform.clock import SystemClock
+from kvserver.platform.clock import Clock, SystemClock
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.backend.tables import KEY, META, SCHEDULED_COMPACT_REVISION
 from kvserver.storage.bbolt.digest import SnapshotFile
@@ -40,66 +42,188 @@ STALL_SECONDS = 300.0
 """The longest wait for a chunk of a snapshot. A member whose disk hangs still answers pings."""
 PREPARED_BYTES_PER_SECOND_MIN = 1_000_000
 """Keydeck reads its whole database before the first chunk, which therefore gets more time."""
+HASH_SECONDS = 120.0
 
-clock = SystemClock()
 
+class Source:
+    """The cluster that is backed up, and the clock that gives its changes their times. The client's
+    user needs the root role. Methods raise `CallFailed`, and any thread may call them."""
 
-def read_sample(client: Client, compacted: int = 0) -> Sample:
-    """`compacted` is the compact revision of the previous sample. Raises `BackupError` during a
-    CORRUPT alarm, so that nothing is stored."""
-    asked, offset = clock.wall(), clock.wall() - clock.monotonic()
-    header = client.range(FROM_NUL, count_only=True).header
-    answered, revision = clock.wall(), header.revision
+    def __init__(
+        self,
+        client: Client,
+        clock: Clock | None = None,
+        *,
+        watch_bytes_max: int = WATCH_BYTES_MAX,
+        stall_seconds: float = STALL_SECONDS,
+    ) -> None:
+        self.clock = clock or SystemClock()
+        self._client = client
+        self._watch_bytes_max = watch_bytes_max
+        self._stall_seconds = stall_seconds
 
-    def is_readable(number: int) -> bool:
+    def revision(self) -> int:
+        return self._client.revision()
+
+    def member_ids(self) -> set[int]:
+        return {member.ID for member in self._client.list_members().members}
+
+    def get_lease(self, lease: int) -> rpc_pb2.LeaseTimeToLiveResponse:
+        return self._client.get_lease(lease)
+
+    def hash_kv(self, revision: int) -> rpc_pb2.HashKVResponse:
+        return self._client.with_options(timeout_seconds=HASH_SECONDS).hash_kv(revision)
+
+    def check_access(self, sample: Sample) -> None:
+        """Fail without the root role, or if the changes would come through etcd's gRPC proxy, whose
+        keys may differ from those in a snapshot."""
+        transport = self._client.transport
+        refuse_proxy(transport, next(transport.reachable_endpoints()), FROM_NUL, FROM_NUL)
+        if sample.auth.is_enabled:
+            self._client.get_user("root")
+
+    def sample(self, compacted: int = 0) -> Sample:
+        """Read the cluster's current position. `compacted` is the compact revision of the previous
+        sample. Raises `BackupError` during a CORRUPT alarm, so that nothing is stored."""
         try:
-            return bool(client.range(FROM_NUL, revision=number, count_only=True))
+            return self._sample(compacted)
+        except CallFailed:  # a restored etcd waits for the Raft index in an old token
+            self._client.transport.forget_token()
+            raise
+
+    def _sample(self, compacted: int) -> Sample:
+        client = self._client
+        asked = self.clock.wall()
+        clock_offset = asked - self.clock.monotonic()
+        header = client.range(FROM_NUL, count_only=True).header
+        answered = self.clock.wall()
+        oldest = min(max(compacted, 1), header.revision)
+        if not self._is_readable(oldest):
+            compacted = bisect_left(range(header.revision), True, oldest, key=self._is_readable)
+        auth = users.read_version(client)
+        status = client.status()  # behind a load balancer, its member may be behind
+        if any("CORRUPT" in text for text in status.errors):
+            raise BackupError("the cluster has a CORRUPT alarm, so a member may send wrong data")
+        return Sample(
+            cluster_id=header.cluster_id,
+            term=header.raft_term,
+            revision=header.revision,
+            asked=asked,
+            answered=answered,
+            clock_offset=clock_offset,
+            compact_revision=compacted,
+            auth=auth,
+            surplus_min=status.raftIndex - client.revision(),
+            surplus_max=status.raftIndex - min(header.revision, status.header.revision),
+        )
+
+    def _is_readable(self, revision: int) -> bool:
+        try:
+            self._client.range(FROM_NUL, revision=revision, count_only=True)
         except Compacted:
             return False
+        return True
 
-    if not is_readable(min(max(compacted, 1), revision)):
-        compacted = bisect_left(
-            range(revision), True, min(max(compacted, 1), revision), key=is_readable
+    def watch(self, start_revision: int, *, fragments: bool) -> Watch:
+        """Return a watch that isn't open yet. Without `fragments`, a response above
+        `watch_bytes_max` ends it."""
+        config = replace(self._client.config, receive_bytes_max=self._watch_bytes_max)
+        return Watch(self._client, Client(config), self.clock, start_revision, fragments)
+
+    def download(
+        self, file: BinaryIO, revision_min: int, on_data: Callable[[], None] = lambda: None
+    ) -> StoredSnapshot:
+        """Write a snapshot to `file`, and check it. Also raises `BackupError`. `on_data` is called
+        for each chunk, and can cancel the download by raising an error."""
+        endpoint = next(self._client.transport.reachable_endpoints())
+        time = 0.0
+        with closing(self._chunks(endpoint)) as chunks:
+            for chunk in chunks:
+                time = time or self.clock.wall()  # the snapshot has no later change
+                on_data()
+                file.write(chunk)
+        snapshot = describe(file, time)
+        if snapshot.revision < revision_min:
+            raise BackupError(f"the snapshot of {endpoint} is behind the cluster")
+        return snapshot
+
+    def _chunks(self, endpoint: Endpoint) -> Generator[bytes, None, None]:
+        """Yield a member's snapshot, from a separate connection: on a slow link, samples would wait
+        behind its data. After a stall, the client prefers another member."""
+        due = self._client.status().dbSize / PREPARED_BYTES_PER_SECOND_MIN + self.clock.monotonic()
+        has_ended = threading.Event()
+        has_stalled = threading.Event()
+
+        def close_if_stalled() -> None:
+            while not has_ended.wait(self._stall_seconds / 10):
+                if self.clock.monotonic() - due > self._stall_seconds:
+                    has_stalled.set()
+                    return own.close()
+
+        with Client(self._client.config) as own:
+            threading.Thread(target=close_if_stalled, name="backup_stall", daemon=True).start()
+            try:
+                for chunk in SnapshotDownload(own.transport, endpoint, DOWNLOAD_SECONDS):
+                    due = self.clock.monotonic()
+                    yield chunk
+            except CallFailed:
+                if not has_stalled.is_set():
+                    raise
+                self._client.transport.stream_failed(endpoint)
+                raise BackupError(f"the snapshot of {endpoint} has stalled") from None
+            finally:
+                has_ended.set()
+
+
+@dataclass
+class Watch:
+    """A watch of all keys, on the member that `client` prefers. Like a snapshot, it has a separate
+    connection, `own_client`. Methods raise `CallFailed`."""
+
+    client: Client
+    own_client: Client
+    clock: Clock
+    start_revision: int
+    fragments: bool
+    _stream: WatchStream | None = None
+
+    def open(self) -> None:
+        endpoint = next(self.client.transport.reachable_endpoints())
+        self._stream = WatchStream(
+            self.own_client.transport,
+            endpoint,
+            needs_leader=True,
+            probes_idle=True,
+            fragments=self.fragments,
         )
-    auth = users.read_version(client)
-    status = client.status()  # behind a load balancer, it may be that of a member that is behind
-    if any("CORRUPT" in text for text in status.errors):
-        raise BackupError("the cluster has a CORRUPT alarm, so a member may send wrong data")
-    index = status.raftIndex
-    surplus = index - client.revision(), index - min(revision, status.header.revision)
-    times = asked, answered, offset
-    return Sample(header.cluster_id, header.raft_term, revision, *times, compacted, auth, *surplus)
+        request = rpc_pb2.WatchCreateRequest(
+            key=FROM_NUL,
+            range_end=FROM_NUL,
+            start_revision=self.start_revision,
+            watch_id=FIRST_CHOSEN_ID,
+        )
+        self._stream.create(request)
 
+    async def follow(
+        self, recording: Recording, on_created: Callable[[], None], last: float
+    ) -> None:
+        """Run `follow` in a thread. `on_created` is called on the event loop."""
+        assert self._stream is not None
+        notify = partial(asyncio.get_running_loop().call_soon_threadsafe, on_created)
+        await in_thread(follow, self._stream, recording, self.clock, notify, last)
 
-def check_watch(client: Client) -> None:
-    """Fail if the changes would come through etcd's gRPC proxy, whose keys may differ from those in
-    a snapshot."""
-    refuse_proxy(client.transport, next(client.transport.reachable_endpoints()), FROM_NUL, FROM_NUL)
+    def needs_fragments(self, error: CallFailed) -> bool:
+        return self._stream is not None and self._stream.needs_fragments(error)
 
-
-@contextmanager
-def open_watch(client: Client, start_revision: int, *, fragments: bool) -> Iterator[WatchStream]:
-    """Watch all keys, on a separate connection: on a slow link, samples would wait behind them.
-
-    Without `fragments`, a response above `WATCH_BYTES_MAX` ends the stream."""
-    endpoint = next(client.transport.reachable_endpoints())
-    request = rpc_pb2.WatchCreateRequest(
-        key=FROM_NUL, range_end=FROM_NUL, start_revision=start_revision, watch_id=FIRST_CHOSEN_ID
-    )
-    with (
-        Client(replace(client.config, receive_bytes_max=WATCH_BYTES_MAX)) as own,
-        closing(
-            WatchStream(
-                own.transport, endpoint, needs_leader=True, probes_idle=True, fragments=fragments
-            )
-        ) as stream,
-    ):
-        stream.create(request)
-        yield stream
+    def close(self) -> None:
+        """End the watch, also while another thread opens or follows it."""
+        if self._stream is not None:
+            self._stream.close()
+        self.own_client.close()
 
 
 def _revisions(
-    stream: WatchStream, on_created: Callable[[], None], on_data: Callable[[float], None]
+    stream: WatchStream, on_created: Callable[[], object], on_data: Callable[[], None]
 ) -> Iterator[list[kv_pb2.Event]]:
     """Yield the events of each whole revision, and an empty list if the next one is compacted."""
     events: list[kv_pb2.Event] = []
@@ -110,7 +234,7 @@ def _revisions(
             raise cancellation_error(response, stream.endpoint)
         elif response.created:
             on_created()
-        on_data(clock.wall())
+        on_data()
         for event in response.events:
             if events and events[0].kv.mod_revision != event.kv.mod_revision:
                 yield events
@@ -124,12 +248,13 @@ def _revisions(
 def follow(
     stream: WatchStream,
     recording: Recording,
-    on_created: Callable[[], None],
+    clock: Clock,
+    on_created: Callable[[], object],
     last: float = math.inf,
 ) -> None:
     """Pass whole revisions from a watch to `recording`, until one of the two ends or the revision
     `last` is reached."""
-    for events in _revisions(stream, on_created, recording.note_data):
+    for events in _revisions(stream, on_created, lambda: recording.note_data(clock.wall())):
         if events:
             recording.add_revision(events, clock.wall())
         else:
@@ -138,63 +263,9 @@ def follow(
             return
 
 
-@contextmanager
-def download(
-    client: Client,
-    series: str,
-    index: int,
-    revision_min: int,
-    cancelled: threading.Event,
-    on_data: Callable[[float], None] = lambda _: None,
-) -> Iterator[tuple[StoredSnapshot, BinaryIO]]:
-    """Download a snapshot to a temporary file, and check it. Also raises `BackupError`.
-
-    It has its own connection: on a slow link, samples would wait behind its data. `on_data` gets
-    the Unix time of each chunk."""
-    endpoint = next(client.transport.reachable_endpoints())
-    with temporary_file() as file:
-        time = 0.0
-        with closing(_chunks(client, endpoint)) as chunks:
-            for chunk in chunks:
-                time = time or clock.wall()  # the snapshot has no later change
-                if cancelled.is_set():
-                    raise BackupError("the snapshot was cancelled")
-                on_data(clock.wall())
-                file.write(chunk)
-        snapshot = describe(file, series, index, time)
-        if snapshot.revision < revision_min:
-            raise BackupError(f"the snapshot of {endpoint} is behind the cluster")
-        yield snapshot, file
-
-
-def _chunks(client: Client, endpoint: Endpoint) -> Generator[bytes, None, None]:
-    """Yield a member's snapshot. After a stall, `client` prefers another member."""
-    due = client.status().dbSize / PREPARED_BYTES_PER_SECOND_MIN + clock.monotonic()
-    has_ended, has_stalled = threading.Event(), threading.Event()
-
-    def close_if_stalled() -> None:
-        while not has_ended.wait(STALL_SECONDS / 10):
-            if clock.monotonic() - due > STALL_SECONDS:
-                has_stalled.set()
-                return own.close()
-
-    with Client(client.config) as own:
-        threading.Thread(target=close_if_stalled, name="backup_stall", daemon=True).start()
-        try:
-            for chunk in SnapshotDownload(own.transport, endpoint, DOWNLOAD_SECONDS):
-                due = clock.monotonic()
-                yield chunk
-        except CallFailed:
-            if not has_stalled.is_set():
-                raise
-            client.transport.stream_failed(endpoint)
-            raise BackupError(f"the snapshot of {endpoint} has stalled") from None
-        finally:
-            has_ended.set()
-
-
-def describe(file: BinaryIO, series: str, index: int, time: float) -> StoredSnapshot:
-    """Check a snapshot's digest and pages, read its revisions, and rewind the file."""
+def describe(file: BinaryIO, time: float) -> StoredSnapshot:
+    """Check a snapshot's digest and pages, read its revisions, and rewind the file. The result
+    has no series yet. Raises `Damaged`."""
     file.flush()
     try:
         opened = SnapshotFile("", file.fileno())
@@ -209,4 +280,4 @@ def describe(file: BinaryIO, series: str, index: int, time: float) -> StoredSnap
     digest = file.read(format.NAME_DIGEST_BYTES).hex()
     file.seek(0)
     revision = max(main_of(last), compacted, 1)
-    return StoredSnapshot(series, index, math.ceil(time), compacted, revision, size, digest)
+    return StoredSnapshot("", 0, math.ceil(time), compacted, revision, size, digest)

@@ -7,23 +7,42 @@ import hashlib
 import io
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from kvserver.backup import Policy, Retention, Runner, Target, TargetError, format, read_catalog
+from kvserver.backup import (
+    Moment,
+    Policy,
+    Retention,
+    Runner,
+    Source,
+    Target,
+    TargetError,
+    format,
+    read_catalog,
+    snapshot_file,
+)
 from kvserver.backup.format import Changes, Head, Origin, Point, StoredSnapshot
 from kvserver.backup.target import Directory
+from kvserver.backup.users import users_in
 from kvserver.client import Client
-from kvserver.proto import kv_pb2, lease_pb2, rpc_pb2
+from kvserver.errors import BackupError
+from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
+from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.tables import BUCKETS
 from kvserver.storage.bbolt.writer import ImageWriter
 from kvserver.storage.mvcc.revision import revision_key
 from tests.support.servers import ServerProcess, wait_until
 
 SECONDS_MAX = 120.0
-QUICK = Policy(retention=Retention(), upload_seconds=0.1, unobserved_seconds_max=SECONDS_MAX)
+QUICK = Policy(
+    retention=Retention(),
+    upload_seconds=0.1,
+    unobserved_seconds_max=SECONDS_MAX,
+    stop_seconds=SECONDS_MAX,
+)
 """A policy with which a slow machine causes no gap."""
 
 
@@ -32,16 +51,15 @@ def client_of(*servers: ServerProcess, **options: Any) -> Client:
 
 
 @contextlib.contextmanager
-def backing_up(client: Client, target: Target, **changes: Any) -> Iterator[Runner]:
+def backing_up(source: Client | Source, target: Target, **changes: Any) -> Iterator[Runner]:
     """Run a backup until the block ends. The block begins when the present can be restored."""
-
-    runner = Runner(client, target, replace(QUICK, **changes))
+    if isinstance(source, Client):
+        source = UnreliableSource(source)
+    runner = Runner(source, target, replace(QUICK, **changes))
     runner.start()
     try:
         wait_until(lambda: runner.progress.has_begun, SECONDS_MAX, "the first snapshot")
-        wait_until(
-            lambda: getattr(runner._writer, "_has_users", False), SECONDS_MAX, "the passwords"
-        )
+        wait_until(lambda: runner.progress.has_users, SECONDS_MAX, "the passwords")
         wait_restorable(runner)
         yield runner
     finally:
@@ -72,9 +90,9 @@ def wait_restorable(runner: Runner) -> float:
 
 
 class Unreliable(Directory):
-    """A directory that fails while `is_down` is set. `loses_answers` fails writes afterwards."""
+    """A directory that fails while `is_down` is set. While `is_full` is set, writes fail."""
 
-    is_down = is_full = loses_answers = False
+    is_down = is_full = False
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         self._check(self.is_down)
@@ -85,11 +103,57 @@ class Unreliable(Directory):
         if self.is_full:
             raise TargetError("the target is full")
         super().write(name, file)
-        self._check(self.loses_answers)
 
     def _check(self, fails: bool) -> None:
         if fails:
             raise TargetError("the target is down")
+
+
+class UnreliableSource(Source):
+    """A real cluster whose snapshots and leases fail on request. It records some calls."""
+
+    fails_snapshots = fails_leases = False
+    finds_leases = True
+
+    def __init__(self, client: Client, **limits: Any) -> None:
+        super().__init__(client, **limits)
+        self.downloads = 0
+        self.fragments: list[bool] = []
+
+    def download(self, *arguments: Any) -> StoredSnapshot:
+        if self.fails_snapshots:
+            raise BackupError("the snapshot has failed")
+        self.downloads += 1
+        return super().download(*arguments)
+
+    def get_lease(self, lease: int) -> rpc_pb2.LeaseTimeToLiveResponse:
+        if self.fails_leases:
+            raise BackupError("the lease can't be read")
+        return super().get_lease(lease if self.finds_leases else 404)
+
+    def watch(self, start_revision: int, *, fragments: bool) -> Any:
+        self.fragments.append(fragments)
+        return super().watch(start_revision, fragments=fragments)
+
+
+def newest_in(target: Target) -> Moment:
+    """Return the last state of the newest timeline."""
+    catalog = read_catalog(target)
+    return catalog.of_timeline(catalog.newest().timeline).find()
+
+
+def restored_ttls(moment: Moment) -> tuple[dict[int, int], str]:
+    with snapshot_file(moment) as (path, restored), open_snapshot_file(path) as file:
+        rows = [row for pairs in dict(file.image.tables())[b"lease"] for _, row in pairs]
+    leases = map(lease_pb2.Lease.FromString, rows)
+    return {lease.ID: lease.TTL for lease in leases}, " ".join(restored.notes)
+
+
+def restored_users(moment: Moment) -> tuple[bool, dict[str, auth_pb2.User], str]:
+    with snapshot_file(moment) as (path, restored), open_snapshot_file(path) as file:
+        found = users_in(file.image)
+    users = {n.decode(): auth_pb2.User.FromString(u) for n, u in found.tables["authUsers"].items()}
+    return found.version.is_enabled, users, " ".join(restored.notes)
 
 
 def files_in(directory: Path) -> dict[str, bytes]:
@@ -111,7 +175,7 @@ def write_series(
     snapshots: Sequence[int],
     value: str = "v",
     *,
-    history: int = 1,
+    timeline: int = 1,
     continues: bool = False,
     lease: lease_pb2.Lease | None = None,
 ) -> str:
@@ -120,7 +184,7 @@ def write_series(
     revision. If it `continues` the newest series, its first revision may be a new one."""
     catalog = read_catalog(target)
     origin = Origin(
-        format.new_series(catalog.next_number, history, 1), Point.at(revisions[0], start)
+        format.new_series(catalog.next_number, timeline, 1), Point.at(revisions[0], start)
     )
     series, stored = origin.series, revisions[0]
     if continues:
@@ -145,13 +209,19 @@ def write_series(
 
 
 def _image(revision: int, value: str, lease: lease_pb2.Lease | None) -> bytes:
+    tables = {"key": {revision_key(revision, 0): put(revision, value).kv.SerializeToString()}}
+    if lease:
+        tables["lease"] = {lease.ID.to_bytes(8): lease.SerializeToString()}
+    return image_of(tables)
+
+
+def image_of(tables: Mapping[str, Mapping[bytes, bytes]]) -> bytes:
+    """Return a snapshot file with these rows."""
     writer = ImageWriter()
     for bucket in BUCKETS:
         writer.begin(bucket.encode())
-        if bucket == "key":
-            writer.add([(revision_key(revision, 0), put(revision, value).kv.SerializeToString())])
-        elif bucket == "lease" and lease:
-            writer.add([(lease.ID.to_bytes(8), lease.SerializeToString())])
+        if tables.get(bucket):
+            writer.add(sorted(tables[bucket].items()))
         writer.end()
     metas = writer.finish()
     data = metas + writer.take()[len(metas) :]

@@ -135,8 +135,7 @@ def test_download_writes_a_private_snapshot_file(client: Client, tmp_path: Path)
     [
         ("backup list none", "there is no backup in none"),
         ("backup verify none", "there is no backup in none"),
-        ("backup adopt new", "there is no backup in new"),
-        ("backup delete backup 1", "history 1 is the only one"),
+        ("backup delete backup 1", "timeline 1 is the only one"),
         ("backup run ftp://host", "a backup URL is a directory or s3://"),
         ("backup run file", "can't read file: not a directory"),
         ("backup run new --snapshot-every=0", "--snapshot-every must be at least 1s"),

@@ -174,15 +174,13 @@ def test_stalled_snapshot_is_given_up(monkeypatch, request, chunks: int) -> None
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     server.start()
     request.addfinalizer(lambda: server.stop(None))
-    monkeypatch.setattr(source, "STALL_SECONDS", 0.1)
-    monkeypatch.setattr(source, "clock", SimpleNamespace(monotonic=lambda: now[0], wall=float))
+    clock = SimpleNamespace(monotonic=lambda: now[0], wall=float)
     with Client(
         replace(ClientConfig.of(address, timeout_seconds=60), connect_seconds=60)
     ) as client:
         monkeypatch.setattr(client.transport, "stream_failed", failed.append)
-        download = source.download(client, "", 0, 0, threading.Event(), stall)
-        with pytest.raises(BackupError, match=f"{address} has stalled"), download:
-            pass
+        with pytest.raises(BackupError, match=f"{address} has stalled"):
+            source.Source(client, clock, stall_seconds=0.1).download(io.BytesIO(), 0, stall)
         assert failed == [*client.config.endpoints]
 
 

@@ -19,7 +19,7 @@ from kvserver.backup import (
     Target,
     TargetError,
     apply_retention,
-    delete_history,
+    delete_timeline,
     find_problems,
     format,
     open_target,
@@ -86,17 +86,22 @@ def test_moment_outside_the_periods_is_refused(target: Target, moment: dict, end
         read_catalog(target).find(**moment)
 
 
-def test_repeated_revisions_come_from_the_latest_period_or_by_time(target: Target) -> None:
-    write_series(target, T + 300, range(5, 8), snapshots=[5], value="restored", history=3)
-    assert value(target) == "restored7"
-    assert value(target, revision=6) == "restored6"
+def test_moment_that_several_timelines_have_is_refused(target: Target) -> None:
+    write_series(target, T + 300, range(5, 8), snapshots=[5], value="restored", timeline=3)
+    write_series(target, T + 310, range(50, 53), snapshots=[50], timeline=4)
+    for moment in ({}, {"revision": 6}, {"time": T + 315}):
+        with pytest.raises(NotRestorable, match=r"several timelines .*timeline 3 ends with"):
+            value(target, **moment)
+    assert value(target, revision=51) == "v51"
+    assert value(target, time=T + 305) == "restored5"
     assert value(target, time=T + 40) == "v6"
 
 
-def test_history_of_a_replaced_runner_does_not_hide_later_series(target: Target) -> None:
-    write_series(target, T + 250, range(24, 25), snapshots=[24], history=3)
+def test_timeline_of_a_replaced_runner_does_not_hide_later_series(target: Target) -> None:
+    write_series(target, T + 250, range(24, 25), snapshots=[24], timeline=3)
     write_series(target, T + 300, range(24, 27), snapshots=[24])
-    assert value(target) == value(target, time=T + 322) == "v26"
+    assert read_catalog(target).newest().timeline == 1
+    assert value(target, time=T + 322) == "v26"
 
 
 def test_every_damaged_byte_of_changes_is_noticed(target: Target, tmp_path: Path) -> None:
@@ -309,8 +314,8 @@ def test_time_while_the_clock_was_ahead_has_a_note(target: Target, seconds: int)
     """The cluster was idle when the clock leapt by an hour, and changed before its correction."""
     revisions = range(24, 24 + seconds // 10)
     write_series(target, T + 3846, revisions, snapshots=[], continues=True)
-    write_series(target, T + 246 + seconds, revisions[-1:], [revisions[-1]], history=3)
-    write_series(target, T + 9000, revisions[-1:], [], history=3, continues=True)
+    write_series(target, T + 246 + seconds, revisions[-1:], [revisions[-1]], timeline=3)
+    write_series(target, T + 9000, revisions[-1:], [], timeline=3, continues=True)
     moment = read_catalog(target).find(time=T + 260)
     assert "clock was set back" in moment.notes[0] and moment.time == T + 245
     assert not read_catalog(target).find(time=T + 215).notes
@@ -341,20 +346,19 @@ def test_revision_comes_from_its_recording_and_not_from_a_later_snapshot(target,
     assert "later snapshot" in read_catalog(target).find(revision=25).notes[0]
 
 
-def test_last_state_of_an_ended_history_is_deleted_only_by_name(target: Target, caplog) -> None:
-    write_series(target, T + 300, range(2, 4), snapshots=[2], value="new", history=3)
+def test_last_state_of_an_ended_timeline_is_deleted_only_by_name(target: Target, caplog) -> None:
+    write_series(target, T + 300, range(2, 4), snapshots=[2], value="new", timeline=3)
     with caplog.at_level("INFO"):
         apply_retention(target, Retention(seconds=1, snapshots=1), T + 10**8)
     assert caplog.text.count("deleted the snapshot") == 3
-    assert (value(target, time=T + 245), value(target)) == ("v24", "new3")
-    assert "also has history 1" in read_catalog(target).find().notes[0]
-    write_series(target, T + 400, range(2, 3), snapshots=[2], value="unwanted", history=4)
-    with pytest.raises(NotRestorable, match="history 4 is still being recorded"):
-        delete_history(target, 4, T + 410)
-    for history in (4, 1):
-        delete_history(target, history, T + 500)
-    with pytest.raises(NotRestorable, match="history 3 is the only one"):
-        delete_history(target, 3, T + 500)
+    assert (value(target, time=T + 245), value(target, revision=3)) == ("v24", "new3")
+    write_series(target, T + 400, range(2, 3), snapshots=[2], value="unwanted", timeline=4)
+    with pytest.raises(NotRestorable, match="timeline 4 is still being recorded"):
+        delete_timeline(target, 4, T + 410)
+    for timeline in (4, 1):
+        delete_timeline(target, timeline, T + 500)
+    with pytest.raises(NotRestorable, match="timeline 3 is the only one"):
+        delete_timeline(target, 3, T + 500)
     assert len(files_in(Path(target.url))) == 3 and value(target) == "new3"
 
 
@@ -400,7 +404,7 @@ def test_retention_waits_while_the_last_snapshot_is_damaged(tmp_path: Path, has_
     write_series(target := open_target(str(tmp_path)), 1000, range(2, 9), [2, 6])
     first, last = read_catalog(target).snapshots
     if has_ended:
-        write_series(target, 2000, range(2, 4), [2], history=2)
+        write_series(target, 2000, range(2, 4), [2], timeline=2)
     intact = (path := tmp_path / last.name).read_bytes()
     path.write_bytes(b"x" + intact[1:])
     before = files_in(tmp_path)
@@ -499,7 +503,7 @@ def test_retention_loses_nothing_while_any_object_is_away(tmp_path, seconds, las
     write_series(target, start, range(2, 4), snapshots=[2])
     write_series(target, start + 20, range(3, 5), snapshots=[], continues=True)
     write_series(target, T if seconds else start + 40, range(4, 9), last_snapshots, continues=True)
-    write_series(target, T + 100, range(20, 22), snapshots=[20], history=4)
+    write_series(target, T + 100, range(20, 22), snapshots=[20], timeline=4)
     for series in read_catalog(target).series.values():
         format.write_head(target, series.origin, replace(series.head, has_snapshot=True))
     complete = files_in(tmp_path)

@@ -104,16 +104,16 @@ def test_list_shows_the_period_of_two_runners_once(url: str) -> None:
     assert part["lastRevision"] == 6
 
 
-def test_every_listed_revision_of_an_ended_history_can_be_chosen(url: str, tmp_path: Path) -> None:
-    write_series(open_target(url), int(time.time()) - 7200, range(2, 9), [2], "new", history=2)
+def test_every_listed_revision_of_an_ended_timeline_can_be_chosen(url: str, tmp_path: Path) -> None:
+    write_series(open_target(url), int(time.time()) - 7200, range(2, 9), [2], "new", timeline=2)
     for command in ("get k", "export k", "diff k --from-rev=2 --to-rev=4"):
-        assert call(*command.split(), f"--backup={url}", "--history=1").out.count("new") == 0
-        assert "--backup" in call(*command.split(), "--history=1").err
-    assert call("get", "k", f"--backup={url}", "--history=1").out == "k\nv4\n"
-    assert call("get", "k", f"--backup={url}", "--history=1", "--rev=3").out == "k\nv3\n"
-    assert "v4 → v3" in call("diff", "k", f"--backup={url}", "--history=1", "--to-rev=3").out
+        assert call(*command.split(), f"--backup={url}", "--timeline=1").out.count("new") == 0
+        assert "--backup" in call(*command.split(), "--timeline=1").err
+    assert call("get", "k", f"--backup={url}", "--timeline=1").out == "k\nv4\n"
+    assert call("get", "k", f"--backup={url}", "--timeline=1", "--rev=3").out == "k\nv3\n"
+    assert "v4 → v3" in call("diff", "k", f"--backup={url}", "--timeline=1", "--to-rev=3").out
     for command in "get", "export":
         assert call(command, "k", f"--backup={url}", "--rev=-1").code
     for words in ["verify", url], ["download", url, str(tmp_path / "file")]:
-        assert "evision 4" in call("backup", *words, "--history=1").out
-    assert "there is no history 7" in call("backup", "verify", url, "--history=7").err
+        assert "evision 4" in call("backup", *words, "--timeline=1").out
+    assert "there is no timeline 7" in call("backup", "verify", url, "--timeline=7").err

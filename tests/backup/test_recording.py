@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 
 from kvserver.backup import recording as module
 from kvserver.backup.leases import LeaseReader, known
+from kvserver.backup.progress import Progress
 from kvserver.backup.recording import Recording, Sample
-from kvserver.backup.series_writer import Progress
 from kvserver.backup.source import follow
+from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
 from tests.backup.helpers import SECONDS_MAX, put
 
@@ -99,7 +100,7 @@ def test_reused_lease_gets_the_longer_ttl() -> None:
 def test_ttl_counts_only_from_a_member_that_has_the_revision(revision: int, ttl: int, result):
     answer = rpc_pb2.LeaseTimeToLiveResponse(header={"revision": revision}, grantedTTL=ttl)
     ttls = (reader := LeaseReader()).request([1], 9)
-    reader.read_some(SimpleNamespace(get_lease=lambda _: answer))
+    reader.read_some(lambda _: answer)
     assert ttls == {1: result}
     reader.give_up()
     assert (ttls, known([ttls])) == ({1: result or 0}, {1: result} if result else {})
@@ -133,19 +134,18 @@ def test_steady_download_counts_as_observation(recording: Recording, chunks, goe
     assert end_of(recording) == (5, 100)
 
 
-def test_steady_watch_counts_as_observation(recording: Recording, monkeypatch) -> None:
+def test_steady_watch_counts_as_observation(recording: Recording) -> None:
     def responses():
         for clock.now in (108, 116, 124):
             yield rpc_pb2.WatchResponse(events=[put(6)], fragment=True)
 
     clock = SimpleNamespace(wall=lambda: clock.now)
-    monkeypatch.setattr("kvserver.backup.source.clock", clock)
-    follow(responses(), recording, lambda: None)
+    follow(responses(), recording, clock, lambda: None)
     assert recording.observe(sample(6, 130))
 
 
 def test_cluster_that_is_not_sampled_counts_as_failure() -> None:
-    progress = Progress(unobserved_seconds_max=10)
+    progress = Progress(SystemClock(), unobserved_seconds_max=10)
     assert not progress.error
     progress.sampled = monotonic() - 11
     assert "hasn't been read" in progress.error
@@ -168,15 +168,17 @@ def test_skipped_revision_ends_the_series(recording: Recording) -> None:
 
 def test_revision_whose_last_fragment_is_missing_is_not_recorded(recording: Recording) -> None:
     first = rpc_pb2.WatchResponse(events=[put(6), put(7, "a")], fragment=True)
-    follow([first], recording, lambda: None)
+    follow([first], recording, SystemClock(), lambda: None)
     assert recording.received == 6
-    follow([first, rpc_pb2.WatchResponse(events=[put(7, "b")])], recording, lambda: None)
+    follow(
+        [first, rpc_pb2.WatchResponse(events=[put(7, "b")])], recording, SystemClock(), lambda: None
+    )
     events = rpc_pb2.WatchResponse.FromString(recording.batch()[-1].events).events
     assert list(events) == [put(7, "a"), put(7, "b")]
 
 
-def test_watch_waits_while_too_much_is_pending(recording: Recording, monkeypatch) -> None:
-    monkeypatch.setattr(module, "PENDING_BYTES_MAX", 1)
+def test_watch_waits_while_too_much_is_pending() -> None:
+    recording = Recording(sample(5, 100), 10, LeaseReader(), pending_bytes_max=1)
     recording.add_revision([put(6)], 101)
     watch = threading.Thread(target=recording.add_revision, args=([put(7)], 102))
     watch.start()

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-import threading
 import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
 from kvserver.auth.passwords import password_matches
 from kvserver.backup import (
@@ -20,50 +18,43 @@ from kvserver.backup import (
     NotRestorable,
     Retention,
     Runner,
+    Source,
     TargetError,
-    adopt,
     apply_retention,
     find_problems,
     format,
-    lineage,
     open_target,
     read_catalog,
     read_keys,
-    recording,
     save_snapshot,
-    series_writer,
     snapshot_file,
-    source,
     store_snapshot,
     verify,
     write_snapshot,
 )
-from kvserver.backup import runner as runner_module
-from kvserver.backup.leases import LeaseReader
-from kvserver.backup.lineage import addresses_of
 from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
-from kvserver.backup.users import AuthVersion, Users, users_in
 from kvserver.client import CallFailed, Client, Delete, Denied, Put
 from kvserver.client.key_ranges import prefix_range
-from kvserver.client.watch_stream import WatchStream
-from kvserver.errors import BackupError, Code
-from kvserver.proto import auth_pb2, lease_pb2, rpc_pb2
-from kvserver.storage.bbolt.digest import open_snapshot_file
+from kvserver.errors import BackupError
+from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.tools.kvutl.database import open_database
 from kvserver.tools.kvutl.main import run as kvutl
 from kvserver.tools.kvutl.maintenance import hash_history
-from kvserver.tools.operator import transfer
 from tests.backup.helpers import (
     QUICK,
     SECONDS_MAX,
     Unreliable,
+    UnreliableSource,
     backing_up,
     client_of,
     files_in,
+    newest_in,
+    restored_ttls,
+    restored_users,
     run_briefly,
     wait_restorable,
 )
-from tests.support.clusters import CALM, cluster_of, running_cluster
+from tests.support.clusters import cluster_of, running_cluster
 from tests.support.etcd_binaries import etcd_release
 from tests.support.servers import ETCD, KEYDECK, ServerProcess, kinds, program, running, wait_until
 from tests.support.snapshots import etcdutl, run_tool
@@ -197,9 +188,7 @@ def test_restarted_runner_continues_without_a_gap(client, target) -> None:
 
 
 @pytest.mark.parametrize("kind", kinds("3.5"))
-def test_restarted_runner_downloads_only_the_passwords(kind: str, target, tmp_path, monkeypatch):
-    downloads, download = [], source.download
-    monkeypatch.setattr(source, "download", lambda *a: downloads.append(a) or download(*a))
+def test_restarted_runner_downloads_only_the_passwords(kind: str, target, tmp_path):
     with (
         running_cluster(kind, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
         client_of(member, user="root", password="secret") as client,
@@ -212,131 +201,27 @@ def test_restarted_runner_downloads_only_the_passwords(kind: str, target, tmp_pa
         client.enable_auth()
         client.put("first", "1")
         for number in range(3):
-            with backing_up(client, target):
+            with backing_up(client, target) as runner:
                 client.txn(then=[Put(key, str(number)) for key in ("k", "old", "deleted")])
                 compacted = client.delete("deleted").header.revision
                 client.put("k", "stored")
             client.compact(compacted, physical=True)
             client.put("k", "unseen")
-    assert all(series for _, series, *_ in downloads) and len(read_catalog(target).snapshots) == 1
-    assert "Users" not in restored_users(read_catalog(target).find())[2]
+    assert runner.source.downloads == 1 and len(read_catalog(target).snapshots) == 1
+    assert "Users" not in restored_users(newest_in(target))[2]
 
 
-def test_snapshot_has_its_own_connection(client: Client, target, monkeypatch) -> None:
-    used, download = [], source.SnapshotDownload
-    monkeypatch.setattr(source, "SnapshotDownload", lambda *a: used.append(a[0]) or download(*a))
-    save_snapshot(client, target)
-    assert [(one is client.transport, one.is_closed) for one in used] == [(False, True)]
-
-
-def test_second_runner_continues_only_after_the_first_has_stopped(client: Client, target) -> None:
-    with backing_up(client, target) as first, pytest.raises(BackupError, match="is writing to"):
-        second = Runner(client, target, QUICK)
-        second.stopping.wait = lambda _: wait_restorable(first)
-        run_briefly(second)
-    client.put("k", "v")
-    with backing_up(client, target):
-        pass
-    assert len(read_catalog(target).snapshots) == 1
-    assert_equal(client, read_catalog(target).find())
-
-
-def test_stalled_runner_that_was_replaced_continues_after_the_other(client, target) -> None:
-    with backing_up(client, stalled := Unreliable(Path(target.url))) as first:
-        stalled.is_down = True
-        wait_until(lambda: first.progress.error, SECONDS_MAX, "the error")
-        client.compact(client.put("k", "unseen").header.revision)
-        with backing_up(client, target):
-            pass
-        stalled.is_down = False
-        wait_until(lambda: len(first._own_series) > 1, SECONDS_MAX, "a series")
-        client.put("k", "later")
-        later = wait_restorable(first)
-    catalog = read_catalog(target)
-    assert catalog.find(time=later).revision == catalog.find().revision == client.revision()
-
-
-def test_snapshot_is_stored_only_after_the_changes_before_it(client, target, monkeypatch) -> None:
-    ends, write = [], target.write
-
-    def note_end(name: str, file) -> None:
-        if name.startswith(format.SNAPSHOTS):
-            ends.extend(period.series[-1].end for period in read_catalog(target).periods)
-        write(name, file)
-
-    monkeypatch.setattr(target, "write", note_end)
-    with backing_up(client, target, snapshot_seconds=0.1):
-        wait_until(
-            lambda: client.put("k", "v") and read_catalog(target).snapshots[1:],
-            SECONDS_MAX,
-            "a second snapshot",
-            0.05,
-        )
-    second = read_catalog(target).snapshots[1]
-    assert ends[0].revision >= second.revision and ends[0].time >= second.time
-
-
-def test_damaged_backup_of_the_same_members_is_continued_from_other_endpoints(
-    client: Client, server: ServerProcess, target
-) -> None:
+def test_damaged_backup_is_followed_by_a_complete_one(client: Client, target) -> None:
     with backing_up(client, target):
         client.put("k", "v")
     shutil.rmtree(Path(target.url, "changes"))
-    url = server.client_url.replace("127.0.0.1", "localhost")
-    with Client([url], timeout_seconds=30) as other, backing_up(other, target):
-        pass
-    assert_equal(client, read_catalog(target).find())
-
-
-@pytest.mark.parametrize("writes", [0, 3])
-def test_copy_at_another_address_is_refused(client: Client, server, target, tmp_path, writes: int):
     with backing_up(client, target):
-        for _ in range(20):
-            client.put("k", "original")
-    copy = ServerProcess(program(KEYDECK), tmp_path / "copy")
-    copy.allocate_ports()
-    restore_over(copy, read_catalog(target).find(), peer_url=server.peer_url, name=server.name)
-    with running(copy), client_of(copy) as other:
-        for _ in range(writes):
-            other.compact(other.put("k", "copy").header.revision)
-        with pytest.raises(ForeignBackup, match="may be a copy"):
-            run_briefly(Runner(other, target, QUICK))
-        adopt(other, target)
-        with backing_up(other, target):
-            other.put("k", "adopted")
-        assert_equal(other, read_catalog(target).find())
-    with pytest.raises(ForeignBackup, match="may be a copy"):
-        run_briefly(Runner(client, target, QUICK))
-
-
-@pytest.mark.parametrize("is_continuous", [True, False])
-def test_operators_backups_adopt_a_cluster_that_has_lost_writes(
-    client: Client, server, target, is_continuous: bool
-) -> None:
-    client.put("k", "lost")
-    save_snapshot(client, target)
-    server.kill()
-    shutil.rmtree(server.data_dir)
-    server.start()
-    wait_until(lambda: _writes(client), SECONDS_MAX, "the restart")
-    with pytest.raises(ForeignBackup):
-        save_snapshot(client, target)
-    if is_continuous:
-        with backing_up(client, target, adopts=True):
-            pass
-    else:
-        variables = {"ETCDCTL_ENDPOINTS": server.client_url}
-        assert (
-            not CliRunner(env=variables)
-            .invoke(transfer.save, [target.url, "d", "--keep=1"])
-            .exit_code
-        )
-    assert len(read_catalog(target).periods) == 2
-    assert_equal(client, read_catalog(target).find())
+        pass
+    assert_equal(client, newest_in(target))
 
 
 @pytest.mark.parametrize("has_old_key", [True, False])
-def test_compaction_while_the_runner_is_stopped_ends_the_history(
+def test_compaction_while_the_runner_is_stopped_ends_the_timeline(
     client: Client, target, has_old_key: bool
 ) -> None:
     with backing_up(client, target):
@@ -345,8 +230,8 @@ def test_compaction_while_the_runner_is_stopped_ends_the_history(
     client.compact(client.put("k", "v").header.revision)
     with backing_up(client, target):
         pass
-    histories = [period.history for period in read_catalog(target).periods]
-    assert histories == [1, 2]
+    timelines = [period.timeline for period in read_catalog(target).periods]
+    assert timelines == [1, 2]
 
 
 def test_restore_repeats_the_compactions(client: Client, target) -> None:
@@ -357,7 +242,7 @@ def test_restore_repeats_the_compactions(client: Client, target) -> None:
             client.compact(client.delete("deleted").header.revision, physical=True)
         client.put("large", b"y" * 500_000)
         wait_restorable(runner)
-    moment = read_catalog(target).find()
+    moment = newest_in(target)
     assert_equal(client, moment)
     assert 1_000_000 < verify(moment).size_bytes < 1_400_000
     with snapshot_file(moment, drops_history=True) as (_, restored):
@@ -393,129 +278,53 @@ def test_empty_lease_is_restored_without_a_warning(client: Client, target) -> No
     lease = client.grant_lease(3000).ID
     with backing_up(client, target):
         client.put("k", "v")
-    ttls, notes = restored_ttls(read_catalog(target).find())
+    ttls, notes = restored_ttls(newest_in(target))
     assert ttls[lease] == 3000 and "Leases" not in notes and "last checked" not in notes
 
 
-def restored_ttls(moment: Moment) -> tuple[dict[int, int], str]:
-    with snapshot_file(moment) as (path, restored), open_snapshot_file(path) as file:
-        rows = [row for pairs in dict(file.image.tables())[b"lease"] for _, row in pairs]
-    leases = map(lease_pb2.Lease.FromString, rows)
-    return {lease.ID: lease.TTL for lease in leases}, " ".join(restored.notes)
-
-
-def test_ttls_that_are_unreadable_keep_their_keys_and_are_stored_later(client, target, monkeypatch):
-    def fail(*_: object) -> None:
-        raise CallFailed(Code.UNAVAILABLE, "no leader", "", was_sent=True)
-
+def test_ttls_that_are_unreadable_keep_their_keys_and_are_stored_later(client, target):
     with backing_up(client, target) as runner:
         leases = [client.grant_lease(3000 + number).ID for number in range(100)]
-        with monkeypatch.context() as patch:
-            patch.setattr(LeaseReader, "read_some", fail)
-            wait_until(lambda: runner.progress.error, SECONDS_MAX, "the error")
-            client.txn(then=[Put(f"leased/{lease}", "", lease) for lease in leases])
-            wait_restorable(runner)
-            ttls, notes = restored_ttls(read_catalog(target).find())
-            assert {ttls[lease] for lease in leases} == {UNKNOWN_TTL_SECONDS}
-            assert f"{min(leases):x} of 'leased/{min(leases)}'" in notes and "and 90 more" in notes
-    ttls, notes = restored_ttls(read_catalog(target).find())
+        runner.source.fails_leases = True
+        client.txn(then=[Put(f"leased/{lease}", "", lease) for lease in leases])
+        wait_restorable(runner)
+        ttls, notes = restored_ttls(newest_in(target))
+        assert {ttls[lease] for lease in leases} == {UNKNOWN_TTL_SECONDS}
+        assert f"{min(leases):x} of 'leased/{min(leases)}'" in notes and "and 90 more" in notes
+        runner.source.fails_leases = False
+    ttls, notes = restored_ttls(newest_in(target))
     assert [ttls[lease] for lease in leases] == list(range(3000, 3100)) and "TTL" not in notes
 
 
-def test_lock_with_an_unknown_ttl_lasts_a_minute(client, target, monkeypatch) -> None:
-    monkeypatch.setattr(LeaseReader, "read_some", lambda reader, _: reader.give_up())
-    with backing_up(client, target):
+def test_lock_with_an_unknown_ttl_lasts_a_minute(client, target) -> None:
+    with backing_up(client, target) as runner:
+        runner.source.finds_leases = False
         lock, session, data = (client.grant_lease(3000).ID for _ in range(3))
         client.put(f"lock/{lock:x}", "", lease=lock)
         client.put(f"lock/{session:x}", "", lease=session)
         client.put("worker", "", lease=session)
         client.put(f"data/{lock:x}", "", lease=data)
-    ttls, notes = restored_ttls(read_catalog(target).find())
+    ttls, notes = restored_ttls(newest_in(target))
     assert [ttls[lock], ttls[session], ttls[data]] == [60, 60, UNKNOWN_TTL_SECONDS]
     assert f"last a minute unless they are renewed: {lock:x} of" in notes
 
 
-def test_unknown_ttl_is_not_taken_from_an_earlier_lease_of_the_key(client, target, monkeypatch):
+def test_unknown_ttl_is_not_taken_from_an_earlier_lease_of_the_key(client, target):
     client.put("job", "claimed", lease=client.grant_lease(300).ID)
-    monkeypatch.setattr(LeaseReader, "read_some", lambda reader, _: reader.give_up())
-    with backing_up(client, target):
+    with backing_up(client, target) as runner:
+        runner.source.finds_leases = False
         client.delete("job")
         client.put("job", "result", lease=(lease := client.grant_lease(86400).ID))
-    ttls, notes = restored_ttls(read_catalog(target).find())
+    ttls, notes = restored_ttls(newest_in(target))
     assert ttls[lease] == UNKNOWN_TTL_SECONDS
     assert f"unless you revoke them: {lease:x} of 'job'." in notes
 
 
-def test_stop_before_the_first_snapshot_warns(client, target, monkeypatch, caplog) -> None:
-    runner = Runner(client, target, QUICK)
-    monkeypatch.setattr(series_writer.SeriesWriter, "_snapshots", lambda _: runner.stop())
-    monkeypatch.setattr(series_writer.SeriesWriter, "_has_users", True)
-    runner.run()
-    assert "before its first snapshot is stored" in caplog.text
-
-
-def test_restarted_runner_reads_the_ttls_that_were_left_unread(client, target, monkeypatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(LeaseReader, "read_some", lambda *_: False)
-        patch.setattr(LeaseReader, "wait_for", lambda *_: None)
-        for _ in range(2):
-            with backing_up(client, target):
-                lease = client.grant_lease(600).ID
-                client.put(f"lock/{lease}", "", lease=lease)
-    assert "unknown TTL" in restored_ttls(read_catalog(target).find())[1]
-    with backing_up(client, target):
-        pass
-    ttls, notes = restored_ttls(read_catalog(target).find())
-    assert ttls[lease] == 600 and "TTL" not in notes
-
-
-def test_unavailable_target_loses_no_change_and_no_time(client, target, monkeypatch) -> None:
-    monkeypatch.setattr(recording, "PENDING_BYTES_MAX", 1)
-    with backing_up(client, target) as runner:
-        target.is_down = True
-        revision = [client.put("k", str(number)).header.revision for number in range(5)][-1]
-        wait_until(lambda: runner.progress.error == "the target is down", SECONDS_MAX, "the error")
-        recorded = runner._writer._recording
-        wait_until(lambda: recorded.last_sample.revision == revision, SECONDS_MAX, "a sample")
-        lag = runner.progress.lag_seconds
-        wait_until(lambda: runner.progress.lag_seconds > lag + 1, SECONDS_MAX, "the lag grows")
-        target.is_down, target.loses_answers = False, True
-        during = time.time()
-        client.put("k", "later")
-        wait_until(lambda: any(Path(target.url).glob("changes/*/0*")), SECONDS_MAX, "an upload")
-        target.loses_answers = False
+def test_compaction_that_overtakes_the_watch_is_a_gap(client: Client, target) -> None:
+    with backing_up(client, target, pending_bytes_max=1) as runner:
+        first = client.put("k", "stored").header.revision
         wait_restorable(runner)
-        assert (runner.progress.error, runner.progress.gaps) == ("", 0)
-    assert read_catalog(target).find(time=during).revision == revision
-    assert_equal(client, read_catalog(target).find(revision=revision + 1))
-
-
-def test_users_are_copied_while_the_target_is_unavailable(client, target, monkeypatch) -> None:
-    monkeypatch.setattr(series_writer, "CHECK_SECONDS", 0.3)
-    with backing_up(client, target) as runner:
         target.is_down = True
-        wait_until(lambda: "snapshot" in runner.progress._errors, SECONDS_MAX, "a failed check")
-        client.add_role("new")
-        wait_until(lambda: runner._writer._copied_users.tables.get("authRoles"), 60, "a copy")
-        target.is_down = False
-
-
-def test_stop_waits_for_a_watch_that_is_behind(client: Client, target, monkeypatch) -> None:
-    monkeypatch.setattr(recording, "PENDING_BYTES_MAX", 1)
-    with backing_up(client, target):
-        target.is_down = True
-        for number in range(20):
-            client.put("k", str(number))
-        target.is_down = False
-    assert read_catalog(target).find().revision == client.revision()
-
-
-def test_compaction_that_overtakes_the_watch_is_a_gap(client: Client, target, monkeypatch) -> None:
-    monkeypatch.setattr(recording, "PENDING_BYTES_MAX", 1)
-    with backing_up(client, target) as runner:
-        target.is_down = True
-        first = client.put("k", "stored later").header.revision
-        wait_until(lambda: runner._writer._recording.received == first, SECONDS_MAX, "the watch")
         for _ in range(40):  # more than the buffers of the member and of gRPC take
             client.put("k", b"x" * 1_000_000)
         lost = client.put("k", "lost").header.revision
@@ -526,7 +335,7 @@ def test_compaction_that_overtakes_the_watch_is_a_gap(client: Client, target, mo
         client.put("k", "after")
     catalog = read_catalog(target)
     assert runner.progress.gaps == 1
-    assert read_keys(catalog.find(revision=first), ALL)[-1].value == b"stored later"
+    assert read_keys(catalog.find(revision=first), ALL)[-1].value == b"stored"
     with pytest.raises(NotRestorable, match="has a gap between revisions"):
         catalog.find(revision=lost)
     assert_equal(client, catalog.find(revision=lost + 2))
@@ -553,37 +362,10 @@ def test_full_target_is_freed_by_retention(client: Client, target: Unreliable) -
         newest = save_snapshot(client, target)
     target.is_full = True
     with pytest.raises(TargetError, match="full"):
-        run_briefly(Runner(client, target, replace(QUICK, retention=Retention(snapshots=1))))
+        run_briefly(
+            Runner(Source(client), target, replace(QUICK, retention=Retention(snapshots=1)))
+        )
     assert read_catalog(target).snapshots == [newest]
-
-
-def test_retention_runs_while_an_ended_series_waits_for_a_full_target(client, target, monkeypatch):
-    monkeypatch.setattr(runner_module, "CHECK_SECONDS", 0.1)
-    for _ in range(2):
-        client.compact(client.put("k", "v").header.revision)
-        save_snapshot(client, target)
-    with backing_up(client, target) as runner:
-        target.is_full = True
-        wait_until(lambda: client.put("k", "v") and runner.progress.error, SECONDS_MAX, "an error")
-        runner._writer._recording.end("the test says so")
-        runner.policy = replace(runner.policy, retention=Retention(snapshots=1))
-        wait_until(lambda: len(read_catalog(target).snapshots) == 1, SECONDS_MAX, "the deletion")
-        target.is_full = False
-        wait_restorable(runner)
-
-
-def test_emptied_target_gets_a_new_snapshot(client: Client, target, monkeypatch) -> None:
-    monkeypatch.setattr(series_writer, "CHECK_SECONDS", 0.1)
-    with backing_up(client, target) as runner:
-        client.put("k", "v")
-        wait_restorable(runner)
-        [snapshot] = read_catalog(target).snapshots
-        for file in [*format.list_users(target, snapshot.series), snapshot]:
-            target.delete(file.name)
-        wait_until(lambda: read_catalog(target).snapshots, SECONDS_MAX, "a new snapshot")
-        monkeypatch.setattr(series_writer.SeriesWriter, "_is_restorable", lambda *_: True)
-    assert_equal(client, moment := read_catalog(target).find(revision=client.revision()))
-    assert moment.users_files()
 
 
 def test_backup_of_another_cluster_is_left_alone(client: Client, target, tmp_path: Path) -> None:
@@ -591,34 +373,35 @@ def test_backup_of_another_cluster_is_left_alone(client: Client, target, tmp_pat
     with (tmp_path / "ours" / ours.name).open("rb") as file:
         store_snapshot(target, file, cluster_id=0xABC, time=time.time())
     before = files_in(tmp_path)
-    for attempt in (Runner(client, target).run, lambda: save_snapshot(client, target)):
+    for attempt in (Runner(Source(client), target).run, lambda: save_snapshot(client, target)):
         with pytest.raises(ForeignBackup, match="has backups of the cluster abc, but this is"):
             attempt()
     assert files_in(tmp_path) == before
 
 
-@pytest.mark.parametrize(
-    ("who", "writes"), [("", 0), ("staging", 2), ("staging", 5), ("prod", 1), ("prod", 5)]
-)
-def test_other_cluster_with_the_same_id_and_address_is_refused(target, tmp_path, who, writes):
+@pytest.mark.parametrize(("who", "writes"), [("", 0), ("staging", 2), ("prod", 5)])
+def test_other_cluster_with_the_same_id_begins_a_timeline(target, tmp_path, who, writes):
     """Its last revision, or its first key, may even be equal."""
     with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
         client.put("who", "prod")
         client.put("last", "0" if who == "prod" else "1")
         with backing_up(client, target):
             pass
-        before = files_in(Path(target.url))
+        before = list(client.iterate())
         member.kill()
         shutil.rmtree(member.data_dir)
         member.start()
         client.grant_lease(3000)  # the member's own first entries may not all be there yet
         for number in range(writes):
             client.put(*(("last", "1") if number else ("who", who)))
-        with pytest.raises(ForeignBackup, match="the same ID but other data, up to revision 3"):
-            run_briefly(Runner(client, target, replace(QUICK, retention=Retention(seconds=0.001))))
-        with pytest.raises(ForeignBackup, match="the same ID but other data"):
-            save_snapshot(client, target)
-        assert files_in(Path(target.url)) == before
+        with backing_up(client, target):
+            pass
+        apply_retention(target, Retention(snapshots=1), time.time())
+        catalog = read_catalog(target)
+        with pytest.raises(NotRestorable, match="timeline 1 ends with revision 3"):
+            catalog.find()
+        assert read_keys(catalog.of_timeline(1).find(), ALL) == before
+        assert read_keys(catalog.of_timeline(2).find(), ALL) == list(client.iterate())
 
 
 def test_cluster_that_was_backed_up_from_its_start_is_recognized_after_a_restore(target, tmp_path):
@@ -635,7 +418,7 @@ def test_cluster_that_was_backed_up_from_its_start_is_recognized_after_a_restore
         for _ in range(2):
             save_snapshot(client, target)
     apply_retention(target, Retention(snapshots=1), time.time())
-    assert [period.history for period in read_catalog(target).periods] == [1, 2]
+    assert [period.timeline for period in read_catalog(target).periods] == [1, 2]
 
 
 def test_failover_leaves_no_gap(target, tmp_path: Path) -> None:
@@ -656,91 +439,21 @@ def test_failover_leaves_no_gap(target, tmp_path: Path) -> None:
                 assert_equal(client, catalog.find(revision=revision))
 
 
-def test_users_are_kept_if_the_members_fail_one_after_another(target, tmp_path, monkeypatch):
-    """No snapshot succeeds between the two failures."""
-
-    def fail(*_: object) -> None:
-        raise BackupError("the last members have failed")
-
-    with cluster_of(tmp_path, *[program(KEYDECK)] * 3, flags=["--bcrypt-cost=4", *CALM]) as cluster:
-        leader, followers = cluster.roles()
-        with client_of(*(member.process for member in (*followers, leader))) as client:
-            client.add_user("ada", "secret")
-            with backing_up(client, target) as runner:
-                wait_restorable(runner)
-                monkeypatch.setattr(source, "download", fail)
-                followers[0].process.kill()
-                leader.put(b"after", b"the failover")
-                wait_restorable(runner)
-    assert restored_users(read_catalog(target).find())[1]["ada"].password
-
-
-def test_users_that_changed_unseen_during_a_break_of_the_watch_are_recorded(
-    target, tmp_path: Path, monkeypatch
-) -> None:
-    """Their version stays the same, as it can in a cluster that was quickly restored."""
-    version, read = AuthVersion(2, False), source.read_sample
-    monkeypatch.setattr(source, "read_sample", lambda *given: replace(read(*given), auth=version))
-    monkeypatch.setattr(Users, "version", version)
-
-    def has_password(password: str) -> bool:
-        stored = restored_users(read_catalog(target).find())[1]["ada"].password
-        return bool(stored) and password_matches(password, stored)
-
-    with (
-        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
-        client_of(member) as client,
-    ):
-        client.add_user("ada", "first")
-        with backing_up(client, target) as runner:
-            before = wait_restorable(runner)
-            wait_restorable(runner)
-            client.change_password("ada", "second")
-            member.kill()
-            member.start()
-            wait_until(lambda: has_password("second"), SECONDS_MAX, "the change is recorded", 0.2)
-    old = restored_users(read_catalog(target).find(time=before))[1]["ada"].password
-    assert password_matches("first", old)
-
-
 def test_watch_asks_for_fragments_only_after_a_response_was_too_large(
-    client: Client, target, monkeypatch
+    client: Client, target
 ) -> None:
     """etcd takes minutes to split the events of a large deletion."""
-    asked, create = [], WatchStream.create
-
-    def record(stream: WatchStream, request) -> None:
-        create(stream, request)
-        asked.extend([request.fragment] * bool(request.start_revision))
-
-    monkeypatch.setattr(WatchStream, "create", record)
-    monkeypatch.setattr(source, "WATCH_BYTES_MAX", 2_200_000)
-    with backing_up(client, target) as runner:
+    source = UnreliableSource(client, watch_bytes_max=2_200_000)
+    asked = source.fragments
+    with backing_up(source, target) as runner:
         write_history(client)
         wait_restorable(runner)
         wait_until(lambda: len(asked) > 2 and not asked[-1], SECONDS_MAX, "a watch without them")
         assert (asked[:2], runner.progress.gaps) == ([False, True], 0)
-    assert_equal(client, read_catalog(target).find())
+    assert_equal(client, newest_in(target))
 
 
-@pytest.mark.parametrize("host", ["0.0.0.0", "etcd"])
-def test_servers_that_only_advertise_the_same_url_share_no_address(tmp_path: Path, host: str):
-    flags, found = [f"--advertise-client-urls=http://{host}:2379"], []
-    for name in ("prod", "staging"):
-        with running_cluster(KEYDECK, tmp_path / name, 1, flags) as [one], client_of(one) as client:
-            found.append(addresses_of(client))
-    assert found[0].isdisjoint(found[1])
-
-
-def test_unadvertised_local_endpoint_has_one_address_in_any_spelling(tmp_path: Path) -> None:
-    flags = ["--advertise-client-urls=http://etcd:2379"]
-    with running_cluster(KEYDECK, tmp_path, 1, flags) as [member], client_of(member) as client:
-        [endpoint] = map(str, client.config.endpoints)
-        with Client(endpoint.replace("127.0.0.1", "localhost")) as other:
-            assert addresses_of(other) == addresses_of(client)
-
-
-def test_cluster_restored_under_the_runner_begins_a_new_history(target, tmp_path: Path) -> None:
+def test_cluster_restored_under_the_runner_begins_a_new_timeline(target, tmp_path: Path) -> None:
     with (
         running_cluster(KEYDECK, tmp_path) as [member],
         client_of(member) as client,
@@ -764,8 +477,8 @@ def test_cluster_restored_under_the_runner_begins_a_new_history(target, tmp_path
         catalog = read_catalog(target)
         assert_equal(client, catalog.find(revision=kept + 2))
         assert read_keys(catalog.find(time=before), ALL)[0].value == b"undone"
-        assert (catalog.periods[0].history, catalog.periods[0].last_revision) == (1, kept + 1)
-        assert catalog.periods[1].history > 1
+        assert (catalog.periods[0].timeline, catalog.periods[0].last_revision) == (1, kept + 1)
+        assert catalog.periods[1].timeline > 1
 
 
 def test_restored_cluster_is_told_apart_although_its_counters_are_equal(target, tmp_path) -> None:
@@ -793,7 +506,7 @@ def test_restored_cluster_is_told_apart_although_its_counters_are_equal(target, 
         with backing_up(client, target):
             client.put("config", "bad")
             client.compact(client.put("deployed", "2").header.revision)
-        assert list(restored_users(read_catalog(target).find())[1]) == ["alice"]
+        assert list(restored_users(newest_in(target))[1]) == ["alice"]
         with backing_up(client, target, snapshot_seconds=0.1):
             wait_until(lambda: read_catalog(target).snapshots[1:], SECONDS_MAX, "a snapshot")
         restore(early)  # the newest snapshot has none of its records
@@ -805,11 +518,11 @@ def test_restored_cluster_is_told_apart_although_its_counters_are_equal(target, 
         client.put("deployed", "2")
         with backing_up(client, target):
             pass
-        assert len({period.history for period in read_catalog(target).periods}) == 3
-        assert_equal(client, read_catalog(target).find())
+        assert len({period.timeline for period in read_catalog(target).periods}) == 3
+        assert_equal(client, newest_in(target))
 
 
-def test_restored_cluster_whose_keys_were_all_rewritten_begins_a_history(target, tmp_path) -> None:
+def test_restored_cluster_whose_keys_were_all_rewritten_begins_a_timeline(target, tmp_path) -> None:
     with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
         for _ in range(2):
             for _ in range(20):
@@ -821,7 +534,7 @@ def test_restored_cluster_whose_keys_were_all_rewritten_begins_a_history(target,
         wait_until(lambda: _answers(client), SECONDS_MAX, "the member is back", 0.1)
         client.compact(client.put("k", "new").header.revision, physical=True)
         save_snapshot(client, target)
-    assert [period.history for period in read_catalog(target).periods] == [1, 1, 3]
+    assert [period.timeline for period in read_catalog(target).periods] == [1, 1, 3]
 
 
 @pytest.mark.parametrize("bump", [0, 10**9])
@@ -857,65 +570,6 @@ def test_snapshots_before_a_damaged_one_are_kept(client: Client, target) -> None
     assert intact in read_catalog(target).snapshots
 
 
-def test_restored_cluster_with_equal_keys_gets_its_own_passwords(target, tmp_path) -> None:
-    with (
-        running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
-        client_of(member) as client,
-    ):
-        client.put("k", "v")
-        client.add_user("alice", "first")
-        save_snapshot(client, early := open_target(str(tmp_path / "early")))
-        client.change_password("alice", "undone")
-        with backing_up(client, target):
-            pass
-        member.kill()
-        restore_over(member, read_catalog(early).find())
-        member.start()
-        wait_until(lambda: _answers(client), SECONDS_MAX, "the member is back", 0.1)
-        client.change_password("alice", "new")
-        for _ in range(5):  # its Raft log passes the old one
-            client.grant_lease(3000)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(series_writer.SeriesWriter, "_snapshot", lambda *_, **__: None)
-            patch.setattr(series_writer, "STOP_SECONDS", 0.5)
-            (runner := Runner(client, target, QUICK)).start()
-            try:
-                wait_restorable(runner)
-            finally:
-                runner.stop()
-        assert not restored_users(read_catalog(target).find())[1]["alice"].password
-        with backing_up(client, target):
-            pass
-    assert password_matches("new", restored_users(read_catalog(target).find())[1]["alice"].password)
-
-
-def test_times_of_a_clock_that_is_behind_get_their_own_history(client, target, monkeypatch) -> None:
-    for error in (0, -30 * 86400, 0):
-        monkeypatch.setattr(type(source.clock), "wall", lambda _, error=error: time.time() + error)
-        runner = Runner(client, target, QUICK)
-        runner.start()
-        wait_until(lambda r=runner: r.progress.has_begun, SECONDS_MAX, "a snapshot")
-        runner.stop()
-    assert apply_retention(target, Retention(seconds=86400), time.time()) == []
-    with pytest.raises(NotRestorable):
-        read_catalog(target).find(time=time.time() - 86400)
-
-
-def test_restarted_runner_deletes_only_as_much_as_a_full_target_needs(
-    client: Client, target, monkeypatch
-) -> None:
-    with monkeypatch.context() as patch:  # the runner was stopped for a month, or the clock jumps
-        patch.setattr(type(source.clock), "wall", lambda _: time.time() - 30 * 86400)
-        oldest, *others = [client.put("k", "v") and save_snapshot(client, target) for _ in range(3)]
-    is_full = property(lambda _: Path(target.url, oldest.name).exists())
-    monkeypatch.setattr(Unreliable, "is_full", is_full)
-    runner = Runner(client, target, replace(QUICK, retention=Retention(seconds=86400)))
-    runner.start()
-    wait_until(lambda: runner.progress.has_begun, SECONDS_MAX, "a snapshot")
-    runner.stop()
-    assert read_catalog(target).snapshots[:2] == others
-
-
 def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path) -> None:
     with running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member]:
         with client_of(member) as client:
@@ -927,7 +581,7 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             client.enable_auth()
         with client_of(member, user="reader", password="password") as client:
             with pytest.raises(Denied):
-                run_briefly(Runner(client, target, QUICK))
+                run_briefly(Runner(Source(client), target, QUICK))
             assert not Path(target.url).exists()
         with (
             client_of(member, user="root", password="password") as client,
@@ -940,10 +594,9 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             member.spawn()
             wait_until(lambda: _writes(client), SECONDS_MAX, "the member is back", 0.1)
             wait_restorable(runner)
-            writer = runner._writer
-            wait_until(lambda: not writer._breaks, SECONDS_MAX, "the users are confirmed")
+            wait_until(lambda: runner.source.downloads > 1, SECONDS_MAX, "the users are confirmed")
             assert runner.progress.gaps == 0
-            assert_equal(client, read_catalog(target).find())
+            assert_equal(client, newest_in(target))
 
 
 def test_corrupt_alarm_pauses_backups_until_it_is_disarmed(client: Client, target) -> None:
@@ -958,51 +611,13 @@ def test_corrupt_alarm_pauses_backups_until_it_is_disarmed(client: Client, targe
             client.disarm_alarm(0, "CORRUPT")
         client.put("after", "1")
         wait_restorable(runner)
-    assert_equal(client, read_catalog(target).find())
-
-
-@pytest.mark.parametrize("differs", [False, True])
-def test_backup_is_compared_after_the_removal_of_a_member_while_it_records(
-    target, tmp_path: Path, monkeypatch, caplog, differs: bool
-) -> None:
-    def slow_hash(*arguments) -> int:
-        began.set()
-        may_end.wait(2 * SECONDS_MAX)
-        return hash_kv(*arguments) + differs
-
-    hash_kv, began, may_end = lineage.hash_kv, threading.Event(), threading.Event()
-    monkeypatch.setattr(series_writer, "CHECK_SECONDS", 0.1)
-    monkeypatch.setattr(lineage, "hash_kv", slow_hash)
-    caplog.set_level("INFO", series_writer.log.name)
-    with running_cluster(KEYDECK, tmp_path) as [member], client_of(member) as client:
-        learner = client.add_member(["http://127.0.0.1:1"], is_learner=True).member
-        client.put("before", "1")
-        with backing_up(client, target) as runner:
-            first = runner._writer
-            client.remove_member(learner.ID)
-            assert began.wait(SECONDS_MAX)
-            client.put("during", "1")
-            client.add_role("during")
-            wait_restorable(runner)
-            wait_until(lambda: first._copied_users.roles, SECONDS_MAX, "the role is copied")
-            may_end.set()
-            wait_until(lambda: "a member was removed" in caplog.text, SECONDS_MAX, "the result")
-            assert first._recording.ended.is_set() == differs
-            wait_restorable(runner)
-    assert runner.progress.gaps == 0
-
-
-def restored_users(moment: Moment) -> tuple[bool, dict[str, auth_pb2.User], str]:
-    with snapshot_file(moment) as (path, restored), open_snapshot_file(path) as file:
-        found = users_in(file.image)
-    users = {n.decode(): auth_pb2.User.FromString(u) for n, u in found.tables["authUsers"].items()}
-    return found.version.is_enabled, users, " ".join(restored.notes)
+    assert_equal(client, newest_in(target))
 
 
 @pytest.mark.parametrize("kind", kinds("3.5"))
-def test_moment_denies_access_until_a_snapshot_has_its_users(kind, target, tmp_path, monkeypatch):
+def test_moment_denies_access_until_a_snapshot_has_its_users(kind, target, tmp_path):
     def newest() -> tuple[bool, dict[str, auth_pb2.User], str]:
-        return restored_users(read_catalog(target).find())
+        return restored_users(newest_in(target))
 
     with (
         running_cluster(kind, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
@@ -1012,17 +627,17 @@ def test_moment_denies_access_until_a_snapshot_has_its_users(kind, target, tmp_p
         with backing_up(client, target) as runner:
             before = wait_restorable(runner)
             wait_restorable(runner)
-            with monkeypatch.context() as patch:
-                patch.setattr(series_writer.SeriesWriter, "_snapshot", lambda *_, **__: None)
-                client.add_user("root", "secret")
-                client.add_role("root")
-                client.grant_role("root", "root")
-                client.delete_user("leaver")
-                client.enable_auth()
-                wait_restorable(runner)
-                is_enabled, users, notes = newest()
-                assert is_enabled and not users["leaver"].password and "have lost" in notes
-                assert password_matches(notes.split()[-1], users["root"].password)
+            runner.source.fails_snapshots = True
+            client.add_user("root", "secret")
+            client.add_role("root")
+            client.grant_role("root", "root")
+            client.delete_user("leaver")
+            client.enable_auth()
+            wait_restorable(runner)
+            is_enabled, users, notes = newest()
+            assert is_enabled and not users["leaver"].password and "have lost" in notes
+            assert password_matches(notes.split()[-1], users["root"].password)
+            runner.source.fails_snapshots = False
             wait_until(lambda: not newest()[2], SECONDS_MAX, "the passwords", 0.2)
     assert password_matches("secret", newest()[1]["root"].password)
     is_enabled, users, _ = restored_users(read_catalog(target).find(time=before))
@@ -1032,38 +647,41 @@ def test_moment_denies_access_until_a_snapshot_has_its_users(kind, target, tmp_p
     assert newest()[0] and "is damaged" in newest()[2] and not newest()[1]["leaver"].password
 
 
-def test_password_is_recorded_although_roles_change_during_every_snapshot(
-    target, tmp_path, monkeypatch
-):
-    def describe_late(*arguments):
-        client.add_role(f"role{len(downloads)}")
-        downloads.append(arguments)
-        return describe(*arguments)
+def test_password_is_recorded_although_roles_change_during_every_snapshot(target, tmp_path):
+    class Changing(UnreliableSource):
+        changes_roles = False
+
+        def download(self, *arguments):
+            snapshot = super().download(*arguments)
+            if self.changes_roles:
+                client.add_role(f"role{self.downloads}")
+            return snapshot
 
     def wait_for_snapshots() -> None:
-        count = len(downloads) + 3
-        wait_until(lambda: len(downloads) >= count, SECONDS_MAX, "the snapshots")
+        count = runner.source.downloads + 3
+        wait_until(lambda: runner.source.downloads >= count, SECONDS_MAX, "the snapshots")
 
-    downloads, describe = [], source.describe
     with (
         running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
         client_of(member) as client,
     ):
         client.add_user("alice", "old")
-        with backing_up(client, target) as runner, monkeypatch.context() as patch:
-            patch.setattr(source, "describe", describe_late)
+        with backing_up(Changing(client), target) as runner:
+            runner.source.changes_roles = True
             client.change_password("alice", "new")
             wait_for_snapshots()
             during = wait_restorable(runner)
             wait_for_snapshots()
+            runner.source.changes_roles = False
     users = restored_users(read_catalog(target).find(time=during))[1]
     assert password_matches("new", users["alice"].password)
 
 
-def test_unseen_change_of_users_survives_a_failed_start_and_is_named(target, tmp_path, monkeypatch):
-    def write_until_head(name: str, file) -> None:
-        target.is_down = target.is_down or name.startswith(format.HEADS)
-        Unreliable.write(target, name, file)
+def test_unseen_change_of_users_survives_a_failed_start_and_is_named(target, tmp_path):
+    class FailsAtHead(Unreliable):
+        def write(self, name: str, file) -> None:
+            self.is_down = self.is_down or name.startswith(format.HEADS)
+            super().write(name, file)
 
     with (
         running_cluster(KEYDECK, tmp_path, flags=["--bcrypt-cost=4"]) as [member],
@@ -1081,10 +699,8 @@ def test_unseen_change_of_users_survives_a_failed_start_and_is_named(target, tmp
         between = client.put("k", "1").header.revision
         client.disable_auth()
         client.put("k", "2")
-        with monkeypatch.context() as patch, pytest.raises(TargetError):
-            patch.setattr(target, "write", write_until_head)
-            run_briefly(Runner(client, target, QUICK))
-        target.is_down = False
+        with pytest.raises(TargetError):
+            run_briefly(Runner(Source(client), FailsAtHead(Path(target.url)), QUICK))
         assert read_catalog(target).problems == []
         with backing_up(client, target):
             pass
@@ -1104,7 +720,7 @@ def test_runner_without_a_user_records_that_authentication_is_on(target, tmp_pat
             client.grant_role("root", "root")
             client.enable_auth()
             wait_until(lambda: runner.progress.error, SECONDS_MAX, "the error")
-    is_enabled, users, _ = restored_users(read_catalog(target).find())
+    is_enabled, users, _ = restored_users(newest_in(target))
     assert is_enabled and not users["alice"].password
 
 
@@ -1123,29 +739,13 @@ def _answers(client: Client) -> bool:
         return False
 
 
-def test_runner_that_was_cut_off_during_adopt_moves_to_the_new_history(client, target) -> None:
-    with backing_up(client, target) as runner, pytest.MonkeyPatch.context() as patch:
-        target.is_down = True
-        patch.setattr("kvserver.backup.single.is_being_recorded", lambda *_: False)
-        adopt(client, open_target(target.url))
-        target.is_down = False
-        revision = client.put("k", "v").header.revision
-        wait_until(
-            lambda: any(p.last_revision == revision for p in read_catalog(target).periods),
-            SECONDS_MAX,
-            "the write is stored",
-        )
-        wait_restorable(runner)
-    assert read_catalog(target).find().revision == revision
-
-
-def test_history_with_unusable_last_changes_is_not_continued(client: Client, target) -> None:
+def test_timeline_with_unusable_last_changes_is_not_continued(client: Client, target) -> None:
     for number in range(3):
         with backing_up(client, target):
             client.put("k", str(number))
     target.delete(format.list_origins(target)[1].name)
     with backing_up(client, target):
-        assert read_catalog(target).newest().history != 1
+        assert read_catalog(target).newest().timeline != 1
 
 
 @pytest.mark.parametrize("kind", kinds("3.4")[:1])
@@ -1155,4 +755,14 @@ def test_etcd_that_hides_changes_of_users_is_refused(kind: str, target, tmp_path
         client_of(member) as client,
         pytest.raises(BackupError, match=r"needs etcd 3\.5"),
     ):
-        run_briefly(Runner(client, target, QUICK))
+        run_briefly(Runner(Source(client), target, QUICK))
+
+
+def test_removal_of_a_member_with_equal_data_interrupts_nothing(client, target, caplog) -> None:
+    caplog.set_level("INFO")
+    client.put("k", "a revision after the compacted one")
+    learner = client.add_member(["http://127.0.0.1:1"], is_learner=True).member
+    with backing_up(client, target, check_seconds=0.1):
+        client.remove_member(learner.ID)
+        wait_until(lambda: "a member was removed" in caplog.text, SECONDS_MAX, "the comparison")
+    assert "the backup equals the cluster" in caplog.text

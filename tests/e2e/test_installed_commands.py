@@ -256,8 +256,8 @@ def test_continuous_backup_restores_the_newest_state(shell: Shell) -> None:
     shell.run("kvctl backup verify backup", "state of .* 1 key")
     shell.run("kvctl backup download backup newest.db", "Revision 2 saved")
     shell.run("kvctl get color --backup backup", "^red$")
-    shell.run("kvctl backup delete backup 2 2>&1 || true", "there is no history 2")
-    shell.run("kvctl backup adopt backup", "new history begins at revision 2")
+    shell.run("kvctl backup delete backup 2 2>&1 || true", "there is no timeline 2")
+
     shell.serve("default.etcd")
     shell.run("kvctl get color", "^red$")
 

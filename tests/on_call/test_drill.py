@@ -161,7 +161,11 @@ def member_is_replaced(drill: Drill) -> None:
     drill.retry(f"kvctl member add {lost} --learner --peer-urls https://10.0.0.{lost[1]}:2380")
     drill.expect_log(leader, "added member")
     site.start_member(lost, "existing")
-    drill.retry(f"kvctl member promote $(kvctl member list | grep ' {lost},' | cut -d, -f1)")
+    # etcd's followers can't forward a promotion that only a certificate authorizes.
+    at_leader = f"export ETCDCTL_ENDPOINTS=https://10.0.0.{leader[1]}:2379"
+    drill.retry(
+        f"{at_leader}; kvctl member promote $(kvctl member list | grep ' {lost},' | cut -d, -f1)"
+    )
     drill.expect_log(leader, "promote member", lost)
 
 

@@ -195,15 +195,9 @@ class SnapshotJob(Worker):
         return stream
 
     def _store(self, snapshot: Snapshot, stream: Stream, file: BinaryIO) -> str:
-        first = f"{self.job.cluster.snapshot_directory}/{stream.cluster_id:x}"
-        folders = [first, f"{first}-2"]
-        while self.archive.path(folders[-1]).exists():
-            folders.append(f"{first}-{len(folders) + 1}")
-        folder, details = folders[-2], (file, stream.cluster_id, snapshot.taken_at.timestamp())
-        try:
-            stored = backup.store_snapshot(_target(folder), *details)
-        except backup.ForeignBackup:  # the connection leads to another cluster with this ID
-            stored = backup.store_snapshot(_target(folder := folders[-1]), *details)
+        folder = f"{self.job.cluster.snapshot_directory}/{stream.cluster_id:x}"
+        time = snapshot.taken_at.timestamp()
+        stored = backup.store_snapshot(_target(folder), file, stream.cluster_id, time)
         snapshot.file = f"{folder}/{stored.name}"
         status = backup_status(str(self.archive.path(snapshot.file)))
         snapshot.state = Snapshot.State.VERIFIED

@@ -44,11 +44,11 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     snapshots = list(verified.order_by("-taken_at"))
     backup = snapshots[0] if snapshots else None
     spans = backup_state(cluster).spans
-    # The newest period of each history. The earlier ones may be from before a member started empty.
-    histories: dict[tuple[str, int], Period] = {}
+    # The newest period of each timeline. Earlier ones may be from before a member started empty.
+    timelines: dict[tuple[str, int], Period] = {}
     for period in (span.period for span in spans if span.period):
-        histories.setdefault((period.target.url, period.history), period)
-    periods = [*histories.values()]
+        timelines.setdefault((period.target.url, period.timeline), period)
+    periods = [*timelines.values()]
     is_newer = bool(periods) and (backup is None or spans[0].end >= backup.taken_at)
     has_more = periods and backup and periods[0].last_revision > (backup.revision or 0)
     continuous = periods[0] if is_newer or has_more or periods[1:] else None
@@ -120,11 +120,11 @@ def _continue_from(row: MemberHealth | None, servers: list[Server]) -> list[tupl
 
 
 def _download(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
-    """Return commands that name their history, because another may begin before they are run."""
+    """Return commands that name their timeline, because another may begin before they are run."""
 
     def command(period: Period) -> str:
         url = shlex.quote(period.target.url)
-        return f"kvctl backup download {url} moment.db --history {period.history}"
+        return f"kvctl backup download {url} moment.db --timeline {period.timeline}"
 
     return [
         ("Newest state", command(newest)),

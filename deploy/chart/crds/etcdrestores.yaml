@@ -82,6 +82,7 @@ spec:
                       pattern: '^[\w.-]+(/[\w.-]+)*$'
                     time: {description: "The moment to restore, such as 2026-03-02T17:03:00Z. The default is the newest.", type: string, format: date-time}
                     revision: {description: "The revision to restore, instead of a time.", type: integer, format: int64, minimum: 1}
+                    timeline: {description: "The timeline to restore, if the backup has several; like kvctl's --timeline.", type: integer, format: int64, minimum: 1}
                 bumpRevision:
                   description: >-
                     A number to add to the backup's revision. Earlier revisions are marked as compacted, so that clients that have

@@ -53,8 +53,8 @@ AT = click.option(
     callback=_refuse_empty,
     help=f"the state at this time, such as {EXAMPLES}",
 )
-HISTORY = click.option(
-    "--history", type=UNSIGNED, default=0, help="in this history of the backup; see `backup list`"
+TIMELINE = click.option(
+    "--timeline", type=UNSIGNED, default=0, help="in this timeline of the backup; see `backup list`"
 )
 
 backup = CtlGroup(
@@ -70,23 +70,23 @@ def backup_options(command: F) -> F:
     url = click.option(
         "--backup", "backup_url", default="", callback=_refuse_empty, metavar="URL", help=text
     )
-    return url(AT(HISTORY(command)))
+    return url(AT(TIMELINE(command)))
 
 
-def check_backup_options(url: str, history: int) -> None:
-    if history and not url:
-        bad_arguments("--history needs --backup")
+def check_backup_options(url: str, timeline: int) -> None:
+    if timeline and not url:
+        bad_arguments("--timeline needs --backup")
 
 
 def moment_options(command: F) -> F:
     """Add the options that choose a moment of a backup."""
     rev = click.option("--rev", type=UNSIGNED, default=0, help="the state at this revision")
-    return AT(rev(HISTORY(command)))
+    return AT(rev(TIMELINE(command)))
 
 
-def find_moment(url: str, at: str, revision: int, history: int) -> Moment:
+def find_moment(url: str, at: str, revision: int, timeline: int) -> Moment:
     """Return the moment of a backup at the time `at` or at `revision`; by default and for
-    "now", the newest. A `history` of 0 stands for all."""
+    "now", the newest. A `timeline` of 0 stands for all."""
     from kvserver.backup import open_target, read_catalog
 
     if at and revision:
@@ -98,7 +98,9 @@ def find_moment(url: str, at: str, revision: int, history: int) -> Moment:
         bad_arguments(str(error))
     time = None if asked == now else asked.timestamp()
     catalog = read_catalog(open_target(url))
-    return (catalog.of_history(history) if history else catalog).find(time=time, revision=revision)
+    return (catalog.of_timeline(timeline) if timeline else catalog).find(
+        time=time, revision=revision
+    )
 
 
 def report(moment: Moment, restored: Restored) -> list[str]:
@@ -125,12 +127,12 @@ def _count(number: int, noun: str) -> str:
 
 
 def keys_in_backup(
-    url: str, keys: KeyRange, at: str, revision: int, history: int
+    url: str, keys: KeyRange, at: str, revision: int, timeline: int
 ) -> tuple[list[kv_pb2.KeyValue], int]:
     """Return the sorted keys of a range at a moment of a backup, and the moment's revision."""
     from kvserver.backup import read_keys
 
-    moment = find_moment(url, at, revision, history)
+    moment = find_moment(url, at, revision, timeline)
     for note in moment.notes:
         print(f"Warning: {note}", file=sys.stderr)
     return read_keys(moment, keys), moment.revision
@@ -147,23 +149,21 @@ def keys_in_backup(
     help="how far back moments stay restorable (default 168h; 0: forever)",
 )
 @click.option("--listen-metrics", default="", metavar="HOST:PORT", help="serve /metrics there")
-@click.option("--adopt", is_flag=True, help="accept any cluster with the backup's cluster ID")
 def run(
     settings: CtlSettings,
     arguments: tuple[str, ...],
     snapshot_every: float,
     keep: float,
     listen_metrics: str,
-    adopt: bool,
 ) -> None:
-    from kvserver.backup import Policy, Retention, Runner, open_target
+    from kvserver.backup import Policy, Retention, Runner, Source, open_target
 
     expect_count(arguments, 1, "backup run needs one URL or directory")
     if snapshot_every < 1 or keep < 0:
         bad_arguments("--snapshot-every must be at least 1s, and --keep can't be negative")
     target = open_target(arguments[0])
-    policy = Policy(snapshot_every, Retention(keep), adopts=adopt)
-    runner = Runner(Connection(settings).client, target, policy)
+    policy = Policy(snapshot_every, Retention(keep))
+    runner = Runner(Source(Connection(settings).client), target, policy)
     if listen_metrics:
         _serve_metrics(runner, listen_metrics)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
@@ -238,7 +238,7 @@ def _parts(period: Period) -> Iterator[dict[str, Any]]:
         start = period.start if is_first else first.time
         yield {
             "clusterID": f"{period.cluster_id:x}",
-            "history": period.history,
+            "timeline": period.timeline,
             "start": start,
             "end": end.time,
             "gaps": [gap for gap in period.gaps if start <= gap[0] <= end.time],
@@ -255,11 +255,11 @@ def _period_lines(catalog: Catalog, parts: list[dict[str, Any]]) -> Iterator[str
     def span(start: float, end: float, text: str) -> str:
         return f"{time_text(start)} to {time_text(end)}  {text}"
 
-    newest = catalog.newest().history
+    newest = catalog.newest().timeline
     for earlier, part in zip([None, *parts], parts, strict=False):
-        history = part["history"]
-        if parts[0]["history"] != newest and (not earlier or earlier["history"] != history):
-            yield f"History {history}{':' if history == newest else ', which has ended:'}"
+        timeline = part["timeline"]
+        if parts[0]["timeline"] != newest and (not earlier or earlier["timeline"] != timeline):
+            yield f"Timeline {timeline}{':' if timeline == newest else ', which has ended:'}"
         elif earlier and earlier["end"] < part["start"]:
             yield span(earlier["end"], part["start"], "gap")
         revisions = f"revisions {part['firstRevision']} to {part['lastRevision']}"
@@ -283,7 +283,7 @@ def verify(
     arguments: tuple[str, ...],
     at: str,
     rev: int,
-    history: int,
+    timeline: int,
     reads_all: bool,
     max_age: float,
 ) -> None:
@@ -297,7 +297,9 @@ def verify(
         raise CommandFailed(f"the backup is out of date: it ends at {time_text(end)}, {_age(age)}")
     if reads_all and (problems := list(find_problems(catalog))):
         raise CommandFailed("\n".join(problems))
-    moment = find_moment(arguments[0], at, rev, history)
+    if not (at or rev or timeline):
+        timeline = catalog.newest().timeline  # the one that is being recorded
+    moment = find_moment(arguments[0], at, rev, timeline)
     with unwinding_on_signals():
         restored = verify_moment(moment)
     data = {
@@ -318,12 +320,12 @@ def verify(
 )
 @moment_options
 def download(
-    settings: CtlSettings, arguments: tuple[str, ...], at: str, rev: int, history: int
+    settings: CtlSettings, arguments: tuple[str, ...], at: str, rev: int, timeline: int
 ) -> None:
     from kvserver.backup import write_snapshot
 
     expect_count(arguments, 2, "backup download needs a URL or directory, and a file")
-    moment, path = find_moment(arguments[0], at, rev, history), arguments[1]
+    moment, path = find_moment(arguments[0], at, rev, timeline), arguments[1]
     try:
         with atomic_write(path) as file:
             restored = write_snapshot(moment, file)
@@ -333,30 +335,14 @@ def download(
 
 
 @backup.command(
-    "adopt",
-    arguments="<url>",
-    help="Begin a new history with this cluster, after `backup run` has refused it.",
-)
-def adopt(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    from kvserver.backup import adopt, open_target, read_catalog
-
-    expect_count(arguments, 1, "backup adopt needs one URL or directory")
-    catalog = read_catalog(open_target(arguments[0]))
-    if not catalog.periods and not catalog.problems:
-        raise CommandFailed(f"there is no backup in {catalog.target.url}")
-    snapshot = adopt(Connection(settings).client, catalog.target)
-    print(f"A new history begins at revision {snapshot.revision}. Start `kvctl backup run` now.")
-
-
-@backup.command(
     "delete",
-    arguments="<url> <history>",
-    help="Delete a history that has ended. `backup list` shows its number.",
+    arguments="<url> <timeline>",
+    help="Delete a timeline that has ended. `backup list` shows its number.",
 )
 def delete(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    from kvserver.backup import delete_history, open_target
+    from kvserver.backup import delete_timeline, open_target
 
     if len(arguments) != 2 or not arguments[1].isdecimal():
-        bad_arguments("backup delete needs a URL or directory, and the number of a history")
-    delete_history(open_target(arguments[0]), int(arguments[1]), SystemClock().wall())
-    print(f"History {int(arguments[1])} deleted")
+        bad_arguments("backup delete needs a URL or directory, and the number of a timeline")
+    delete_timeline(open_target(arguments[0]), int(arguments[1]), SystemClock().wall())
+    print(f"Timeline {int(arguments[1])} deleted")

@@ -16,7 +16,6 @@ from kvserver.client import CallFailed
 from kvserver.errors import KeydeckError
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import EXIT_FAILED
-from kvserver.tools.kvctl.backup import find_moment
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys
 
@@ -77,9 +76,12 @@ def _fields(finding: Finding) -> dict[str, object]:
 
 def check_backup(url: str) -> Finding:
     """Check that the continuous backup at `url` can restore a recent moment."""
+    from kvserver.backup import open_target, read_catalog
+
     advice = "Check that `kvctl backup run` is running, and read its log."
     try:
-        moment = find_moment(url, "", 0, 0)
+        period = read_catalog(open_target(url)).newest()
+        moment = period.at_revision(period.last_revision)
     except KeydeckError as error:
         summary = f"The backup at {url} can't be read: {error}"
         return Finding("backup-failed", Severity.DANGER, "Backup failed", summary, advice)

@@ -120,16 +120,16 @@ def export(
     rev: int,
     at: str,
     backup_url: str,
-    history: int,
+    timeline: int,
     output: str,
 ) -> None:
     expect_count(arguments, 1, "export needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
-    check_backup_options(backup_url, history)
+    check_backup_options(backup_url, timeline)
     kind = kind or _kind_of(output)
     kvs: Iterable[kv_pb2.KeyValue]
     if backup_url:
-        kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev, history)
+        kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev, timeline)
     else:
         kvs = all_keys(Connection(settings), prefix, revision_at(settings, at, rev))
     if output == "-":

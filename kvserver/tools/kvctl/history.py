@@ -137,18 +137,18 @@ def diff(
     raw: bool,
     at: str,
     backup_url: str,
-    history: int,
+    timeline: int,
 ) -> None:
     expect_count(arguments, 1, "diff needs one prefix; an empty one stands for all keys")
     prefix = os.fsencode(arguments[0])
-    check_backup_options(backup_url, history)
-    if not (from_rev or at or history):
-        bad_arguments("diff needs --from-rev, --at, or --backup with --history")
+    check_backup_options(backup_url, timeline)
+    if not (from_rev or at or timeline):
+        bad_arguments("diff needs --from-rev, --at, or --backup with --timeline")
     keys, connect = prefix_range(prefix), cache(partial(Connection, settings))
 
     def read(at: str, revision: int, url: str) -> tuple[Iterator[kv_pb2.KeyValue], int]:
         if url:
-            kvs, revision = keys_in_backup(url, keys, at, revision, history)
+            kvs, revision = keys_in_backup(url, keys, at, revision, timeline)
             return iter(kvs), revision
         revision = revision_at(settings, at, revision)
         revision = revision or connect().client.revision(keys.start, keys.end)

@@ -159,7 +159,7 @@ def get(
     print_value_only: bool,
     at: str,
     backup_url: str,
-    history: int,
+    timeline: int,
     **options: Any,
 ) -> None:
     request = range_request(**options)
@@ -168,13 +168,13 @@ def get(
         bad_arguments("--count-only is only for `--write-out=fields`")
     if print_value_only and output.format != "simple":
         bad_arguments("print-value-only is only for `--write-out=simple`")
-    check_backup_options(backup_url, history)
+    check_backup_options(backup_url, timeline)
     if not backup_url:
         request.revision = revision_at(settings, at, request.revision)
     if backup_url:
         if options["rev"] < 0:
             bad_arguments("--rev can't be negative")
-        response = range_in_backup(backup_url, request, at, history)
+        response = range_in_backup(backup_url, request, at, timeline)
     elif stream:
         response = streamed_range(Connection(settings), request)
     else:
@@ -249,11 +249,11 @@ def parse_consistency(text: str) -> bool:
 
 
 def range_in_backup(
-    url: str, request: rpc_pb2.RangeRequest, at: str, history: int
+    url: str, request: rpc_pb2.RangeRequest, at: str, timeline: int
 ) -> rpc_pb2.RangeResponse:
     """Answer a Range request from a backup. The header has only the revision that was read."""
     keys = KeyRange(request.key, request.range_end or after(request.key))
-    kvs, revision = keys_in_backup(url, keys, at, request.revision, history)
+    kvs, revision = keys_in_backup(url, keys, at, request.revision, timeline)
     count = len(kvs)
     for field, low, high in (
         ("create_revision", request.min_create_revision, request.max_create_revision),
@@ -457,9 +457,9 @@ def _operation(line: str) -> rpc_pb2.RequestOp:
             options = dict(context.params)
             for name in ("stream", "print_value_only"):  # ignored, as by etcdctl
                 options.pop(name, None)
-            if any(options.pop(name, None) for name in ("at", "backup_url", "history")):
+            if any(options.pop(name, None) for name in ("at", "backup_url", "timeline")):
                 raise CommandFailed(
-                    "a transaction can't use --at, --backup or --history", EXIT_BAD_INPUT
+                    "a transaction can't use --at, --backup or --timeline", EXIT_BAD_INPUT
                 )
             return rpc_pb2.RequestOp(**{field: request(**options)})
     except click.UsageError:

@@ -119,7 +119,7 @@ def restore(
     arguments: tuple[str, ...],
     at: str,
     rev: int,
-    history: int,
+    timeline: int,
     data_dir: str,
     wal_dir: str,
     name: str,
@@ -140,8 +140,8 @@ def restore(
     refuse_used_target(fs, target)  # before a long download
     write = partial(restore_files, fs, target=target, cluster=cluster, bump=bump)
     if "://" not in path and not os.path.isdir(path):
-        if at or rev or history:
-            text = "--history needs" if history else "--at and --rev need"
+        if at or rev or timeline:
+            text = "--timeline needs" if timeline else "--at and --rev need"
             raise CommandFailed(f"{text} a continuous backup, and {path} is none")
         with unwinding_on_signals():
             write(path, skip_hash_check=skip_hash_check)
@@ -152,7 +152,7 @@ def restore(
             "all members must restore the same file: write one with "
             "`kvctl backup download URL FILE`, and copy it to each of them"
         )
-    moment = find_moment(path, at, rev, history)
+    moment = find_moment(path, at, rev, timeline)
     with snapshot_file(moment, drops_history=mark_compacted) as (file, restored):
         with unwinding_on_signals():
             write(file)

@@ -29,7 +29,7 @@ LAG_SECONDS_MAX = 60
 
 SCRIPT = f"""
 case "${{KUBERNETES_SERVICE_HOST-}}" in *:*) host='[::]' ;; *) host=0.0.0.0 ;; esac
-exec kvctl backup run "$URL" --keep="$KEEP" --adopt --listen-metrics="$host:{METRICS_PORT}"
+exec kvctl backup run "$URL" --keep="$KEEP" --listen-metrics="$host:{METRICS_PORT}"
 """
 READINESS_SCRIPT = f"""
 from urllib.request import urlopen

@@ -34,15 +34,15 @@ file=${TMPDIR:-/tmp}/backup.db
 if [ -n "$FILE" ]; then
   python -P -m kvserver.tools.operator.transfer fetch -- "$URL" "$FILE" "$file"
 else
-  kvctl backup download ${TIME:+--at="$TIME"} --rev="$REVISION" -- "$URL" "$file" > "$file.txt"
+  kvctl backup download ${TIME:+--at="$TIME"} --rev="${REVISION:-0}" \\
+    --timeline="${TIMELINE:-0}" -- "$URL" "$file" > "$file.txt"
   cat "$file.txt" >&2
 fi
 kvutl snapshot verify "$file"
 rm -rf "$DATA"
 kvutl snapshot restore "$file" --data-dir "$DATA" $FLAGS
 kvutl snapshot status "$file" -w json > "$RESULT"
-sed "1d; s/is now .*/the pod's log has a new one./; s/--history [0-9]*/spec.source.time/" \\
-  "$file.txt" | head -c 3000 >> "$RESULT"
+sed "1d; s/is now .*/the pod's log has a new one./" "$file.txt" | head -c 3000 >> "$RESULT"
 """
 
 
@@ -171,6 +171,7 @@ def restore_task(restore: Mapping[str, Any], spec: ClusterSpec, source: Manifest
         "URL": tasks.url_of(source, source.get("directory", "")),
         "FILE": source.get("file", ""),
         "TIME": source.get("time", ""),
+        "TIMELINE": str(source.get("timeline", 0)),
         "REVISION": str(source.get("revision", 0)),
         "DATA": manifests.data_directory(name),
         "FLAGS": " ".join(flags),

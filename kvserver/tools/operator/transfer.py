@@ -17,10 +17,8 @@ from typing import Any
 import click
 
 from kvserver.backup import (
-    ForeignBackup,
     Retention,
     Target,
-    adopt,
     apply_retention,
     open_target,
     read_catalog,
@@ -55,10 +53,7 @@ def save(url: str, directory: str, keep: int) -> None:
         _make_room(target, keep)
     options: Any = {name: os.environ.get(variable) for name, variable in CLIENT_OPTIONS.items()}
     with Client(os.environ["ETCDCTL_ENDPOINTS"], **options) as client:
-        try:
-            name = save_snapshot(client, target).name
-        except ForeignBackup:  # the operator's cluster IDs are unique, so this one was recovered
-            name = adopt(client, target).name
+        name = save_snapshot(client, target).name
     status = verified_status(target, name)
     if keep:
         apply_retention(target, Retention(snapshots=keep), SystemClock().wall())
@@ -67,9 +62,9 @@ def save(url: str, directory: str, keep: int) -> None:
 
 def _make_room(target: Target, keep: int) -> None:
     """Apply the retention before a backup, which a full target would refuse. An interrupted backup
-    may have left a damaged snapshot, so the last one of each history is verified first."""
+    may have left a damaged snapshot, so the last one of each timeline is verified first."""
     catalog = read_catalog(target)
-    last = {period.history: period.snapshots[-1] for period in catalog.periods}.values()
+    last = {period.timeline: period.snapshots[-1] for period in catalog.periods}.values()
     has_surplus = any(snapshot not in last for snapshot in catalog.snapshots[:-keep])
     if not has_surplus or all(_status(target, snapshot.name) for snapshot in last):
         apply_retention(target, Retention(snapshots=keep), SystemClock().wall())

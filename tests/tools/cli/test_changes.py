@@ -103,7 +103,7 @@ def test_read_of_compacted_revision_fails(tmp_path: Path) -> None:
             assert result.code == 1 and "has been compacted" in result.err, command
 
 
-@pytest.mark.parametrize("option", ["--at=now", "--backup=/missing", "--history=1"])
+@pytest.mark.parametrize("option", ["--at=now", "--backup=/missing", "--timeline=1"])
 def test_transaction_refuses_to_read_at_a_time_or_from_a_backup(kvctl: Run, option: str) -> None:
     assert "can't use --at" in kvctl("txn", stdin=f"\nget a {option}\n\n\n").err
     assert kvctl("txn", stdin="\nget a\nput b v\ndel c\n\n\n").out.startswith("SUCCESS")

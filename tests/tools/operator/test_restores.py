@@ -11,12 +11,13 @@ from typing import Any
 
 import pytest
 
-from kvserver.backup import adopt, open_target, save_snapshot
+from kvserver.backup import open_target, save_snapshot
 from kvserver.client import Client
 from kvserver.testing import running_member
 from kvserver.tools.operator.manifests import CLUSTER, MANAGED
 from kvserver.tools.operator.restores import REPLACED_BY, restore_task
 from kvserver.tools.operator.tasks import FOR_BACKUPS
+from tests.backup.helpers import write_series
 from tests.tools.operator.fake_api import TARGET, FakeApi
 from tests.tools.operator.samples import SPEC
 
@@ -194,13 +195,13 @@ def run_script(url: str, directory: Path, **source: object) -> str:
     return (directory / "result").read_text()
 
 
-def test_report_names_the_field_that_restores_another_history(tmp_path: Path) -> None:
+def test_source_must_choose_among_several_timelines(tmp_path: Path) -> None:
     target = open_target(str(tmp_path / "backup"))
-    with running_member() as member, Client(member.endpoint) as client:
-        save_snapshot(client, target)
-        adopt(client, target)
-    report = run_script(target.url, tmp_path)
-    assert "spec.source.time" in report and "--" not in report
+    write_series(target, 1000, range(7, 8), [7])
+    write_series(target, 2000, range(2, 3), [2], timeline=2)
+    with pytest.raises(subprocess.CalledProcessError):
+        run_script(target.url, tmp_path)
+    assert '"revision":7,' in run_script(target.url, tmp_path, timeline=1)
 
 
 def test_source_with_a_revision_restores_that_revision(tmp_path: Path) -> None:

@@ -173,7 +173,7 @@ def test_connection_to_another_cluster_keeps_the_earlier_period(
         assert cell(as_admin.get(PAGE).text, "Period") == ["Recorded", "Gap", "Recorded"]
         recovery = as_admin.get(reverse("recovery", args=["one"]), {"restore": ""})
         for span in (new, old):
-            assert f"download {span.period.target.url} moment.db --history 1" in recovery.text
+            assert f"download {span.period.target.url} moment.db --timeline 1" in recovery.text
         assert "other data" in text_of(recovery, "[data-state=earlier-cluster]")
         assert text_of(recovery, "[data-fact=higher-revision]") == f"{old.period.last_revision:,}"
         refused = restore(as_admin, prefix, gap.start + (gap.end - gap.start) / 2)
@@ -204,14 +204,14 @@ def test_runner_stops(backups, cluster, lease, event: str) -> None:
 def test_runner_does_not_share_its_token_with_the_pages(cluster) -> None:
     backup = ConnectionRunner(cluster, keep_days=1)
     backup.stop()
-    assert backup.client.transport is not clients.of(cluster).transport
-    assert backup.client.transport.is_closed
+    assert backup._connection.client.transport is not clients.of(cluster).transport
+    assert backup._connection.client.transport.is_closed
 
 
 def test_runner_checks_its_endpoints_while_it_records(cluster, monkeypatch) -> None:
     monkeypatch.setattr("console.cluster_api.continuous_backup.CHECK_SECONDS", 0.01)
     backup, checked = ConnectionRunner(cluster, keep_days=1), threading.Event()
-    monkeypatch.setattr(backup, "_record", backup.stopping.wait)
+    monkeypatch.setattr(backup, "before_series", backup.stopping.wait)
     monkeypatch.setattr(backup._connection.guard, "check", lambda seconds: checked.set())
     backup.start()
     try:

@@ -367,7 +367,9 @@ def test_snapshots_of_earlier_versions_and_cluster_ids_stay_usable_until_they_ex
     assert sum(name.endswith(".db") for name in files(directory)) == 3
 
 
-def test_other_cluster_with_the_same_id_gets_its_own_folder(cluster, olga, valid, tmp_path) -> None:
+def test_other_cluster_with_the_same_id_expires_no_last_state(
+    cluster, olga, valid, tmp_path
+) -> None:
     SnapshotSchedule.objects.create(cluster=cluster, is_on=True, keep_count=1)
     for value in ("first", "other", "other"):
         target = open_target(str(tmp_path / value))
@@ -375,7 +377,6 @@ def test_other_cluster_with_the_same_id_gets_its_own_folder(cluster, olga, valid
         valid.chunks = [(tmp_path / value / read_catalog(target).snapshots[0].name).read_bytes()]
         assert save(cluster, olga, valid).state == "done"
     assert kept(cluster) == [True, False, True]
-    assert "-2/snapshots/" in cluster.snapshots.latest("pk").file
 
 
 def test_retention_deletes_files_only_after_a_successful_snapshot(

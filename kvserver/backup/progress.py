@@ -1,0 +1,93 @@
+"""The state of a continuous backup, for its log, its metrics and the console."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from kvserver.client import CallFailed
+from kvserver.errors import BackupError
+from kvserver.platform.clock import Clock
+
+FAILURES = (BackupError, CallFailed, OSError)
+"""The errors after which a backup tries again."""
+
+log = logging.getLogger(__name__)
+
+
+class Progress:
+    """What a runner has achieved, and what currently fails. Any thread may read it."""
+
+    def __init__(self, clock: Clock, unobserved_seconds_max: float) -> None:
+        self._clock = clock
+        self.sampled = math.inf
+        """The monotonic time of the last sample."""
+        self._unobserved_seconds_max = unobserved_seconds_max
+        self.restorable_until = 0.0
+        """The newest restorable Unix time; 0 if there is none."""
+        self.snapshot_time = 0.0
+        """The Unix time of the snapshot on which the changes build; 0 if there is none yet."""
+        self.has_users = False
+        """Whether the users and passwords of the newest restorable time are stored."""
+        self.gaps = 0
+        """How often the backup couldn't be continued without a snapshot."""
+        self._errors: dict[str, Exception] = {}
+        self._created = self._clock.wall()
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self.snapshot_time)
+
+    @property
+    def lag_seconds(self) -> float:
+        """The age of the newest restorable time; without a backup, the age of the runner."""
+        return abs(self._clock.wall() - (self.restorable_until or self._created))
+
+    @property
+    def errors(self) -> list[Exception]:
+        return list(self._errors.copy().values())
+
+    @property
+    def error(self) -> str:
+        """Why the runner currently fails and retries; empty if all is well."""
+        if errors := self.errors:
+            return "; ".join(dict.fromkeys(map(failure_text, errors)))
+        if self._clock.monotonic() - self.sampled > self._unobserved_seconds_max:
+            return (
+                f"the cluster hasn't been read for more than {self._unobserved_seconds_max:.0f} s"
+            )
+        return ""
+
+    def note_failure(self, activity: str, error: Exception) -> None:
+        if activity not in self._errors:
+            log.warning(
+                "%s; retrying", failure_text(error), exc_info=not isinstance(error, FAILURES)
+            )
+        self._errors[activity] = error
+
+    def note_success(self, *activities: str) -> None:
+        had_errors = bool(self._errors)
+        for activity in activities:
+            self._errors.pop(activity, None)
+        if had_errors and not self._errors:
+            log.info("the backup works again")
+
+    @contextmanager
+    def retried(self, activity: str, until: threading.Event | None = None) -> Iterator[None]:
+        """Note and suppress a failure. After `until` is set, failures are expected."""
+        try:
+            yield
+        except FAILURES as error:
+            if not (until and until.is_set()):
+                self.note_failure(activity, error)
+        else:
+            self.note_success(activity)
+
+
+def failure_text(error: Exception) -> str:
+    if isinstance(error, CallFailed):
+        return f"can't read the cluster at {error.endpoint}: {error.reason}"
+    return str(error) or repr(error)

@@ -1,0 +1,345 @@
+"""The promises of a continuous backup, under random and under chosen faults, on simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from kvserver.backup import (
+    Catalog,
+    Moment,
+    NotRestorable,
+    Policy,
+    Retention,
+    Runner,
+    find_problems,
+    read_catalog,
+    read_keys,
+)
+from kvserver.backup.progress import FAILURES
+from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
+from kvserver.client.key_ranges import prefix_range
+from tests.backup.fakes import Data, FakeCluster, FakeLoop, FakeTarget
+from tests.backup.helpers import newest_in, restored_ttls, restored_users
+
+ALL = prefix_range(b"")
+POLICY = Policy(snapshot_seconds=100, retention=Retention(), check_seconds=10)
+SETTLE_SECONDS = 30
+"""Without faults, this is enough for every retry."""
+LATE_SECONDS_MAX = POLICY.unobserved_seconds_max + 2
+"""How much later than its change a recorded time can be."""
+
+
+class World:
+    """A cluster and its backup. Time passes only in `wait`."""
+
+    def __init__(self, seed: int = 0) -> None:
+        self.loop = FakeLoop(seed)
+        self.cluster = FakeCluster(self.loop.clock)
+        self.objects: dict[str, bytes] = {}
+        self.policy = POLICY
+        self.running: list[tuple[Runner, asyncio.Task[None]]] = []
+
+    @property
+    def target(self) -> FakeTarget:
+        return self.running[-1][0].target
+
+    def start(self) -> None:
+        async def supervise() -> None:
+            while not runner.stopping.is_set():
+                try:
+                    await runner.serve()
+                except FAILURES:
+                    await asyncio.sleep(3)
+
+        runner = Runner(self.cluster, FakeTarget(self.objects), self.policy)
+        self.running.append((runner, self.loop.create_task(supervise())))
+
+    def stop(self) -> None:
+        runner, task = self.running.pop()
+        runner.stop()
+        self.loop.run_until_complete(asyncio.wait_for(task, 60))
+
+    def kill(self) -> None:
+        self.target.is_down = True
+        self.stop()
+
+    def wait(self, seconds: float) -> None:
+        self.loop.run_until_complete(asyncio.sleep(seconds))
+
+    def heal(self) -> None:
+        self.cluster.failing.clear()
+        self.target.is_down = self.target.is_full = self.target.loses_answers = False
+
+    def settle(self) -> None:
+        """End all faults, and check that the backup gets the present with its users and TTLs."""
+        self.heal()
+        self.wait(SETTLE_SECONDS)
+        progress = self.running[-1][0].progress
+        assert progress.error == "" and progress.lag_seconds < 5
+        moment = self.newest()
+        assert read_keys(moment, ALL) == self.cluster.data.kvs
+        assert password_at(moment) == self.cluster.data.password
+        ttls, _ = restored_ttls(moment)
+        assert all(ttls[kv.lease] == kv.lease for kv in self.cluster.data.kvs if kv.lease)
+
+    def catalog(self) -> Catalog:
+        return read_catalog(FakeTarget(self.objects))
+
+    def newest(self) -> Moment:
+        return newest_in(FakeTarget(self.objects))
+
+    def close(self) -> None:
+        while self.running:
+            self.kill()
+        self.loop.close()
+
+
+def password_at(moment: Moment) -> bytes:
+    return restored_users(moment)[1]["ada"].password
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    world = World()
+    world.cluster.put(b"first")
+    world.start()
+    world.settle()
+    yield world
+    world.close()
+
+
+WRITES = ["put"] * 8 + ["leased put", "delete", "password"] * 2
+FAULTS = [
+    "is_down",
+    "is_full",
+    "loses_answers",
+    "all",
+    "snapshots",
+    "leases",
+    "stop",
+    "kill",
+    "second runner",
+    "failover",
+    "removal",
+    "heal",
+    "heal",
+    "heal",
+    "heal",
+]
+BREAKS = ["compact", "restore", "loss"]
+"""The events after which a new timeline may begin."""
+
+
+def act(world: World, action: str) -> None:
+    cluster = world.cluster
+    rng = world.loop.rng
+    key = b"k%d" % rng.randrange(5)
+    match action:
+        case "put":
+            cluster.put(key)
+        case "leased put":
+            cluster.put(key, lease=rng.randrange(100, 10_000))
+        case "delete":
+            cluster.delete(key)
+        case "password":
+            cluster.set_password()
+        case "is_down" | "is_full" | "loses_answers":
+            setattr(world.target, action, True)
+        case "all" | "snapshots" | "leases":
+            cluster.failing.add(action)
+        case "heal":
+            world.heal()
+        case "stop" | "kill":
+            getattr(world, action)()
+            cluster.put(key)
+            world.start()
+        case "second runner":
+            world.start()
+            world.wait(rng.uniform(0, 15))
+            world.stop()
+        case "failover":
+            cluster.starts += 1
+        case "removal":
+            cluster.members = {number + 1 for number in cluster.members}
+        case "compact":
+            cluster.change(compacted=cluster.data.revision)
+        case "restore":
+            cluster.restore(rng.choice(cluster.past)[1])
+        case "loss":
+            cluster.restore(Data())
+
+
+def check_time(world: World, catalog: Catalog, time: float) -> bool:
+    """Check that a time is refused, or gives a state of that time. Return whether it gave one."""
+    try:
+        moment = catalog.find(time=time)
+    except NotRestorable:
+        return False
+    spans = list(pairwise([*world.cluster.past, (math.inf, None)]))
+    since = moment.time - LATE_SECONDS_MAX
+    states = [data for (start, data), (end, _) in spans if start <= time and end >= since]
+    assert read_keys(moment, ALL) in [data.kvs for data in states]
+    assert password_at(moment) in [b"", *(data.password for data in states)]
+    ttls, _ = restored_ttls(moment)
+    assert all(ttl in (lease, UNKNOWN_TTL_SECONDS) for lease, ttl in ttls.items())
+    return True
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_random_faults_lose_no_stored_state_and_give_no_wrong_one(world: World, seed: int) -> None:
+    rng = world.loop.rng
+    rng.seed(seed)
+    has_breaks = seed % 3 > 0
+    retention = Retention(seconds=60) if seed % 3 == 2 else Retention()
+    world.stop()
+    world.policy = replace(POLICY, retention=retention, pending_bytes_max=rng.choice((1, 10**6)))
+    world.start()
+    last_states = []
+    for action in rng.choices(WRITES + FAULTS + (BREAKS if has_breaks else []), k=50):
+        if action == "loss":
+            world.cluster.put(b"only in this timeline")
+            world.settle()
+            last_states.append(world.cluster.data.kvs)
+        act(world, action)
+        if action == "loss":
+            world.settle()
+        world.wait(rng.choice((0.01, 0.3, 2, 12)))
+    world.settle()
+    world.cluster.put(b"just before the stop")
+    world.stop()
+
+    catalog = world.catalog()
+    timelines = {period.timeline for period in catalog.periods}
+    kept = [read_keys(catalog.of_timeline(number).find(), ALL) for number in timelines]
+    assert all(state in kept for state in [*last_states, world.cluster.data.kvs])
+    times = [time + rng.uniform(-1, 3) for time, _ in rng.sample(world.cluster.past, 10)]
+    assert sum(check_time(world, catalog, time) for time in [*times, catalog.newest().end]) > 0
+    if not has_breaks:
+        assert len(timelines) == 1 and list(find_problems(catalog)) == []
+        for _, data in world.cluster.past:
+            assert read_keys(catalog.find(revision=data.revision), ALL) == data.kvs
+
+
+def test_unavailable_target_loses_no_time_and_no_password(world: World) -> None:
+    world.stop()
+    world.policy = replace(POLICY, pending_bytes_max=1)
+    world.start()
+    world.settle()
+    world.target.is_down = True
+    expected = {}
+    for _ in range(3):
+        world.cluster.put(b"k")
+        world.cluster.set_password()
+        world.wait(20)
+        expected[world.loop.clock.wall() - 5] = world.cluster.data
+    world.heal()
+    world.stop()
+    for time, data in expected.items():
+        moment = world.catalog().find(time=time)
+        assert (moment.revision, password_at(moment)) == (data.revision, data.password)
+
+
+def test_ttls_that_were_left_unread_are_read_by_a_later_runner(world: World) -> None:
+    world.cluster.failing.add("leases")
+    for lease in (600, 700):
+        world.cluster.put(b"k%d" % lease, lease)
+        world.wait(5)
+        world.stop()
+        world.start()
+    assert set(restored_ttls(world.newest())[0].values()) == {UNKNOWN_TTL_SECONDS}
+    world.settle()
+    assert len(world.catalog().snapshots) == 1
+
+
+def test_users_are_kept_after_a_failover_until_a_snapshot_shows_others(world: World) -> None:
+    world.cluster.failing.add("snapshots")
+    act(world, "failover")
+    world.wait(10)
+    assert password_at(world.newest()) == b"first"
+    world.cluster.change(password=b"of a quick restore, with the same version")
+    world.settle()
+
+
+def test_password_of_a_restored_cluster_is_unknown_without_a_snapshot(world: World) -> None:
+    world.stop()
+    world.cluster.restore(replace(world.cluster.data, password=b"other"))
+    world.start()
+    while len(world.catalog().series) == 1:
+        world.wait(0.01)
+    world.cluster.failing.add("snapshots")
+    world.wait(10)
+    assert password_at(world.newest()) == b""
+    world.settle()
+
+
+def test_emptied_target_gets_a_new_snapshot(world: World) -> None:
+    world.objects.clear()
+    world.cluster.put(b"k")
+    world.settle()
+
+
+def test_snapshot_is_stored_only_after_the_changes_before_it(world: World) -> None:
+    while len(world.catalog().snapshots) == 1:
+        world.cluster.put(b"k")
+        world.wait(0.4)
+    [series] = world.catalog().series.values()
+    assert series.head.revision >= series.snapshots[-1].revision
+
+
+def test_second_runner_waits_until_the_first_has_stalled(world: World) -> None:
+    first = world.target
+    world.start()
+    world.wait(SETTLE_SECONDS)
+    assert len(world.catalog().series) == 1
+    first.is_down = True
+    world.cluster.put(b"k")
+    world.settle()
+    world.stop()
+    world.cluster.put(b"k")
+    world.settle()
+
+
+def test_removal_of_a_member_with_wrong_data_begins_a_timeline(world: World, caplog) -> None:
+    world.cluster.change(events=())
+    world.cluster.put(b"the data of the other members")
+    act(world, "removal")
+    world.settle()
+    assert "timeline 2 begins, because the cluster has other data" in caplog.text
+
+
+def test_stop_before_the_first_snapshot_warns(world: World, caplog) -> None:
+    world.cluster.failing.add("snapshots")
+    act(world, "loss")
+    world.wait(10)
+    world.stop()
+    assert "before its first snapshot is stored" in caplog.text
+
+
+def test_times_of_a_clock_that_is_behind_get_their_own_timeline(world: World) -> None:
+    for days in (-30, 30):
+        world.loop.clock.offset += days * 86400
+        world.settle()
+    with pytest.raises(NotRestorable):
+        world.catalog().find(time=world.loop.clock.wall() - 86400)
+
+
+def test_leap_of_the_clock_expires_only_what_a_full_target_needs(world: World) -> None:
+    world.wait(3 * POLICY.snapshot_seconds)
+    world.stop()
+    oldest, *others = world.catalog().snapshots
+    world.loop.clock.offset += 30 * 86400
+    world.policy = replace(POLICY, retention=Retention(seconds=86400))
+    world.start()
+    world.settle()
+    assert oldest.name in world.objects
+    world.target.is_full = True
+    while oldest.name in world.objects:
+        world.wait(0.1)
+    world.settle()
+    assert all(snapshot.name in world.objects for snapshot in others)
