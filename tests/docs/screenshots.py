@@ -62,7 +62,7 @@ def _sign_in(page: Page, password: str) -> None:
     page.get_by_label("Name").fill("admin")
     page.get_by_label("Password").fill(password)
     page.get_by_role("button", name="Sign in").click()
-    for name, text in (("current", password), ("new", NEW_PASSWORD), ("again", NEW_PASSWORD)):
+    for name, text in (("new", NEW_PASSWORD), ("again", NEW_PASSWORD)):
         page.locator(f"input[name={name}]").fill(text)
     with page.expect_navigation():
         page.keyboard.press("Enter")

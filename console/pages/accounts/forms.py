@@ -33,27 +33,36 @@ class PasswordForm(Form):
     new = PasswordField(label="New password")
     again = PasswordField(label="Confirm new password")
 
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        if self.request.user.must_change_password:
+            del self.fields["current"]  # this session has just signed in with it
+
     def clean(self) -> None:
         if self.errors:
             return
         account, data = self.request.user, self.cleaned_data
+        if "current" in self.fields:
+            self._check_current(account)
+        if data["new"] != data["again"]:
+            raise forms.ValidationError({"again": "The new passwords don't match."})
+        if account.check_password(data["new"]):
+            raise forms.ValidationError({"new": "Choose a password other than your current one."})
+        try:
+            validate_password(data["new"], account)
+        except forms.ValidationError as error:
+            self.add_error("new", " ".join(error.messages))
+
+    def _check_current(self, account: Account) -> None:
         try:
             attempt = sign_in_attempts.begin(
                 account.username, f"account:{account.pk}", is_known=True
             )
         except sign_in_attempts.TooManyAttempts as error:
             raise forms.ValidationError({"current": str(error)}) from None
-        if not account.check_password(data["current"]):
+        if not account.check_password(self.cleaned_data["current"]):
             raise forms.ValidationError({"current": "Your current password is incorrect."})
         attempt.succeeded()
-        if data["new"] != data["again"]:
-            raise forms.ValidationError({"again": "The new passwords don't match."})
-        if data["new"] == data["current"]:
-            raise forms.ValidationError({"new": "Choose a password other than your current one."})
-        try:
-            validate_password(data["new"], account)
-        except forms.ValidationError as error:
-            self.add_error("new", " ".join(error.messages))
 
 
 class NameForm(Form):

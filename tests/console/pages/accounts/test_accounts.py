@@ -290,14 +290,17 @@ def test_duplicate_account_name_is_rejected(as_admin, ada) -> None:
     assert errors(response) == {"username"}
 
 
-def test_temporary_password_is_not_accepted_as_the_new_one(db) -> None:
+def test_temporary_password_is_neither_asked_again_nor_accepted_as_the_new_one(db) -> None:
     account = Account(username="newcomer")
     temporary = account.reset_password()
     browser = Browser()
     browser.force_login(account)
-    form = dict.fromkeys(("current", "new", "again"), temporary)
+    form = dict.fromkeys(("new", "again"), temporary)
     assert browser.post(reverse("password"), form).status_code == 422
     assert Account.objects.get(pk=account.pk).must_change_password
+    assert 'name="current"' not in browser.get(reverse("password")).text
+    browser.post(reverse("password"), dict.fromkeys(form, "a password of my own"))
+    assert not Account.objects.get(pk=account.pk).must_change_password
 
 
 def test_outdated_form_does_not_enable_a_disabled_account(as_admin, ada) -> None:
