@@ -66,7 +66,7 @@ async def test_deletion_of_many_keys_finishes_without_further_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.undo()
-    async with running(tmp_path, LIMITS, max_txn_ops=len(KEYS)) as member:
+    async with running(tmp_path, max_txn_ops=len(KEYS)) as member:
         await put_keys(member)
         await member.kv.DeleteRange(DELETE)
         await until(lambda: not pending(member))

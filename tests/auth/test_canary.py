@@ -168,7 +168,7 @@ def use(server: ServerProcess, collector: Collector) -> tuple[bytes, str, set[st
     wait_until(lambda: snaps(server.data_dir), SECONDS_MAX, "raft's snapshot is written")
     saved = snapshot(root)
     pages = "".join(server.http_get(page) for page in PAGES)
-    assert "etcd_debugging_auth_revision" in pages and "thread MainThread" in pages
+    assert "etcd_debugging_auth_revision" in pages and "cmdline" in pages
     expected_spans = {"etcdserverpb.Auth/Authenticate", "etcdserverpb.Auth/UserChangePassword"}
     wait_until(lambda: collector.spans() >= expected_spans, SECONDS_MAX, "the traces arrive")
     session.close()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.docs.test_alert_sections import prometheus_alerts
 from tests.on_call.deployment import RULES
 from tests.support.tools import system_program
 
@@ -125,4 +125,4 @@ def test_each_fault_fires_exactly_its_alerts(job: str, tmp_path: Path) -> None:
 
 def test_every_rule_has_a_fault() -> None:
     tested = {alert.split()[0] for _, alerts in FAULTS for alert in alerts}
-    assert tested == set(prometheus_alerts())
+    assert tested == set(re.findall(r"- alert: (\w+)", RULES.read_text()))

@@ -70,4 +70,8 @@ def test_plugin_imports_no_other_module(tmp_path: Path) -> None:
 def test_harness_imports_only_the_standard_library(tmp_path: Path) -> None:
     imported = python(tmp_path, "-c", NEW_MODULES.format("kvserver.testing.cluster")).split()
     others = {name for name in imported if name.partition(".")[0] not in sys.stdlib_module_names}
-    assert {name for name in others if not name.startswith("kvserver.testing")} == {"kvserver"}
+    assert {name for name in others if not name.startswith("kvserver.testing")} == {
+        "kvserver",
+        "kvserver.platform",
+        "kvserver.platform.system",
+    }

@@ -10,7 +10,9 @@ from kvserver.member.maintenance.quota_alarm import QuotaAlarm
 
 def test_nospace_alarm_is_not_proposed_again_while_its_proposal_is_pending() -> None:
     proposals = Mock()
-    alarm = QuotaAlarm(1, Mock(has_room_for=lambda cost: False), proposals, Mock(), Mock(), Mock())
+    alarm = QuotaAlarm(
+        Mock(), 1, Mock(has_room_for=lambda cost: False), proposals, Mock(), Mock(), Mock()
+    )
     for _ in range(2):
         with pytest.raises(errors.NoSpace):
             alarm.check(1)
@@ -23,7 +25,7 @@ def test_nospace_alarm_is_not_proposed_again_while_its_proposal_is_pending() -> 
 def test_rejected_nospace_proposal_is_retried_and_does_not_fail_the_apply() -> None:
     proposals = Mock()
     proposals.propose.side_effect = [errors.RequestTooManyRequests, None]
-    alarm = QuotaAlarm(1, Mock(), proposals, Mock(), Mock(), Mock())
+    alarm = QuotaAlarm(Mock(), 1, Mock(), proposals, Mock(), Mock(), Mock())
     alarm.activate()
     alarm.activate()
     assert proposals.propose.call_count == 2

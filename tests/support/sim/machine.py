@@ -109,6 +109,10 @@ class Log:
     def __init__(self, world: World, name: str) -> None:
         self._world = world
         self._name = name
+        self.member_names: dict[str, str] = {}
+
+    def summarize_if_due(self) -> None:
+        """Do nothing: the trace omits no line."""
 
     def info(self, msg: str, **fields: Any) -> None:
         if self._world.lines is not None:
