@@ -59,7 +59,8 @@ def run(arguments: Sequence[str]) -> int:
     guide = [f"Guide: {guides.command(link)}"] if link else []
 
     def advise(message: str) -> list[str]:
-        return advice_for(message) or guide
+        calls_cluster = "save" in arguments
+        return advice_for(message) if calls_cluster else guide
 
     return run_command(kvutl, "kvutl", arguments, UtlSettings(), advise)
 

@@ -259,7 +259,7 @@ def test_server_error_ends_the_defragmentation_job(
     assert run(job, fake) == {"m1": "not run", "m2": state, "m3": "done"}
     assert job.state == "stopped"
     row = AuditRow.objects.get(target="m2")
-    assert (row.outcome, row.detail) == (outcome, f"{error.code}: {error.message}")
+    assert (row.outcome, row.detail) == (outcome, error.message)
     text = browser_of(operator).get(reverse("job", args=["far", job.pk])).text
     assert error.message in text
 

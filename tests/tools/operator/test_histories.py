@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 import pytest
 
 from kvserver.tools.operator import steps
 from kvserver.tools.operator.state import ClusterState, Image, Instance
-from tests.tools.operator.histories import run_history
+from tests.tools.operator.histories import run_history, settle
 from tests.tools.operator.world import World
 
 HISTORIES = 3200
@@ -121,7 +122,6 @@ BUGS = {
     IgnoresWhoLeads: "clients see the past",
     KeepsAlarmsOfRemovedMembers: "does not converge",
     ObeysOldRequests: "recovery for another outage",
-    KeepsOutageWhileNotObserving: "recovery for another outage",
     TakesSilenceForQuorumLoss: "has a quorum",
     ForgetsRecoveryWithItsPod: "two clusters serve clients|another outage|didn't remove",
     IgnoresEndedPods: "does not converge",
@@ -137,3 +137,28 @@ def test_histories_find_a_planted_bug(bug: type[World]) -> None:
     with pytest.raises(AssertionError, match=BUGS[bug]):
         for seed in range(HISTORIES):
             run_history(bug(3, seed=seed))
+
+
+def fail_again_while_the_operator_is_down(world: World) -> None:
+    """Request a recovery, then let the cluster accept writes and fail again unobserved. Random
+    histories rarely get there."""
+
+    def run(*, members_start_after_seconds: float) -> None:
+        for name in world.pods:
+            world.kill_container(name, members_start_after_seconds)
+        for _ in range(20):
+            world.tick()
+
+    settle(world)
+    run(members_start_after_seconds=inf)
+    world.request_recovery(min(world.pods))
+    world.operator_down_until = inf
+    run(members_start_after_seconds=0)
+    world.operator_down_until = 0
+    run(members_start_after_seconds=inf)
+
+
+def test_recovery_request_expires_while_the_operator_does_not_observe() -> None:
+    fail_again_while_the_operator_is_down(World(3))
+    with pytest.raises(AssertionError, match="recovery for another outage"):
+        fail_again_while_the_operator_is_down(KeepsOutageWhileNotObserving(3))

@@ -104,7 +104,10 @@ class Tools:
         self._pods = [server.name for server in servers]
         endpoints = {server.name: server.client_endpoint for server in reachable}
         known = known_members(self._spec, {}, self._pods)
-        self._members = Members(self._spec, endpoints, tls, password, known)
+        self._members = Members(self._spec, endpoints, tls, known)
+        self._tools = [self.console, self.chart_alerts, self.doctor]
+        if not password:  # the operator signs in only with a certificate
+            self._tools.append(self.operator)
 
     def close(self) -> None:
         self._members.close()
@@ -145,7 +148,7 @@ class Tools:
 
     def expect(self, *expected: str) -> None:
         is_lost = "quorum-lost" in expected
-        for tool in (self.console, self.chart_alerts, self.operator, self.doctor):
+        for tool in self._tools:
             seen: list[set[str]] = []
             # For the console, a tunnel is no problem.
             wanted = set(expected) - (
