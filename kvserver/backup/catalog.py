@@ -36,7 +36,7 @@ class Series:
     """None if it has no head."""
     head: Head
     snapshots: tuple[StoredSnapshot, ...]
-    """Those with their full size, oldest first."""
+    """The snapshots that have their full size, oldest first."""
     problems: tuple[str, ...] = ()
 
     @property
@@ -45,9 +45,12 @@ class Series:
 
     @property
     def end(self) -> Point:
-        newest = [(self.head.revision, self.head.time)]
-        newest += [(found.revision, found.time) for found in self.snapshots[-1:]]
-        return Point.at(max(revision for revision, _ in newest), max(time for _, time in newest))
+        revision = self.head.revision
+        time = self.head.time
+        if self.snapshots:
+            revision = max(revision, self.snapshots[-1].revision)
+            time = max(time, self.snapshots[-1].time)
+        return Point.at(revision, time)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,24 +86,29 @@ class Moment:
         return max([self.snapshot.compact_revision, *(n for n in found if n <= self.revision)])
 
     def users_files(self) -> tuple[list[UsersFile], list[UsersFile]]:
-        """Return the changes of users whose states the moment may have, and all files near it. Both
-        are empty if the users are the snapshot's. Raises `Damaged` or `TargetError`."""
+        """Return the changes of users that may be in effect at this moment, and all users files
+        from the snapshot's series to the series after the moment's. Both lists are empty if the
+        snapshot's users apply. Raises `Damaged` or `TargetError`."""
         if self.series is None or not self.series.head.users_files:
             return [], []
         path = self.period.series[: self.period.series.index(self.series) + 2]
         files: list[UsersFile] = []
         changes: list[UsersFile] = []
-        is_whole = is_final = False
+        is_whole = False
+        is_final = False
         for series in (one for one in path if one.name >= self.snapshot.series):
             stored = {file.index: file for file in format.list_users(self.target, series.name)}
             files += stored.values()
             for index in range(max(series.head.users_files, max(stored, default=-1) + 1)):
                 if (file := stored.get(index)) is None:
-                    is_whole &= is_final or series.name > self.series.name
+                    if not is_final and series.name <= self.series.name:
+                        is_whole = False
                 elif not file.is_copy:
                     if file.until <= self.point:
-                        changes, is_whole = [], True
-                    if not (is_final := file.since >= self.point < file.until):
+                        changes = []
+                        is_whole = True
+                    is_final = self.point <= file.since and self.point < file.until
+                    if not is_final:
                         changes.append(file)
         if not (is_whole and changes):
             raise Damaged(f"a file is missing in {self.target.url}/users/{self.series.name}")
@@ -176,7 +184,8 @@ class Period:
                     revision = max(revision, file.last)
 
     def restorable_parts(self) -> Iterator[tuple[StoredSnapshot, Point]]:
-        """List all changes, and yield the first snapshot and the end of each part that has all."""
+        """Split the period where changes are missing, and yield the first snapshot and the end of
+        each part. This lists all changes. Raises `TargetError`."""
         reached = 0
         for snapshot in self.snapshots:
             if snapshot.revision > reached:
@@ -187,24 +196,32 @@ class Period:
                 yield snapshot, self.series[-1].end if reached >= self.last_revision else end
 
     def at_revision(self, revision: int, snapshot: StoredSnapshot | None = None) -> Moment:
-        """Return the moment at which a revision was recorded, in changes or in a snapshot; for the
-        last revision, the end. By default it builds on the last snapshot before it."""
-        snapshot = snapshot or [s for s in self.snapshots if s.revision <= revision][-1]
+        """Return the moment at which a revision was recorded. For the last revision, return the
+        end of the period. `snapshot` defaults to the last snapshot at or before the revision.
+        Raises `Damaged` or `TargetError`."""
+        if snapshot is None:
+            snapshot = [stored for stored in self.snapshots if stored.revision <= revision][-1]
         files = self._changes(snapshot, revision)
-        name, time_ms = snapshot.series, snapshot.time * 1000
+        name = snapshot.series
+        time_ms = snapshot.time * 1000
         if revision == self.last_revision:
-            name, time_ms = self.series[-1].name, self.series[-1].end.time_ms
+            name = self.series[-1].name
+            time_ms = self.series[-1].end.time_ms
         elif files:
-            times_ms = format.read_changes(self.target, file := files[-1]).times_ms
-            name, time_ms = file.series, times_ms[revision - file.first]
+            file = files[-1]
+            name = file.series
+            time_ms = format.read_changes(self.target, file).times_ms[revision - file.first]
         [series] = (series for series in self.series if series.name == name)
         point = Point(revision, time_ms)
         return Moment(self, snapshot, revision, point.time, files, series, point)
 
     def at_time(self, time: float, position: int) -> Moment:
-        """Return the moment at a time in or directly after `series[position]`."""
-        series, path = self.series[position], self.series[: position + 1]
-        snapshot = [s for p in path for s in p.snapshots if p is not series or s.time <= time][-1]
+        """Return the moment at a time in or directly after `series[position]`. Raises `Damaged`
+        or `TargetError`."""
+        series = self.series[position]
+        candidates = [stored for before in self.series[:position] for stored in before.snapshots]
+        candidates += [stored for stored in series.snapshots if stored.time <= time]
+        snapshot = candidates[-1]
 
         def is_earlier(file: ChangesFile) -> bool:
             is_in_time = file.series == series.name and file.first_time_ms <= time * 1000
@@ -218,8 +235,11 @@ class Period:
         last = series.head.revision if time <= series.head.time else series.end.revision
         if revision < last and not any(self.changes_after(revision)):
             raise self._missing(revision + 1)
-        known_until, series = series.end.time, self.series[position + (time > series.end.time)]
-        files, point = self._changes(snapshot, revision), Point(revision, math.floor(time * 1000))
+        known_until = series.end.time
+        if time > known_until:
+            series = self.series[position + 1]
+        files = self._changes(snapshot, revision)
+        point = Point(revision, math.floor(time * 1000))
         moment = Moment(self, snapshot, revision, time, files, series, point)
         if time <= known_until or not _has_unseen_changes(series):
             return moment
@@ -235,7 +255,8 @@ class Period:
         if revision > snapshot.revision:
             changes = self.changes_after(snapshot.revision)
             files = tuple(takewhile(lambda file: file.first <= revision, changes))
-            if (reached := files[-1].last if files else snapshot.revision) < revision:
+            reached = files[-1].last if files else snapshot.revision
+            if reached < revision:
                 raise self._missing(reached + 1)
         return files
 
@@ -251,8 +272,10 @@ def _base(series: Series) -> int:
 
 
 def _recorded_ahead(series: list[Series]) -> set[int]:
-    """Return the positions of the series before a step back of the clock, as far back as an
-    interruption that could have hidden an equal leap."""
+    """Return the positions of the series that may have been recorded while the clock was ahead.
+
+    These series precede a step back of the clock. They begin after the last interruption that was
+    long enough to hide a similar step forward, or else with the first series."""
     steps = [later.start - earlier.end.time for earlier, later in pairwise(series)]
     found: set[int] = set()
     for last, back in enumerate(steps):
@@ -320,7 +343,7 @@ class Catalog:
         return catalog_of(self.target, series)
 
     def newest(self) -> Period:
-        """Raises `NotRestorable` if there is none."""
+        """Return the newest period. Raises `NotRestorable` if there is no period."""
         if not self.periods:
             text = f"there is no backup in {self.target.url}"
             raise NotRestorable("; ".join([text, *self.problems]))
@@ -376,20 +399,30 @@ class Catalog:
         return Moment(periods[0], later, revision, later.time, notes=(note,))
 
     def _at_time(self, time: float) -> Moment:
-        """A time occurs twice if the clock was set back. The later series then has the corrected
-        clock, and nothing is known about times after the newest end."""
-        inside, between = [], []
-        every = {(p.target.url, s.name): s for p in self.periods for s in p.series}
+        """Return the moment at a Unix time, which must not be after the newest period's end.
+
+        A time occurs twice if the clock was set back. The later series is then chosen, because it
+        has the corrected clock."""
+        inside = []
+        between = []
+        if time > self.periods[-1].end:
+            raise NotRestorable(self._outside(time))
+        every = {
+            (period.target.url, series.name): series
+            for period in self.periods
+            for series in period.series
+        }
         index_of = {key: index for index, key in enumerate(every)}
-        starts, ahead = [s.start for s in every.values()], _recorded_ahead([*every.values()])
-        for period in self.periods if time <= self.periods[-1].end else ():
+        starts = [series.start for series in every.values()]
+        ahead = _recorded_ahead(list(every.values()))
+        for period in self.periods:
             is_gap = any(since < time < until for since, until in period.gaps)
             for position, series in enumerate(period.series):
                 after = index_of[period.target.url, series.name] + 1
                 start = series.start if position else series.snapshots[0].time
                 is_continued = series is not period.series[-1] and not is_gap
                 if start <= time <= series.end.time:
-                    is_set_back = any(then < series.start for then in starts[after : after + 1])
+                    is_set_back = after < len(starts) and starts[after] < series.start
                     inside.append((period, position, is_set_back or after - 1 in ahead))
                 elif is_continued and max(period.start, series.end.time) <= time:
                     later = period.series[position + 1].start
@@ -406,8 +439,13 @@ class Catalog:
         if is_set_back:
             moment = replace(moment, time=min(moment.time, period.series[position].end.time))
             note = "The clock was set back after this was recorded, so the time may be wrong."
-        elif any(p.at_time(time, at).revision != moment.revision for p, at, _ in others[-1:]):
-            note = "This time was recorded twice, as after a clock was set back. This is the later."
+        elif others:
+            other_period, other_position, _ = others[-1]
+            if other_period.at_time(time, other_position).revision != moment.revision:
+                note = (
+                    "This time was recorded twice, as after a clock was set back. "
+                    "This is the later."
+                )
         return replace(moment, notes=(*moment.notes, note)) if note else moment
 
     def _outside(self, time: float) -> str:
@@ -429,7 +467,9 @@ class Catalog:
         after = min((end for end in ends if end > revision), default=0)
         if before and after:
             return f"which has a gap between revisions {before} and {after}"
-        return f"which {'begins' if after else 'ends'} at revision {after or before}"
+        if after:
+            return f"which begins at revision {after}"
+        return f"which ends at revision {before}"
 
 
 def _require_one_timeline(periods: Sequence[Period], subject: str) -> None:
@@ -516,6 +556,7 @@ def _read_series(
     for file in format.list_changes(target, name):
         end = Point(file.last, file.first_time_ms)
     users_files = max((file.index + 1 for file in format.list_users(target, name)), default=0)
-    problems += [lost] if origin or end.revision or users_files else []
+    if origin or end.revision or users_files:
+        problems.append(lost)
     head = Head(end.revision, end.time, users_files=users_files)
     return Series(name, origin, head, whole, tuple(problems))

@@ -46,7 +46,10 @@ from kvserver.proto import kv_pb2, rpc_pb2
 
 MAGIC = b"keydeck-backup "
 FORMAT = b"1"
-SNAPSHOTS, CHANGES, USERS, HEADS = "snapshots", "changes", "users", "heads"
+SNAPSHOTS = "snapshots"
+CHANGES = "changes"
+USERS = "users"
+HEADS = "heads"
 COMPACTIONS = "compactions"
 NAME_DIGEST_BYTES = 8
 DIGEST_BYTES = hashlib.sha256().digest_size
@@ -146,14 +149,14 @@ def list_snapshots(target: Target, number_min: int = 0) -> dict[StoredSnapshot, 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The beginning of a series. It is the name of the head, so it outlives damage to that."""
+    """The beginning of a series. It is stored in the head's name, so it survives a damaged head."""
 
     series: str
     start: Point
     """The first sample. The times of revisions up to this one are unknown."""
     parent: str = ""
     parent_end: Point = BEGINNING
-    """The end of the parent when this series began. Its changes follow that revision."""
+    """The end of the parent when this series began. This series has the later changes."""
 
     @property
     def name(self) -> str:
@@ -175,11 +178,11 @@ class Head:
     """The SHA-256 of the events of `revision`, if a watch has sent them."""
     users_files: int = 0
     surplus_min: int = 2**63
-    """That of the sample at `time`."""
+    """The `surplus_min` of the sample at `time`."""
     has_snapshot: bool = False
-    """Whether a stored snapshot has led to it."""
+    """Whether a stored snapshot and the changes after it led to this head when it was written."""
     is_stopped: bool = False
-    """Whether its runner has stopped in order."""
+    """Whether the runner has shut down cleanly."""
     unread_revision: int = 0
     """The first stored revision that still waits for the TTL of a lease, or 0."""
 
@@ -199,6 +202,7 @@ def write_head(target: Target, origin: Origin, head: Head) -> None:
 
 
 def read_head(target: Target, origin: Origin) -> Head:
+    """Read the head of a series. Raises `Damaged` or `TargetError`."""
     stored = _read(target, origin.name)[0]
     return Head(**{field.name: stored.get(field.name, field.default) for field in fields(Head)})
 
@@ -216,7 +220,7 @@ class ChangesFile:
     first: int
     first_time_ms: int
     compact_revision: int
-    """The cluster's, within a second of `last`."""
+    """The cluster's compact revision, within a second of the revision `last`."""
     size_bytes: int = 0
 
     @property
@@ -258,7 +262,8 @@ def write_changes(
     target: Target, series: str, first: int, compact_revision: int, changes: Changes
 ) -> ChangesFile:
     header = {"times_ms": changes.times_ms, "leases": list(changes.ttl_seconds.items())}
-    rest, last = _compressed(header, changes.body), first + len(changes.times_ms) - 1
+    rest = _compressed(header, changes.body)
+    last = first + len(changes.times_ms) - 1
     size = len(MAGIC + FORMAT) + 1 + DIGEST_BYTES + len(rest)
     file = ChangesFile(series, last, first, changes.times_ms[0], compact_revision, size)
     _write(target, file.name, rest)
@@ -266,6 +271,7 @@ def write_changes(
 
 
 def read_changes(target: Target, file: ChangesFile) -> Changes:
+    """Read a file of changes. Raises `Damaged` or `TargetError`."""
     header, body = _read(target, file.name)
     return Changes(body, header["times_ms"], dict(header["leases"]))
 
@@ -330,7 +336,8 @@ def list_users(target: Target, series: str) -> list[UsersFile]:
         if parts := _USERS.fullmatch(name):
             index, count, revision, is_enabled, *points = (int(n or 0) for n in parts.groups()[1:])
             state = UsersState(series, count, AuthVersion(revision, bool(is_enabled)))
-            since, until = Point(*points[:2]), Point(*points[2:])
+            since = Point(*points[:2])
+            until = Point(*points[2:])
             found.append(UsersFile(index, state, since, until, is_copy=not parts[6]))
     return found
 
@@ -351,6 +358,7 @@ def write_users(target: Target, file: UsersFile, users: Users) -> None:
 
 
 def read_users(target: Target, file: UsersFile) -> Users:
+    """Read a copy of the users. Raises `Damaged` or `TargetError`."""
     header, _ = _read(target, file.name)
     tables = {
         table: {bytes.fromhex(key): bytes.fromhex(value) for key, value in rows.items()}
@@ -377,7 +385,8 @@ def _read(target: Target, name: str) -> tuple[dict[str, Any], bytes]:
     version = first_line.removeprefix(MAGIC)
     if version != FORMAT and version.isdigit() and len(version) < 4:
         raise Damaged(f"{name} has format {version.decode()}, which needs a newer Keydeck")
-    digest, rest = data[:DIGEST_BYTES], data[DIGEST_BYTES:]
+    digest = data[:DIGEST_BYTES]
+    rest = data[DIGEST_BYTES:]
     if first_line != MAGIC + FORMAT or digest != _digest(name, rest):
         raise Damaged(f"{name} in {target.url} is damaged: its checksum is wrong")
     header, _, body = zlib.decompress(rest).partition(b"\n")

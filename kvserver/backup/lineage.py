@@ -1,9 +1,9 @@
 """Decides how a cluster relates to the backup in a target.
 
 A cluster ID is only a hash of URLs and a token, and a restored cluster repeats revisions. So a
-timeline continues only on proof: all keys are equal at its newest revision. In doubt a new one
-begins, and retention keeps the last state of the old one. HashKV usually gives the proof; only if
-it doesn't is a snapshot downloaded and compared.
+timeline continues only if all keys are proven equal at its newest revision. Otherwise a new
+timeline begins, and retention keeps the last state of the old timeline. HashKV usually gives the
+proof. If it doesn't, a snapshot is downloaded and compared.
 """
 
 from __future__ import annotations
@@ -53,7 +53,9 @@ class Place:
 
 def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:
     """Raise `ForeignBackup` if the target has backups with another cluster ID."""
-    for other in {period.cluster_id for period in catalog.periods} - {cluster_id}:
+    other_ids = {period.cluster_id for period in catalog.periods} - {cluster_id}
+    if other_ids:
+        other = next(iter(other_ids))
         raise ForeignBackup(
             f"{catalog.target.url} has backups of the cluster {other:x}, but this is the cluster "
             f"{cluster_id:x}: use another URL"
@@ -121,8 +123,8 @@ def has_equal_hash(source: Source, period: Period) -> bool:
 
 
 def _is_clock_in_doubt(catalog: Catalog, now: float) -> bool:
-    """Whether the clock was set back, or has returned from that. The times of a timeline never go
-    back, and it doesn't claim the time in between."""
+    """Whether the clock was set back, or was corrected after it had been set back. Both end the
+    timeline: its times must never decrease, and it must not cover the time that was skipped."""
     newest = catalog.periods[-1]
     ends = (period.end for period in catalog.periods if period.timeline != newest.timeline)
     step = CLOCK_STEP_SECONDS_MAX  # also covers that the time of a snapshot is rounded up
@@ -140,8 +142,10 @@ class Comparison(NamedTuple):
 
 
 def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Comparison:
-    """Compare a period's last revision with the keys in a cluster's snapshot at that revision,
-    or, if that isn't readable, with those of its current keys that are old enough."""
+    """Compare the keys at a period's last revision with a cluster's snapshot at that revision.
+
+    If the snapshot doesn't have that revision, compare only those of its current keys that were
+    created by then. Raises `BackupError`."""
     last = period.last_revision
     is_readable = snapshot.compact_revision <= last <= snapshot.revision
     image = SnapshotFile("", file.fileno()).image
@@ -151,7 +155,8 @@ def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Compari
                 kv = kv_pb2.KeyValue.FromString(record)
                 live.set(kv.key, _summary(position, kv) if kv.create_revision <= last else None)
         try:
-            with open_state(moment := period.at_revision(last)) as state:
+            moment = period.at_revision(last)
+            with open_state(moment) as state:
                 entries = _raft_index(image) - _raft_index(state.image)
                 for position, kv in state.history():
                     stored.set(kv.key, _summary(position, kv))
@@ -160,8 +165,11 @@ def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Compari
         differs = is_readable and live.count() != stored.count()
         for key, theirs in live.items():
             created, modified, _ = SUMMARY.unpack(theirs)
-            if (ours := stored.get(key)) != theirs:
-                differs |= not ours or modified <= last or SUMMARY.unpack(ours)[0] != created
+            ours = stored.get(key)
+            if ours == theirs:
+                continue
+            if not ours or modified <= last or SUMMARY.unpack(ours)[0] != created:
+                differs = True
     revisions = snapshot.revision - moment.snapshot.revision
     return Comparison(
         differs=differs or snapshot.revision < last,

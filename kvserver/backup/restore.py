@@ -167,7 +167,8 @@ class State:
 
     def tables(self, *, drops_history: bool) -> Iterator[tuple[bytes, Iterable[list[Pair]]]]:
         """Yield the buckets in the order of their names, so the keys come before the leases."""
-        moment, users = self._moment, self._users()
+        moment = self._moment
+        users = self._users()
         compacted = moment.revision if drops_history else moment.compact_revision()
         for name, slices in self.image.tables():
             table = name.decode(errors="replace")
@@ -214,8 +215,8 @@ class State:
                 files = files[len(batch) :]
 
     def compacted(self, revision: int, seen: int) -> Iterator[list[Pair]]:
-        """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3), without those of
-        them that were replaced up to the revision `seen`."""
+        """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3). A record at or
+        before `revision` is also omitted if its key changed again by the revision `seen`."""
         files = self._moment.changes
         if revision <= 0:
             yield from self.records(files, self._moment.revision)
@@ -253,12 +254,15 @@ class State:
         leases = {one.ID: one.TTL for one in map(lease_pb2.Lease.FromString, stored.values())}
         used = {lease for _, lease in self.lease_of.items() if lease}
         sessions = {lease for key, lease in self.lease_of.items() if lock_name(key, lease)}
-        unknown, locks, reused = [], [], []
+        unknown = []
+        locks = []
+        reused = []
         for lease in sorted(used):
             ttls = {*self._ttls.get(lease, ()), leases.get(lease, 0)} - {0}
             if ttls:
                 leases[lease] = max(ttls)
-                reused += [lease] if len(ttls) > 1 else []
+                if len(ttls) > 1:
+                    reused.append(lease)
             elif lease in sessions:
                 leases[lease] = UNKNOWN_LOCK_TTL_SECONDS
                 locks.append(lease)
@@ -289,7 +293,8 @@ class State:
         return {}
 
     def _users(self) -> Users:
-        moment, stored = self._moment, users_in(self.image)
+        moment = self._moment
+        stored = users_in(self.image)
         try:
             changes, files = moment.users_files()
             found = copies_around(changes, files)
@@ -323,7 +328,8 @@ class State:
 
     def _last_known(self, files: list[UsersFile]) -> str:
         """Name the last whole second before the moment whose users are certain."""
-        copied, moment = {file.state for file in files if file.is_copy}, self._moment
+        copied = {file.state for file in files if file.is_copy}
+        moment = self._moment
         text = ""
         for change, following in pairwise(file for file in files if not file.is_copy):
             second = (following.since.time_ms - 1) // 1000
@@ -334,11 +340,12 @@ class State:
 
     def _usable(self, users: Users, version: AuthVersion) -> Users:
         users, password = users.usable(version)
-        if names := [
+        names = [
             repr(name)[1:]
             for name, user in users.users.items()
             if not (user.password or user.options.no_password)
-        ]:
+        ]
+        if names:
             self.notes.append(f"These users have no password until you set one: {_some(names)}.")
         if password:
             self.notes.append(f"The password of root isn't known, and is now {password}")
@@ -346,8 +353,8 @@ class State:
 
 
 def copies_around(changes: list[UsersFile], files: list[UsersFile]) -> list[UsersFile]:
-    """Return the copies of users from the last one that isn't after `changes` to the first one that
-    isn't before them, as far as they exist."""
+    """Return the copies of users that enclose `changes`: from the last copy at or before the first
+    change, to the first copy at or after the last change. Either of these two may be missing."""
     copies = {file.state: file for file in files if file.is_copy}
     states = sorted(copies)
     if not changes:

@@ -36,20 +36,24 @@ class Retention:
 
 
 def _latest_times(catalog: Catalog, now: float) -> dict[str, float]:
-    """Return a time for the name of each snapshot and series. An object is no older than those
-    before it, whatever the clock said. Only a time in the future says nothing about later ones."""
+    """Return the time from which retention counts the age of each snapshot and series, by name.
+
+    An object never counts as older than its predecessors, even if the clock was set back.
+    Predecessors with a time in the future are ignored."""
     latest: dict[str, float] = {}
     floor = 0.0
     for name, series in catalog.series.items():
         for key, time in [*((s.name, s.time) for s in series.snapshots), (name, series.end.time)]:
             latest[key] = max(floor, time)
-            floor = latest[key] if time <= now + 1 else floor  # a snapshot's is rounded up
+            if time <= now + 1:  # a snapshot's time is rounded up
+                floor = latest[key]
     return latest
 
 
 def _held_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[int]:
-    """Return the timelines with a recording to which no snapshot leads, if that is recent or their
-    last. What it lacks may be put back, and nobody knows what else it then needs."""
+    """Return the timelines whose recent or last changes are cut off by a missing object.
+
+    They are kept whole: if the object is put back, a restore may need any of their objects."""
     held = set()
     for series in catalog.cut_off:
         timeline = format.timeline_of(series.name)
@@ -57,7 +61,8 @@ def _held_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[i
         if is_recent(series.name) or all(period.timeline != timeline for period in later):
             held.add(timeline)
     for period in catalog.periods:
-        series, first = period.series[0], period.snapshots[0]
+        series = period.series[0]
+        first = period.snapshots[0]
         begins_alone = first.index == 0 and series.origin and not series.origin.parent
         if is_recent(first.name) and series.head.revision and not begins_alone:
             changes = next(format.list_changes(catalog.target, series.name), None)
@@ -71,7 +76,8 @@ def _held_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[i
 def _is_intact(target: Target, snapshot: StoredSnapshot, _hour: float) -> bool:
     """Check a snapshot's digest without a file, because the disk may be full. The result lasts for
     the hour, because retention may run every minute."""
-    digest, stored = hashlib.sha256(), b""
+    digest = hashlib.sha256()
+    stored = b""
     for chunk in target.chunks(snapshot.name):
         data = stored + chunk
         digest.update(data[: -format.DIGEST_BYTES])
@@ -82,9 +88,10 @@ def _is_intact(target: Target, snapshot: StoredSnapshot, _hour: float) -> bool:
 def apply_retention(
     target: Target, retention: Retention, now: float, count_max: int | None = None
 ) -> list[StoredSnapshot]:
-    """Delete what `retention` doesn't keep, and return the deleted snapshots: the oldest
-    `count_max`. If it is interrupted, all listed periods are still complete. Raises `TargetError`.
-    """
+    """Delete the objects that `retention` doesn't keep, and return the deleted snapshots.
+
+    At most `count_max` snapshots are deleted, oldest first. After an interruption, all listed
+    periods are still complete. Raises `TargetError`."""
     catalog = read_catalog(target)  # only once: an object can go missing at any time
     latest = _latest_times(catalog, now)
 
@@ -104,7 +111,7 @@ def apply_retention(
     for timeline in held & expiring:
         log.warning("nothing of timeline %d is deleted, because an object is missing", timeline)
     for timeline in (expiring - held) & last_periods.keys():
-        # Until it is deleted, a snapshot can replace the next one of its period.
+        # Check the snapshots that stay: if one is damaged, a restore needs its predecessor.
         pairs = (
             pair
             for p in catalog.periods
@@ -146,8 +153,10 @@ def apply_retention(
 
 
 def _is_being_recorded(catalog: Catalog, now: float) -> bool:
-    heads = [series.head for series in catalog.series.values() if series.origin][-1:]
-    return any(not head.is_stopped and abs(now - head.time) < STOPPED_SECONDS for head in heads)
+    heads = [series.head for series in catalog.series.values() if series.origin]
+    if not heads:
+        return False
+    return not heads[-1].is_stopped and abs(now - heads[-1].time) < STOPPED_SECONDS
 
 
 def delete_timeline(target: Target, timeline: int, now: float) -> None:
@@ -168,6 +177,7 @@ def delete_timeline(target: Target, timeline: int, now: float) -> None:
 
 
 def delete_series(target: Target, series: Series) -> None:
+    """Delete all objects of a series. Raises `TargetError`."""
     for snapshot in format.list_snapshots(target):
         if snapshot.series == series.name:
             target.delete(snapshot.name)
@@ -181,8 +191,8 @@ def delete_series(target: Target, series: Series) -> None:
 
 
 def _delete_before(target: Target, series: str, revision: float, compacted: float) -> None:
-    """Delete the changes, compactions and users that no moment needs, from a snapshot on that has
-    `revision` and the compact revision `compacted`."""
+    """Delete the changes, compactions and users that are needed only before the oldest kept
+    snapshot. That snapshot has `revision` and the compact revision `compacted`."""
     deleted = []
     for file in format.list_changes(target, series, also_damaged=True):
         if file.last > revision:
@@ -194,7 +204,9 @@ def _delete_before(target: Target, series: str, revision: float, compacted: floa
     for compaction in list(format.list_compactions(target, series)):
         if compaction.revision < compacted:
             target.delete(compaction.name)
-    for needed in _users_before(target, series, revision)[-1:]:
+    earlier_users = _users_before(target, series, revision)
+    if earlier_users:
+        needed = earlier_users[-1]
         for users in format.list_users(target, series):
             if users.index < needed.index:
                 target.delete(users.name)

@@ -126,8 +126,8 @@ class Runner:
         raise error
 
     async def _make_room(self, errors: list[Exception]) -> bool:
-        """If the target may be full, delete its oldest expired snapshot. Waiting whether the clock
-        is corrected would stop the backup."""
+        """If the target may be full, delete its oldest expired snapshot, and return whether there
+        was one. This trusts the clock even after a leap, because a full target stops the backup."""
         if not (self._writer and any(isinstance(error, TargetError) for error in errors)):
             return False
         now = self.source.clock.wall()
@@ -176,8 +176,8 @@ class Runner:
         return found
 
     async def _refuse_second_writer(self, catalog: Catalog) -> None:
-        """Fail while another runner is writing. One that merely stalls is replaced: it sees the
-        next series before its next upload, and then fails here."""
+        """Raise `BackupError` if another runner is writing. A stalled runner is replaced instead:
+        that runner sees the new series before its next upload, and then fails this check."""
         last = next((one for one in reversed([*catalog.series.values()]) if one.origin), None)
         if not (last and last.origin) or last.head.is_stopped or last.name in self._own_series:
             return
@@ -234,7 +234,8 @@ class Runner:
             self._note_leap(after.start - before.end.time, now - after.start)
 
     def _note_leap(self, seconds: float, ago_seconds: float = 0.0) -> None:
-        """After the time has leapt ahead, wait whether the clock is corrected."""
+        """Record a forward leap of the clock. Retention ignores the leap for a while, because the
+        clock may still be corrected."""
         remaining = min(seconds, LEAP_DOUBTED_SECONDS_MAX) - abs(ago_seconds)
         if remaining > 1:
             self._leaps.append((seconds, self.source.clock.monotonic() + remaining))

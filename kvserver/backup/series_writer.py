@@ -46,10 +46,10 @@ log = logging.getLogger(__name__)
 
 
 class SeriesWriter:
-    """Used only on the runner's event loop, and only once.
+    """Records one series. An instance runs once, on the runner's event loop.
 
-    Four tasks watch the changes, sample the cluster's position, take snapshots and upload. Each
-    waits for its own calls, so a slow target delays no sample, and a large snapshot no change."""
+    Four tasks watch the changes, sample the cluster's position, take snapshots and upload. They
+    are independent: a slow target doesn't delay samples, and a download doesn't delay changes."""
 
     _origin: Origin
     _recording: Recording
@@ -196,8 +196,10 @@ class SeriesWriter:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _follow(self, *, fragments: bool) -> bool:
-        """Follow one watch. etcd is slow to make fragments, so they are used only from a response
-        that is too large until the watch has caught up. Return True at these two points."""
+        """Follow one watch. Return True if the next watch must switch `fragments` on or off.
+
+        etcd is slow to make fragments. They are therefore switched on only when a response is too
+        large, and switched off when the watch has caught up."""
         recording = self._recording
         watch = self._source.watch(recording.received, fragments=fragments)
         try:
@@ -303,8 +305,9 @@ class SeriesWriter:
         return self._policy.snapshot_seconds
 
     async def _compare_after_removal(self, period: Period | None) -> None:
-        """A member may be removed because its data is wrong, and may have sent the snapshot. So the
-        series ends, unless the hash of its `period` is the cluster's. This can take minutes."""
+        """End the series unless `period` has the same hash as the cluster. This can take minutes.
+
+        The removed member may have had wrong data, and may have sent the backup's snapshot."""
         with suppress(*FAILURES):
             if period and await in_thread(lineage.has_equal_hash, self._source, period):
                 log.info("a member was removed, and the backup equals the cluster")
@@ -361,7 +364,7 @@ class SeriesWriter:
     # Uploads
 
     async def _upload_until_end(self, stopping: threading.Event) -> None:
-        """Upload changes. Those of a series that has ended are retried too, until the stop."""
+        """Upload changes until the series has ended and is stored, or `stopping` is set."""
         due = self._clock.monotonic()
         while not await self._wait(stopping.is_set, due - self._clock.monotonic()):
             due = self._clock.monotonic() + self._policy.upload_seconds
@@ -416,7 +419,8 @@ class SeriesWriter:
         last = recording.received
         ttls_due = self._clock.monotonic() + self._policy.upload_seconds / 4
         while recording.head().revision < last and not self._fatal:
-            self._batch = self._batch or recording.batch()
+            if not self._batch:
+                self._batch = recording.batch()
             await self._upload_batch(self._batch, ttls_due)
             recording.mark_stored(self._batch)
             self._batch = []

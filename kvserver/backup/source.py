@@ -139,7 +139,8 @@ class Source:
         time = 0.0
         with closing(self._chunks(endpoint)) as chunks:
             for chunk in chunks:
-                time = time or self.clock.wall()  # the snapshot has no later change
+                if not time:
+                    time = self.clock.wall()  # the snapshot has no later change
                 on_data()
                 file.write(chunk)
         snapshot = describe(file, time)
@@ -158,7 +159,8 @@ class Source:
             while not has_ended.wait(self._stall_seconds / 10):
                 if self.clock.monotonic() - due > self._stall_seconds:
                     has_stalled.set()
-                    return own.close()
+                    own.close()
+                    return
 
         with Client(self._client.config) as own:
             threading.Thread(target=close_if_stalled, name="backup_stall", daemon=True).start()

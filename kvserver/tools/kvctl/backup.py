@@ -40,7 +40,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str:
-    """Refuse an unset variable as the value, which would otherwise mean the newest state."""
+    """Refuse an empty value, as from an unset shell variable. It would select the newest state."""
     source = ctx.get_parameter_source(str(option.name))
     if not text and source is click.core.ParameterSource.COMMANDLINE:
         bad_arguments(f"{option.opts[0]} is empty")
@@ -98,16 +98,17 @@ def find_moment(url: str, at: str, revision: int, timeline: int) -> Moment:
         bad_arguments(str(error))
     time = None if asked == now else asked.timestamp()
     catalog = read_catalog(open_target(url))
-    return (catalog.of_timeline(timeline) if timeline else catalog).find(
-        time=time, revision=revision
-    )
+    if timeline:
+        catalog = catalog.of_timeline(timeline)
+    return catalog.find(time=time, revision=revision)
 
 
 def report(moment: Moment, restored: Restored) -> list[str]:
     """Return the lines that say what a restore has produced."""
     from kvserver.backup import time_text
 
-    here, age = local(moment.time).astimezone(), SystemClock().wall() - moment.time
+    here = local(moment.time).astimezone()
+    age = SystemClock().wall() - moment.time
     when = time_text(moment.time)
     if here.utcoffset():
         when = f"{here:%Y-%m-%d %H:%M:%S %z} ({when})"
@@ -192,7 +193,8 @@ def _serve_metrics(runner: Runner, address: str) -> None:
     host, _, port = address.rpartition(":")
     if not (host and port.isdecimal() and 0 < int(port) < 65536):
         bad_arguments("--listen-metrics needs HOST:PORT, such as 127.0.0.1:2382")
-    registry, progress = CollectorRegistry(), runner.progress
+    registry = CollectorRegistry()
+    progress = runner.progress
 
     def gauge(name: str, text: str, read: Callable[[], float]) -> None:
         Gauge(f"keydeck_backup_{name}", text, registry=registry).set_function(read)
@@ -215,7 +217,11 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     catalog = read_catalog(open_target(arguments[0]))
     age = SystemClock().wall() - catalog.newest().end
     parts = [part for period in catalog.periods for part in _parts(period)]
-    parts = [p for n, p in enumerate(parts, 1) if not any(_covers(q, p) for q in parts[n:])]
+    parts = [
+        part
+        for index, part in enumerate(parts)
+        if not any(_covers(later, part) for later in parts[index + 1 :])
+    ]
     lines = [*_period_lines(catalog, parts), f"The newest restorable time was {_age(age)}."]
     if parts[-1]["lastRevision"] < catalog.newest().last_revision:
         lines[-1] = "Changes are missing, so the newest state can't be restored."
@@ -226,7 +232,7 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 def _covers(part: dict[str, Any], other: dict[str, Any]) -> bool:
-    """Two runners record the same changes after the same snapshots."""
+    """Whether `part` has all snapshots of `other`, as when two runners record the same changes."""
     return set(other["snapshots"]) <= set(part["snapshots"])
 
 
@@ -292,7 +298,8 @@ def verify(
 
     expect_count(arguments, 1, "backup verify needs one URL or directory")
     catalog = read_catalog(open_target(arguments[0]))
-    age = SystemClock().wall() - (end := catalog.newest().end)
+    end = catalog.newest().end
+    age = SystemClock().wall() - end
     if max_age and abs(age) > max_age:
         raise CommandFailed(f"the backup is out of date: it ends at {time_text(end)}, {_age(age)}")
     if reads_all and (problems := list(find_problems(catalog))):
@@ -325,7 +332,8 @@ def download(
     from kvserver.backup import write_snapshot
 
     expect_count(arguments, 2, "backup download needs a URL or directory, and a file")
-    moment, path = find_moment(arguments[0], at, rev, timeline), arguments[1]
+    moment = find_moment(arguments[0], at, rev, timeline)
+    path = arguments[1]
     try:
         with atomic_write(path) as file:
             restored = write_snapshot(moment, file)
