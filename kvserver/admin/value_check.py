@@ -17,7 +17,8 @@ YAML_DEPTH_MAX = 100
 LONG_TOML_NAME = re.compile(
     r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){20}"""
 )
-"""The parser's memory grows with the square of a name's parts, so such a text isn't checked."""
+"""Matches a dotted name with more than 20 parts. A text with such a name isn't checked, because the
+parser's memory grows with the square of the number of parts."""
 JSON_TOKEN = re.compile(r'("(?:[^"\\]++|\\.)*+")(\s*:)?|[{}]|NaN|Infinity')
 
 
@@ -39,9 +40,9 @@ def problem_of(key: bytes, before: bytes | None, after: str) -> Problem | None:
 
 def check(format: str, text: str) -> Problem | None:
     """Return the syntax error in a text of the given format, or None."""
-    check = CHECKS.get(format.encode())
+    check_text = CHECKS.get(format.encode())
     try:
-        return check(text) if check else None
+        return check_text(text) if check_text else None
     except RecursionError:
         return Problem(format.upper(), "Nested too deeply", 1, 1)
     except (ValueError, OverflowError):  # from `int` or `chr` in a parser
@@ -77,7 +78,7 @@ def _json(text: str) -> Problem | None:
 
 
 def _check_json_tokens(text: str) -> None:
-    """Raise for what Python's parser accepts and others don't."""
+    """Raise `JSONDecodeError` for NaN, Infinity and repeated names, which Python accepts."""
     names: list[set[str]] = []
     for token in JSON_TOKEN.finditer(text):
         if token[0] == "{":
@@ -87,13 +88,14 @@ def _check_json_tokens(text: str) -> None:
         elif not token[1]:
             raise json.JSONDecodeError(f"{token[0]} is not a JSON number", text, token.start())
         elif token[2]:
-            if (name := json.loads(token[1])) in names[-1]:
+            name = json.loads(token[1])
+            if name in names[-1]:
                 raise json.JSONDecodeError("This name is used twice", text, token.start())
             names[-1].add(name)
 
 
 def _check_yaml_events(events: Iterable[yaml.Event]) -> None:
-    """Raise for an alias without an anchor, and for a name that a mapping has twice."""
+    """Raise `MarkedYAMLError` for an alias without an anchor, a repeated name or deep nesting."""
     anchors: set[str | None] = set()
     # For each open collection: the names of a mapping, and whether each next node is a name.
     levels: list[tuple[set[str], Iterator[bool]]] = [(set(), repeat(False))]
@@ -106,13 +108,16 @@ def _check_yaml_events(events: Iterable[yaml.Event]) -> None:
         elif isinstance(event, yaml.NodeEvent):
             names, is_name = levels[-1]
             if next(is_name) and isinstance(event, yaml.ScalarEvent) and event.value != "<<":
-                problem = "this name is used twice" if event.value in names else ""
+                if event.value in names:
+                    problem = "this name is used twice"
                 names.add(event.value)
             if isinstance(event, yaml.AliasEvent) and event.anchor not in anchors:
                 problem = "this alias has no anchor"
             anchors.add(event.anchor)
-            if isinstance(event, yaml.CollectionStartEvent):
-                levels.append((set(), cycle((isinstance(event, yaml.MappingStartEvent), False))))
+            if isinstance(event, yaml.MappingStartEvent):
+                levels.append((set(), cycle((True, False))))  # names and values alternate
+            elif isinstance(event, yaml.CollectionStartEvent):
+                levels.append((set(), repeat(False)))
         if len(levels) > YAML_DEPTH_MAX:
             problem = "nested too deeply"
         if problem:
@@ -138,9 +143,12 @@ def _toml(text: str) -> Problem | None:
         tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         position = re.search(r"\(at line (\d+), column (\d+)\)", str(error))
-        line, column = (
-            (int(position[1]), int(position[2])) if position else (text.count("\n") + 1, 1)
-        )
+        if position:
+            line = int(position[1])
+            column = int(position[2])
+        else:
+            line = text.count("\n") + 1
+            column = 1
         return Problem("TOML", str(error).partition(" (at ")[0], line, column)
     return None
 
