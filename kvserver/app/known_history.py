@@ -1,13 +1,13 @@
 """Checks that the other members have the history that a damaged member knows to be committed.
 
 The cluster ID doesn't prove that: members that lost their directories, or were restored from a
-backup, found a cluster with the same IDs. So a peer that has just made a linearizable read must
+backup, create a cluster with the same IDs. So a peer that has just made a linearizable read must
 
 - list this member with client URLs, which only the member itself publishes;
-- have at least its revision;
-- if it is Keydeck, have the same `history_id` and at least the member's commit index;
-- if it is Keydeck, have the member's last intact record, unless it has compacted that;
-- have the same HashKV at the last revision before the damage, unless it has compacted that."""
+- have at least this member's revision;
+- if it is Keydeck, have the same `history_id` and at least this member's commit index;
+- if it is Keydeck, have this member's last intact record, unless that record is compacted;
+- have the same HashKV at the last revision before the damage, unless that revision is compacted."""
 
 from __future__ import annotations
 
@@ -44,37 +44,43 @@ from kvserver.wire.key_value import key_of
 
 HASH_SECONDS = 600.0
 UNREACHABLE_INDEX = 2**64
-"""Makes a refusal final. Otherwise it would end when the other history has grown long enough."""
+"""A `lost_index` that no cluster reaches, so that `check_repaired` keeps failing. With the real
+index, the check could pass once the other members' log has grown long enough."""
 ReadTable = Callable[[str, str], Iterator[Pair | None]]
 """Works like `storage.backend.intact_rows.scan_table`."""
 
 
 class OtherHistory(Exception):
-    """The other members lack something that this one knows. The message says what."""
+    """The other members lack a part of this member's history. The message names that part."""
 
 
 def history_id(member: MemberLoop) -> int:
-    """Return the CRC of the cluster's first request, whose ID contains the time, or 0 if the log
-    doesn't have it. The entries and the snapshot that found a cluster have term 1."""
+    """Return a number that identifies the cluster's history, or 0 if it is unknown.
+
+    It is the CRC of the cluster's first request, whose ID contains the time. That request must be
+    applied and still in the log. Entries and snapshots of term 1 only bootstrap the cluster."""
     log = member.node.storage
     if (member.node.term_at(log.first_index - 1) or 0) > 1:
         return 0
-    requests = (e for e in log.slice(log.first_index, log.last_index) if e.term > 1 and e.data)
-    first = next(requests, None)
-    return extend_crc(0, first.data) if first and first.index <= member.applied_index else 0
+    entries = log.slice(log.first_index, log.last_index)
+    first = next((entry for entry in entries if entry.term > 1 and entry.data), None)
+    if first is None or first.index > member.applied_index:
+        return 0
+    return extend_crc(0, first.data)
 
 
 def check_repaired(
     member: MemberLoop, record: MemberRecord, save: Callable[[MemberRecord], None]
 ) -> None:
-    """Raise `FatalError` if a repair has brought another history than the one that it set aside.
-    Call after a linearizable read: the others may have been replaced since they were compared."""
+    """Raise `FatalError` if the history that a repair received isn't the history that it set aside.
+
+    The other members may have been replaced since the comparison. Call after a linearizable read.
+    """
     if not record.lost_index:
         return
     history = history_id(member)
-    if member.applied_index < record.lost_index or (
-        history and record.history_id not in (0, history)
-    ):
+    has_other_id = history != 0 and record.history_id not in (0, history)
+    if member.applied_index < record.lost_index or has_other_id:
         save(record._replace(lost_index=UNREACHABLE_INDEX))
         raise FatalError(
             "the other members have lost this member's history during its repair. Its data is in "
@@ -86,8 +92,8 @@ def check_repaired(
 
 @dataclass(frozen=True, slots=True)
 class KnownHistory:
-    """What the intact parts of a member's files prove. `read` and `hash` read the whole database,
-    so they run in a thread while the event loop answers health checks."""
+    """The history that the intact parts of a member's files prove. `read` and `hash` scan the whole
+    database, so they run in a thread while the event loop answers health checks."""
 
     records: Callable[[], Iterable[Pair | None]]
     commit_index: int
@@ -99,13 +105,15 @@ class KnownHistory:
 
     @classmethod
     def read(cls, fs: FileSystem, layout: DataDir, read_table: ReadTable) -> KnownHistory:
-        """Raises `OSError` if a file may be intact, but can't be read."""
+        """Scan the member's files. Raises `OSError` if a file may be intact, but can't be read."""
         log = LogReader((2**64, None))  # only the last segment, and none of its entries
         with suppress(DamagedLog, FileNotFoundError):
             log.read_files(fs, layout.wal, None)
         meta = dict(filter(None, read_table(layout.database, META)))
         applied = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
-        revision, intact, last = 0, None, (b"", b"")
+        revision = 0
+        intact: int | None = None
+        last = (b"", b"")
         for record in read_table(layout.database, KEY):
             if record == ANYWHERE:
                 intact = 0
@@ -131,7 +139,8 @@ class KnownHistory:
         if not own.client_urls:
             raise OtherHistory("this member has never run in their cluster")
         cluster_id = record.cluster_id
-        last_key, last_crc = self.last_record[0], extend_crc(0, self.last_record[1])
+        last_key = self.last_record[0]
+        last_crc = extend_crc(0, self.last_record[1])
         # The revision -1 hashes nothing.
         answer = await request_hash(client, url, cluster_id, -1, revision_key=last_key)
         try:
@@ -151,7 +160,8 @@ class KnownHistory:
             is_same = int(answer.headers.get(RECORD_HEADER, last_crc)) == last_crc
             if peer.compact_revision < self.revision and not is_same:
                 raise OtherHistory(f"their keys differ at revision {self.revision}")
-            if max(peer.compact_revision, 1) < (revision := self.intact_revision):
+            revision = self.intact_revision
+            if max(peer.compact_revision, 1) < revision:
                 peer = decode_hash(
                     await request_hash(client, url, cluster_id, revision, HASH_SECONDS)
                 )

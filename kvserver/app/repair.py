@@ -82,7 +82,8 @@ class SelfRepair:
         if end.sequence != DISCARDING:
             self._refuse_repeated_damage(record, reason)
             refuse_unmounted(self.fs, self.layout.member, record, self.layout.wal)
-            fs, layout = self.fs, self.layout
+            fs = self.fs
+            layout = self.layout
             history = await asyncio.to_thread(KnownHistory.read, fs, layout, self.read_table)
             history = replace(history, commit_index=max(history.commit_index, record.lost_index))
             members = await self._wait_for_majority(record, history, end.term, damage, reason)
@@ -95,7 +96,8 @@ class SelfRepair:
         self._replace_files(record, end)
 
     def _refuse_other_wal_directory(self, record: MemberRecord, reason: str) -> None:
-        """A wrong --wal-dir looks like a lost log, and may hold the log of another member."""
+        """Raise `FatalError` if --wal-dir has changed. A wrong directory looks like a lost log, and
+        may hold the log of another member."""
         earlier = os.path.abspath(os.path.join(self.layout.member, record.wal_dir))
         if earlier != os.path.abspath(self.layout.wal):
             raise FatalError(
@@ -182,10 +184,13 @@ class SelfRepair:
     def _check_disks(self, database_bytes: int, log_bytes: int, reason: str) -> None:
         """Raise `FatalError` unless all files of a repair can be written. The sizes are those of
         the others' database and of the log that they would send. Both are 0 if unknown."""
-        fs, layout = self.fs, self.layout
+        fs = self.fs
+        layout = self.layout
         wal = layout.wal if fs.is_dir(layout.wal) else os.path.dirname(os.path.abspath(layout.wal))
         try:
-            can_shrink = [self._try_writing(path) for path in (layout.member, wal, layout.snap)][-1]
+            self._try_writing(layout.member)
+            self._try_writing(wal)
+            can_shrink = self._try_writing(layout.snap)
             sizes = {path: self._size_bytes(path) for path in data_files(fs, layout)}
         except OSError as error:
             raise FatalError(
@@ -195,14 +200,18 @@ class SelfRepair:
             database_bytes = sizes.get(layout.database, 0)
         # The received image shrinks while it is converted, if the file system supports that. A
         # replay writes every value to the database, faster than compactions remove them.
-        database_bytes = database_bytes * (1 if can_shrink else 2) + log_bytes
+        if not can_shrink:
+            database_bytes *= 2
+        database_bytes += log_bytes
         needed = Counter({fs.volume(wal): log_bytes + 2 * self.segment_bytes})
         needed[fs.volume(layout.snap)] += database_bytes * 9 // 8 + SNAPSHOT_DISK_RESERVE_BYTES
         for path, size in sizes.items():
             if path.endswith(DAMAGED_SUFFIX):  # `_begin` deletes it
                 needed[fs.volume(os.path.dirname(path))] -= size
         for directory in (layout.snap, wal):
-            if (need := needed[fs.volume(directory)]) > (free := fs.free_bytes(directory)):
+            need = needed[fs.volume(directory)]
+            free = fs.free_bytes(directory)
+            if need > free:
                 raise FatalError(
                     f"{reason}. A repair needs {need} bytes of free space in {directory!r}, but "
                     f"there are {free}. Nothing was changed. Make room and start again, or remove "
@@ -211,7 +220,8 @@ class SelfRepair:
 
     def _try_writing(self, directory: str) -> bool:
         """Create and delete a file. Return whether parts of a file can be deallocated there."""
-        fs, path = self.fs, os.path.join(directory, NEXT_NAMES[0])
+        fs = self.fs
+        path = os.path.join(directory, NEXT_NAMES[0])
         write_file(fs, path, b"")
         with closing_handle(fs, fs.open(path)) as handle:
             can_shrink = fs.deallocate(handle, 0, 1)
@@ -229,7 +239,8 @@ class SelfRepair:
     def _begin(self, record: MemberRecord, end: WalEnd) -> WalEnd:
         """Delete the files that the previous repair has kept, and record this repair durably. Until
         the marker is written, the member can still start on its files."""
-        fs, directory = self.fs, self.layout.member
+        fs = self.fs
+        directory = self.layout.member
         for path in data_files(fs, self.layout):
             if path.endswith(DAMAGED_SUFFIX):
                 fs.unlink(path)
