@@ -119,7 +119,7 @@ class MemberLoop:
         self.is_stopped = False
         self.revokes_in_flight = 0
         self.membership_updates = 0
-        """A number that grows with every applied conf change, even a refused one, and snapshot."""
+        """A counter that grows with each snapshot and each applied or refused conf change."""
         self._is_conf_change_committed = False
         """Whether this follower must apply a conf change before it responds to the leader."""
         self._unsynced_hard_state: HardState | None = None
@@ -379,13 +379,13 @@ class MemberLoop:
         self._follow_membership()
         if self._unsynced_hard_state is not None:
             # The commit index has to reach the disk now. A member that restarts without it would
-            # wait for the vote of one that was removed.
+            # wait for the vote of a removed member.
             self._storage.append(self._unsynced_hard_state, [], self.wake)
             self._unsynced_hard_state = None
         self.wake()
 
     def confirm_members(self, listed: Iterable[Member]) -> None:
-        """Adopt the list that another member has after the same conf changes."""
+        """Adopt the member list of a peer that has applied the same conf changes."""
         for kind, number in self.membership.confirm(listed):
             self._log.warn("corrected a member from the cluster's list", member_id=f"{number:x}")
             self.node.apply_conf_change(ConfChange(0, ConfChangeType(kind), number, b""))
