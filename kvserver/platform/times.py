@@ -101,7 +101,8 @@ def _parse(text: str, now: datetime, zone: tzinfo | None, is_since: bool) -> dat
 
 def _duration(text: str) -> timedelta:
     amounts = re.findall(AMOUNT, text)
-    if not re.fullmatch(rf"({AMOUNT} ?)+", text) or any(u not in UNIT_SECONDS for _, u in amounts):
+    has_unknown_unit = any(unit not in UNIT_SECONDS for _, unit in amounts)
+    if has_unknown_unit or not re.fullmatch(rf"({AMOUNT} ?)+", text):
         raise ValueError("its form is unknown")
     return timedelta(seconds=sum(int(count) * UNIT_SECONDS[unit] for count, unit in amounts))
 
@@ -125,14 +126,20 @@ def _day_and_clock(found: re.Match[str], now: datetime, zone: tzinfo | None) -> 
 
 
 def _day(text: str, today: date) -> date:
-    if text in ("", "today", "yesterday"):
-        return today - timedelta(days=text == "yesterday")
+    if text in ("", "today"):
+        return today
+    if text == "yesterday":
+        return today - timedelta(days=1)
     if "-" in text:
         return date.fromisoformat(text)
     day_text, month_name, *year = text.split()
-    month, day = MONTHS.index(month_name) + 1, int(day_text)
-    most_recent_year = today.year - ((month, day) > (today.month, today.day))
-    return date(int(year[0]) if year else most_recent_year, month, day)
+    month = MONTHS.index(month_name) + 1
+    day = int(day_text)
+    if year:
+        return date(int(year[0]), month, day)
+    if (month, day) > (today.month, today.day):
+        return date(today.year - 1, month, day)
+    return date(today.year, month, day)
 
 
 def _fixed_zone(text: str) -> tzinfo | None:
@@ -145,8 +152,10 @@ def _fixed_zone(text: str) -> tzinfo | None:
 
 
 def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> datetime:
-    """Abbreviations aren't unique: CST is used in Chicago, Havana and Shanghai. Only the one that
-    `zone` has at that time is accepted, because the console prints it."""
+    """Interpret a time in `zone`. Raises `ValueError` if it is ambiguous or invalid there.
+
+    Abbreviations aren't unique: CST is used in Chicago, Havana and Shanghai. Only the abbreviation
+    that `zone` has at that time is accepted, because the console prints it."""
     found = _occurrences(naive, zone)
     if not found:
         raise ValueError("the clocks skipped it in your zone, so it needs an offset such as +01:00")
@@ -165,8 +174,10 @@ def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> date
 
 
 def _check_machine_zone(local: datetime) -> None:
-    """The C library takes a zone that it doesn't know for UTC, and names it after the first word of
-    TZ, such as "Europe", if that has three letters or more."""
+    """Raise `ValueError` if TZ names a zone that this machine doesn't know.
+
+    The C library treats an unknown zone as UTC. It names the zone after the first word of TZ, such
+    as "Europe", if that word has three letters or more."""
     name = os.environ.get("TZ", "")
     if not re.fullmatch(r":?[A-Za-z_/ -]+|[+-][0-9:]+", name) or local.utcoffset():
         return
@@ -178,8 +189,8 @@ def _check_machine_zone(local: datetime) -> None:
 
 
 def _occurrences(naive: datetime, zone: tzinfo | None) -> list[datetime]:
-    """Return the times at which clocks in `zone` show `naive`. If they are changed around then,
-    there can be none or two."""
+    """Return the times at which clocks in `zone` show `naive`. Around a change to or from daylight
+    saving time, there can be no such time, or two."""
     whole = naive.replace(microsecond=0)  # floats would round the fraction
     seconds = {whole.replace(tzinfo=zone, fold=fold).timestamp() for fold in (0, 1)}
     moments = [datetime.fromtimestamp(second, UTC).astimezone(zone) for second in sorted(seconds)]
