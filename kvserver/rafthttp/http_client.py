@@ -82,14 +82,18 @@ class HttpConnection(asyncio.Protocol):
 
     def skip_request(self) -> None:
         """Make a new connection reusable without a first request."""
-        self._is_complete, self._is_keep_alive = True, not self.received_bytes
+        self._is_complete = True
+        self._is_keep_alive = not self.received_bytes
 
     def reset(self) -> None:
         """Reset the connection's response state, so that it can be used for another request."""
         self.response = self._loop.create_future()
-        self._is_complete = self._is_keep_alive = False
+        self._is_complete = False
+        self._is_keep_alive = False
         self._parser = httptools.HttpResponseParser(self)
-        self._headers, self._body, self._body_bytes = {}, [], 0
+        self._headers = {}
+        self._body = []
+        self._body_bytes = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -237,8 +241,8 @@ class HttpClient:
     async def _dial(
         self, new_connection: Callable[[], HttpConnection], host: str, port: int
     ) -> HttpConnection:
-        """Connect to one of a host's addresses, beginning with the one that worked last. Each has a
-        separate timeout, because one may drop packets. Raises `OSError` or `ValueError`."""
+        """Connect to a host, beginning with its last working address. Each address has a separate
+        timeout, because an address may drop packets. Raises `OSError` or `ValueError`."""
 
         async def connect(address: str) -> HttpConnection:
             async with asyncio.timeout(self.dial_seconds_max):
@@ -287,7 +291,9 @@ class HttpClient:
         return self._tls.context() if self._tls is not None else client_context()
 
     def _server_name(self, host: str) -> str:
-        name = (self._tls.server_name if self._tls is not None else "") or host
+        name = host
+        if self._tls is not None and self._tls.server_name:
+            name = self._tls.server_name
         return name.removesuffix(".")  # TLS has no absolute names (RFC 6066 §3)
 
     def _is_allowed(self, transport: asyncio.Transport) -> bool:
@@ -306,10 +312,13 @@ class HttpClient:
     ) -> PeerResponse:
         """Send a request with a short body, and return the response. Raises `PeerUnreachable`.
 
-        `timeout_seconds`: for the response, once there is a connection. `is_repeatable`: whether
-        the request may be sent twice. The other side may close an idle connection at the moment it
-        is used again, and then it is not known whether the request was processed.
-        `may_be_slow`: such requests wait for a connection in a separate queue, not ahead of others.
+        `timeout_seconds` limits the wait for the response, once there is a connection.
+
+        `is_repeatable` allows sending the request twice. The peer may close an idle connection just
+        as it is reused, and then it is unknown whether the request was processed.
+
+        With `may_be_slow`, the request waits for a connection in a separate queue, so that it
+        doesn't delay other requests.
         """
         fields = {"Content-Length": str(len(body)), **(headers or {})}
         data = request_head(url, method, path, fields) + body
@@ -330,9 +339,11 @@ class HttpClient:
         """Open a connection for a short request, or take one that became idle during the wait for
         a slot in `queue`. Raises `PeerUnreachable` or `TimeoutError`.
 
-        Without the limit, a burst of TLS handshakes times out in a busy member's accept queue, and
-        the retries keep that queue full, also for raft's streams. A dial continues if its request
-        is cancelled. Otherwise a handshake that takes longer than requests wait never completes."""
+        The slots limit concurrent dials. Without them, a burst of TLS handshakes times out in a
+        busy member's accept queue, and the retries keep that queue full, also for raft's streams.
+
+        A dial continues if its request is cancelled. Otherwise a handshake that is slower than the
+        requests' timeout would never complete."""
         slots = self._dial_slots.setdefault(queue, asyncio.Semaphore(PEER_DIALS_MAX))
         must_wait = slots.locked()
         async with asyncio.timeout(self.dial_seconds_max):
@@ -368,7 +379,7 @@ class HttpClient:
             async with asyncio.timeout(seconds_max):
                 response = await connection.response
         except asyncio.CancelledError:
-            self._keep_idle(url, connection)  # a new one would cost a busy member a handshake
+            self._keep_idle(url, connection)  # reconnecting would cost a busy member a handshake
             raise
         except BaseException:
             connection.close()
@@ -451,6 +462,7 @@ def _split(url: str) -> SplitResult:
 
 
 def request_head(url: str, method: str, path: str, headers: Mapping[str, str]) -> bytes:
+    """Encode a request's first line and headers. Raises `PeerUnreachable` for an invalid URL."""
     host = _split(url).netloc or "localhost"
     lines = [f"{method} {path} HTTP/1.1", f"Host: {host}"]
     lines += [f"{name}: {value}" for name, value in headers.items()]
