@@ -95,6 +95,7 @@ class LeaseService:
     # -- through the log
 
     def grant(self, call: AnyCall, body: bytes) -> None:
+        """Propose a new lease. Raises `RequestError` if the request is refused at once."""
         request = parse(rpc_pb2.LeaseGrantRequest, body)
         member = self._member
         member.quota.check(LEASE_COST_BYTES)
@@ -105,6 +106,7 @@ class LeaseService:
         member.proposals.propose(Kind.LEASE_GRANT, request, call, self._interceptor.identity(call))
 
     def revoke(self, call: AnyCall, body: bytes) -> None:
+        """Propose to revoke a lease. Raises `RequestError` if the request is refused at once."""
         request = parse(rpc_pb2.LeaseRevokeRequest, body)
         self._permit(call, "write", ())
         identity = self._interceptor.identity(call)
@@ -153,7 +155,8 @@ class LeaseService:
     def _describe(
         self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest, ttl: int, granted: int
     ) -> bytes:
-        member, lease_id = self._member, request.ID
+        member = self._member
+        lease_id = request.ID
         response = rpc_pb2.LeaseTimeToLiveResponse(ID=lease_id, TTL=ttl, grantedTTL=granted)
         if request.keys:
             keys = member.state.lease_keys(lease_id) if granted else ()
@@ -174,9 +177,9 @@ class LeaseService:
                     if request.keys:
                         await member.reads.readable()
                         await self._turn_to_list()
-                    is_gone = request.keys and not member.lessor.exists(request.ID)
-                    ttl, granted = (-1, 0) if is_gone else (known.TTL, known.grantedTTL)
-                    return self._describe(call, request, ttl, granted)
+                    if request.keys and not member.lessor.exists(request.ID):
+                        return self._describe(call, request, ttl=-1, granted=0)
+                    return self._describe(call, request, known.TTL, known.grantedTTL)
             await self._wait_until_primary()
             await self._wait_until_applied()
             await failpoints.wait("beforeLookupWhenLeaseTimeToLive")
@@ -219,7 +222,7 @@ class LeaseService:
             self._guard.discard(stream)
 
     def _read_ahead_max(self) -> int:
-        """Return how many further keep-alives of a stream may be handled with its next one."""
+        """Return how many more keep-alives of a stream may join the first one in a batch."""
         member = self._member
         if not member.lessor.is_primary:
             return min(FORWARDS_PER_STREAM_MAX - 1, FORWARDS_AHEAD_MAX - self._forwards_ahead)
@@ -227,8 +230,8 @@ class LeaseService:
         return RENEWALS_PER_BATCH_MAX - 1 if is_fast else 0
 
     async def _forward_together(self, stream: AnyStream, bodies: list[bytes]) -> None:
-        """Forward keep-alives concurrently, and answer them in order. With one round trip to a busy
-        leader after another, a client with a few hundred leases would lose them."""
+        """Forward keep-alives concurrently, and answer them in order. If they were sent to a busy
+        leader one at a time, a client with a few hundred leases would lose its leases."""
         # A variable for a task would form a reference cycle with the traceback of its error.
         ahead: list[asyncio.Task[bytes]] = []
         for body in bodies[1:]:
@@ -285,7 +288,7 @@ class LeaseService:
 
     def _must_pause(self, began: float, body: bytes) -> bool:
         """Whether a batch has used up its turn, and the keep-alive `body` may be slow to check.
-        Cheap ones continue, because a leader that lacks CPU time would answer too few otherwise."""
+        Cheap keep-alives never pause, or a leader that lacks CPU time would answer too few."""
         member = self._member
         if self._interceptor.is_auth_disabled or member.clock.monotonic() - began <= STEP_SECONDS:
             return False
@@ -316,7 +319,8 @@ class LeaseService:
 
     async def renew_here(self, lease_id: int) -> int | None:
         """Renew a lease on this member, without forwarding. Return the lease's TTL, or 0 if the
-        lease doesn't exist. Return None if this member isn't sure that it is the leader."""
+        lease doesn't exist. Return None if this member isn't sure that it is the leader. Raises
+        `RequestError`, for example if a wait for the other members times out."""
         member = self._member
         lessor = member.lessor
         # Another member may have seen the lease's end.
@@ -392,9 +396,11 @@ class LeaseService:
         return bool(self._member.node.observable_commit_index > self._member.applied_index)
 
     def _is_pending(self, kind: Kind, lease_id: int, after: int) -> bool:
-        """Whether a grant or revocation of a lease, or with 0 of any lease, may have been committed
-        after the Raft index `after`. Other entries must not delay renewals: those of one stream
-        would wait one after the other, until their leases expire."""
+        """Whether an entry of `kind` for a lease may have been committed after the Raft index
+        `after`. A `lease_id` of 0 matches all leases.
+
+        Renewals wait only for such entries. If they waited for all entries, the delays in a stream
+        would add up until its leases expire."""
         node = self._member.node
         if node.observable_commit_index <= after:
             return False
