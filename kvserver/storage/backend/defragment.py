@@ -1,10 +1,10 @@
 """Defragments the database: rewrites its file without free pages while requests continue.
 
 The flush thread copies the rows to a new file in steps, and flushes to the old file between them.
-Each step reads the newest commit, so the old file doesn't grow for it. It first repeats the changes
-to rows that are already copied. Records are only appended, so the step that reaches the last one
-has a complete copy, and renames it over the old file. Then the event loop swaps the files, and the
-flush thread unmaps the old one.
+Each step reads the newest commit, so no long read transaction makes the old file grow. A step first
+repeats the changes to rows that are already copied. Records are only appended, so the copy is
+complete when a step reaches the last record. That step renames the copy over the old file. Then the
+event loop swaps the files, and the flush thread unmaps the old file.
 
 The copy keeps all checksums and totals, so damage in the old file is found in the new one.
 
@@ -42,7 +42,7 @@ from kvserver.storage.backend.write_buffer import bounded_slices, slices
 from kvserver.storage.filesystem import RealFileSystem
 
 RESERVE_BYTES = WAL_SEGMENT_BYTES + FULL_DISK_BYTES
-"""The disk space that a copy leaves free if it may not fit, because a failed flush is fatal."""
+"""The disk space to leave free if the whole copy may not fit, because a failed flush is fatal."""
 
 
 class DefragmentJob:
@@ -78,6 +78,7 @@ class DefragmentJob:
         ]
 
     def run(self, pause: Pause) -> None:
+        """Do one step. Raises `FatalError` if the old file is damaged or the rename fails."""
         with self.environment.reading():
             try:
                 copy = self._step(pause)
@@ -91,7 +92,8 @@ class DefragmentJob:
             with lmdb_errors("the defragmentation failed"):
                 failpoints.hit("defragBeforeRename")
                 rename_over(self._temporary, self.environment.path)
-            copy.path, copy.totals = self.environment.path, self.environment.totals
+            copy.path = self.environment.path
+            copy.totals = self.environment.totals
             self.replacement = copy
 
     def discard(self) -> None:
@@ -119,7 +121,8 @@ class DefragmentJob:
             if not self._tables:
                 with pause:
                     self._complete(old, new, copy)
-        self._appended_bytes, self.size_bytes = 0, copy.allocated_bytes()
+        self._appended_bytes = 0
+        self.size_bytes = copy.allocated_bytes()
         return copy
 
     def _needed_disk_bytes(self, room: int) -> int:
@@ -153,7 +156,7 @@ class DefragmentJob:
         copy: Environment,
         bytes_max: int,
     ) -> int:
-        """Copy the next rows, and return the size of their values. Tables that end are passed."""
+        """Copy the next rows of the first incomplete table, and return the size of their values."""
         while self._tables:
             table = self._tables[0]
             cursor = old.cursor(self.environment.tables[table])
@@ -165,7 +168,8 @@ class DefragmentJob:
                     raise damaged(f"the rows of table {table} are out of order")
                 self._last_key = rows[-1][0]
                 return sum([len(stored) for _, stored in rows])
-            self._tables, self._last_key = self._tables[1:], b""
+            self._tables = self._tables[1:]
+            self._last_key = b""
         return 0
 
     def _complete(
@@ -175,7 +179,8 @@ class DefragmentJob:
         if decode_totals(old.get(TOTALS) or b"") != totals:
             raise damaged("the defragmentation found outdated totals")
         for table, handle in copy.tables.items():
-            found, written = new.stat(handle)["entries"], totals.tables[table].rows
+            found = new.stat(handle)["entries"]
+            written = totals.tables[table].rows
             if found != written:
                 raise damaged(f"table {table} has {found} rows instead of {written}")
         new.put(TOTALS, totals.encode())
@@ -187,7 +192,8 @@ class CloseJob:
     an unfinished copy of it."""
 
     def __init__(self, environment: Environment | None, copy: DefragmentJob | None = None) -> None:
-        self._environment, self._copy = environment, copy
+        self._environment = environment
+        self._copy = copy
 
     def run(self, pause: Pause) -> None:
         if self._copy is not None:

@@ -37,7 +37,7 @@ FETCH_RECORDS_MIN: Final = 250
 FETCH_BYTES: Final = 1_000_000
 """The approximate total size of the records that a Range reads from the backend at a time."""
 RECORDS_AT_ONCE: Final = 50
-"""The number of records that are read before their size is looked at. Each may have megabytes."""
+"""The number of records to read between two checks of their size. A record can have megabytes."""
 BYTES_PER_MICROSECOND: Final = 2000
 SORTED_AT_ONCE: Final = 10_000
 ROW_BYTES: Final = 150
@@ -68,7 +68,7 @@ class Answer:
 
     def __init__(self) -> None:
         self.held_bytes = 0
-        """The size of all records that are kept so far, also of those before a `reset`."""
+        """The size of all records that are kept so far. `reset` doesn't clear it."""
         self.reset(is_deleted=False)
 
     def reset(self, *, is_deleted: bool) -> None:
@@ -113,16 +113,18 @@ def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]
     """Answer with `keys_only` from the key index. Only the records of keys that have changed since
     the query's revision are read."""
     yield from count(store, query, answer)
-    left = min(answer.count, query.limit or answer.count)
+    left = min(answer.count, query.limit) if query.limit else answer.count
     answer.more = left < answer.count
     key: bytes | None = query.key
     while left and key is not None:
         page, following = page_of(store, query, key, min(max(left, PAGE_KEYS_MIN), PAGE_KEYS))
         del page[left:]
         left -= len(page)
-        known, key = store.index.newest_puts(key, following or query.end), following
+        known = store.index.newest_puts(key, following or query.end)
+        key = following
         answer.held_bytes += ROW_BYTES * len(known)
-        replaced, at = [revision for revision in page if revision not in known], 0
+        replaced = [revision for revision in page if revision not in known]
+        at = 0
         for records in fetch(store, replaced, answer):
             cost = 2 * cost_of(records)
             for record in without_values(records, query):
@@ -132,7 +134,8 @@ def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]
                 at += 1
             records.clear()
             yield cost
-        encoded, size = [], 0
+        encoded = []
+        size = 0
         for revision in page:
             name, create_revision, version = known[revision]
             encoded.append(encode_kv(name, create_revision, main_of(revision), version, b"", 0))
@@ -141,7 +144,8 @@ def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]
                 answer.held_bytes += size
                 _encode(encoded, answer)
                 yield cost_of(encoded)
-                encoded, size = [], 0
+                encoded = []
+                size = 0
         answer.held_bytes -= ROW_BYTES * (len(known) - len(replaced))
         yield PAGE_KEYS_MIN
 
@@ -176,13 +180,15 @@ def _collect(
     """Count the keys in the query's range into `answer.count`. Append the revision keys of the
     records that the query needs to `revisions`."""
     index = store.index
-    key, end = query.key, query.end
+    key = query.key
+    end = query.end
     if query.count_only or not query.reads_newest(store.revision) or index.pending_count(key, end):
         yield from count(store, query, answer)
         if answer.count and not query.count_only:
             yield from _walk(store, query, query.key, revisions, answer)
         return
-    keys_needed = answer.count = index.live.count(key, end)
+    keys_needed = index.live.count(key, end)
+    answer.count = keys_needed
     if query.wants_last and keys_needed > query.limit + 1:
         key = index.live.skip(key, end, keys_needed - query.limit - 1) or key
         keys_needed = query.limit + 1
@@ -246,26 +252,32 @@ def count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
 def fetch(
     store: Store, revisions: list[RevisionKey], answer: Answer, size: int = 0
 ) -> Iterator[list[bytes]]:
-    """Yield the records for `revisions` in lists of limited size, at first of at most `size`
-    records. An empty list tells the caller to preload the records in `answer.upcoming`.
+    """Yield the records for `revisions` in lists of limited size. The first list has at most `size`
+    records, by default `FETCH_RECORDS_MIN`. An empty list means that the caller must preload the
+    records in `answer.upcoming`.
 
-    The caller must clear each list before it yields: no limit counts the records, and any number of
-    reads can be unfinished."""
+    The caller must clear each list before its own next `yield`. These records don't count against
+    the memory budget, and any number of reads can be suspended at once."""
     backend = store.backend
-    at, size, total = 0, size or FETCH_RECORDS_MIN, len(revisions)
+    at = 0
+    size = size or FETCH_RECORDS_MIN
+    total = len(revisions)
     while at < total:
         if backend.reads_ahead:
             answer.upcoming = revisions[at : at + size]
             yield []
         records: list[bytes] = []
-        stop, size_bytes = min(at + size, total), 0
+        stop = min(at + size, total)
+        size_bytes = 0
         while at < stop and size_bytes < 2 * FETCH_BYTES:
             some = backend.get_many(revisions[at : min(at + RECORDS_AT_ONCE, stop)])
             records += some
             at += len(some)
-            size_bytes += sum(map(len, some)) if at < total else 0
+            if at < total:  # the size matters only if more records follow
+                size_bytes += sum(map(len, some))
             some.clear()
-        size = max(1, min(size * 4, FETCH_BYTES // (size_bytes // len(records) + 1)))
+        average_bytes = size_bytes // len(records) + 1
+        size = max(1, min(size * 4, FETCH_BYTES // average_bytes))
         yield records
 
 
@@ -301,7 +313,8 @@ def _rows(
     store: Store, query: RangeQuery, revisions: list[RevisionKey], answer: Answer
 ) -> Iterator[tuple[list[Row], int]]:
     """Yield the rows that pass the filters, some at a time, with their cost in microseconds."""
-    filters, field = query.filters, _SORT_FIELDS.get(query.target)
+    filters = query.filters
+    field = _SORT_FIELDS.get(query.target)
     by_mod = query.target == _MOD
     for first in range(0, len(revisions), PAGE_KEYS):
         page = revisions[first : first + PAGE_KEYS]
@@ -324,7 +337,8 @@ def _rows(
 
 
 def _rows_of(records: list[bytes], revisions: list[RevisionKey], query: RangeQuery) -> list[Row]:
-    filters, field = query.filters, _SORT_FIELDS.get(query.target)
+    filters = query.filters
+    field = _SORT_FIELDS.get(query.target)
     rows: list[Row] = []
     for record, revision in zip(records, revisions, strict=True):
         if filters is not None and not filters.pass_record(record):
@@ -339,7 +353,10 @@ def _rows_of(records: list[bytes], revisions: list[RevisionKey], query: RangeQue
 def _encode(records: list[bytes], answer: Answer) -> None:
     answer.kv_count += len(records)
     parts = answer.parts
-    parts += [prev_kvs(records)] if answer.is_deleted else range_kvs_parts(records)
+    if answer.is_deleted:
+        parts.append(prev_kvs(records))
+    else:
+        parts += range_kvs_parts(records)
     # Slice by slice: joining a whole response of 100 MB would block the event loop.
     if len(parts) - answer.final_parts > UNJOINED_PARTS_MAX:
         if len(records) >= FETCH_RECORDS_MIN:  # long records are fetched in smaller numbers

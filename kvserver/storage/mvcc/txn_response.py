@@ -1,7 +1,8 @@
 """Builds the response of a write or a transaction after it has been executed, in steps.
 
 Each operation reads the store's history at its own position in the transaction (spec/kv.md T11). So
-the size of a response never affects what is applied, or a member at which no client waits."""
+the size of a response never affects what is applied, and only the member with the waiting client
+builds the response."""
 
 from __future__ import annotations
 
@@ -57,9 +58,11 @@ def txn_response(store: Store, choice: Choice) -> TxnResponse:
 def write_response(store: Store, request: Any, body: bytes) -> TxnResponse:
     """Start to read the response of a Put or DeleteRange with `prev_kv`, right after it has been
     applied with the result `body`."""
-    kind, changes = PUT, 1
+    kind = PUT
+    changes = 1
     if isinstance(request, rpc_pb2.DeleteRangeRequest):
-        kind, changes = DELETE, rpc_pb2.DeleteRangeResponse.FromString(body).deleted
+        kind = DELETE
+        changes = rpc_pb2.DeleteRangeResponse.FromString(body).deleted
     before = store.revision - 1
     return TxnResponse(store, [(kind, request)], [0, changes], before, before)
 
@@ -76,7 +79,8 @@ def _respond(
     parts: list[bytes] = []
     repeats = _Repeats()
     size = 0
-    open_txns: list[tuple[int, int]] = []  # of each open transaction: its first part, and `size`
+    # For each open transaction: the index of its first part, and `size` when it began.
+    open_txns: list[tuple[int, int]] = []
     for position, (kind, request) in enumerate(path):
         if kind == TXN:
             open_txns.append((len(parts), size))
@@ -90,7 +94,8 @@ def _respond(
                 parts[first] = prefix + parts[first]
                 size += len(prefix)
             continue
-        earlier, own = changes[position], changes[position + 1] - changes[position]
+        earlier = changes[position]
+        own = changes[position + 1] - changes[position]
         answer.reset(is_deleted=kind == DELETE)
         answer.held_bytes = size  # what earlier operations needed for sorting is free again
         read = _read_of(kind, request) if kind == RANGE or own else None
@@ -108,11 +113,17 @@ def _respond(
             repeats.add(query, read_bytes)
         if kind == RANGE:
             store.counters.ranges += 1
-            tag, head, tail = RANGE_OP, b"", range_summary(answer.more, answer.count)
+            tag = RANGE_OP
+            head = b""
+            tail = range_summary(answer.more, answer.count)
         elif kind == DELETE:
-            tag, head, tail = DELETE_OP, delete_response(own), b""
+            tag = DELETE_OP
+            head = delete_response(own)
+            tail = b""
         else:  # `prev_kv` has the field number of a Range's `kvs`
-            tag, head, tail = PUT_OP, b"", b""
+            tag = PUT_OP
+            head = b""
+            tail = b""
         if open_txns:
             revision = before + 1 if earlier or own else before
             op_bytes = len(head) + read_bytes + len(tail)
@@ -136,14 +147,15 @@ def _read_of(kind: str, request: Any) -> rpc_pb2.RangeRequest | None:
 
 
 class _Repeats:
-    """Limits how much of a response may be records that it already contains. So a response can have
-    all the data, as a Range can, but not many times."""
+    """Limits the bytes that overlapping reads repeat in one response. A transaction can return all
+    the data once, as a Range can, but not many times."""
 
     def __init__(self) -> None:
         self._reads: list[tuple[RangeQuery, int]] = []
         self._repeated_bytes = 0
 
     def add(self, query: RangeQuery, size_bytes: int) -> None:
+        """Count a read. Raises `ResponseTooLarge` if too many bytes are repeated."""
         if size_bytes <= SMALL_BYTES:
             return
         shared = sum([size for earlier, size in self._reads if earlier.overlaps(query)])
