@@ -19,7 +19,7 @@ USUAL_HANDSHAKE_BYTES = 4 * 1024
 SESSION_BYTES = 96 * 1024
 """The flat amount of memory that a session with a usual handshake is charged."""
 HANDSHAKING_BYTES = 256 * 1024
-"""The amount that is charged instead until the handshake is complete."""
+"""The memory that a session is charged while its handshake is incomplete."""
 LINGER_SECONDS = 30.0
 """How long a client may take to read the last output of a closed connection, and to close it."""
 
@@ -51,9 +51,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     """The server's side of TLS: the protocol of a socket, and the transport of a connection.
 
     The event loop's own TLS layer can't be measured, and keeps buffers as large as its largest read
-    and write until the connection ends. This one gives OpenSSL one record at a time, and leaves all
-    other buffering to the socket's transport. Input takes turns, because records cost time even if
-    they contain no data. Used only on the event loop."""
+    and write until the connection ends. This layer gives OpenSSL one record at a time, and leaves
+    all other buffering to the socket's transport. Connections take turns to decrypt their input,
+    because even empty records cost time. Used only on the event loop."""
 
     def __init__(
         self,
@@ -63,12 +63,18 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         grew: Callable[[int], None],
     ) -> None:
         """`grew` is called with the number of bytes of input that have to wait."""
-        self._socket, self._turns, self._grew = socket, turns, grew
+        self._socket = socket
+        self._turns = turns
+        self._grew = grew
         self._input: PacedInput | None = None
         self._is_paused = False
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        first = context if context.verify_mode == ssl.CERT_NONE else _with_own_cache(context)
-        self.session = first.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        if context.verify_mode == ssl.CERT_NONE:
+            initial_context = context
+        else:
+            initial_context = _with_own_cache(context)
+        self.session = initial_context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.session.context = context
         self._protocol: Any = None
         self._linger: asyncio.TimerHandle | None = None
@@ -107,7 +113,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def start(self) -> None:
         """Pass input to the protocol from now on. Call after the handshake and `set_protocol`."""
-        early, self._early = self._early, b""
+        early = self._early
+        self._early = b""
         if not self._socket.is_closing():
             self._socket.resume_reading()
             self._input = PacedInput(self._turns, self._socket, self._decrypt, self._bytes_max)
@@ -142,8 +149,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError:
             self.abort()
             return
-        # A renegotiation is refused, but its alerts pile up, and its first message gets a buffer of
-        # the size that it announces. There is no version while that message is incomplete.
+        # OpenSSL refuses a renegotiation, but an attempt still costs memory: alerts pile up, and
+        # the first message gets a buffer of the size that it announces. `version()` returns None
+        # while that message is incomplete.
         if self._outgoing.pending > RECORD_BYTES or self.session.version() is None:
             self.abort()
             return
@@ -164,7 +172,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._linger.cancel()
         if self._input:
             self._input.close()
-        protocol, self._protocol = self._protocol, None  # it refers to this object
+        protocol = self._protocol
+        self._protocol = None  # breaks the reference cycle with the protocol
         protocol.connection_lost(error)
 
     # The connection's transport
@@ -172,10 +181,12 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self.is_closing():
             return
-        records, rest = [], memoryview(data)
+        records = []
+        rest = memoryview(data)
         try:
             while rest:
-                rest = rest[self.session.write(rest[:RECORD_BYTES]) :]
+                written = self.session.write(rest[:RECORD_BYTES])
+                rest = rest[written:]
                 records.append(self._outgoing.read())
         except ssl.SSLError:
             self.abort()
@@ -228,9 +239,12 @@ def _with_own_cache(context: ssl.SSLContext) -> ssl.SSLContext:
     resumes it even after they have expired. Python can't turn that cache off. Certificates,
     authorities, ciphers and ALPN come from the context that the session is given afterwards."""
     own = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    own.minimum_version, own.maximum_version = context.minimum_version, context.maximum_version
-    own.verify_mode, own.verify_flags = context.verify_mode, context.verify_flags
-    own.options, own.num_tickets = context.options, context.num_tickets
+    own.minimum_version = context.minimum_version
+    own.maximum_version = context.maximum_version
+    own.verify_mode = context.verify_mode
+    own.verify_flags = context.verify_flags
+    own.options = context.options
+    own.num_tickets = context.num_tickets
     return own
 
 
@@ -264,7 +278,8 @@ def _extensions(hello: memoryview) -> Iterator[tuple[int, int, int]]:
     end = at + 2 + _number(hello, at)
     at += 2
     while at < end:
-        kind, size = _number(hello, at), _number(hello, at + 2)
+        kind = _number(hello, at)
+        size = _number(hello, at + 2)
         yield kind, at + 4, size
         at += 4 + size
 
