@@ -14,9 +14,9 @@ and one `Form`, which the view binds with `Form.previewed(request)` for both GET
 - `{% confirmed form %}` repeats the cleaned values that the preview was computed from, as hidden
   fields. A time is repeated as its revision. So the POST acts on the values that were shown.
 - `data-previews` lists the ids of the elements that depend on the fields. They must always be
-  rendered, even if empty. When a field changes, static/preview.js disables them at once, requests
-  the page with the new values, and replaces them and the fields' errors. If the first form is
-  posted (an upload), or the request fails, it empties them instead.
+  rendered, even if empty. When a field changes, static/preview.js disables these elements at once,
+  requests the page with the new values, and replaces the elements and the fields' errors. If the
+  first form is posted (an upload), or the request fails, the script empties the elements instead.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ class Form(forms.Form):
         return 422 if self.errors else 200
 
     def confirmed_values(self) -> list[tuple[str, str]]:
-        """The names and texts that clean to the same values again, at any later time. Passwords
-        and files are left out."""
+        """Return (name, text) pairs that give the same cleaned values whenever they are posted.
+        Passwords and files are left out."""
         pairs: list[tuple[str, str]] = []
         for name, field in self.fields.items():
             if isinstance(field.widget, forms.PasswordInput | forms.FileInput):
@@ -108,7 +108,8 @@ class PasswordField(forms.CharField):
 
 
 class ParsedField(forms.Field):
-    """A text that `parse` converts, or rejects with `BadAddress`. Without text it is `empty`."""
+    """A field whose text `parse` converts, or rejects with `BadAddress`. `clean` turns that error
+    into a `ValidationError`, and returns `empty` if there is no text."""
 
     widget = CodeInput
     empty: Any = 0
@@ -148,7 +149,8 @@ class KeysField(KeyField):
 
 
 class NumberField(ParsedField):
-    """A revision, a count or an ID from 0 to 2**63 - 1, usually hidden. It takes no time."""
+    """A revision, a count or an ID from 0 to 2**63 - 1, usually hidden. Unlike `RevisionField`, it
+    doesn't accept a time."""
 
     def parse(self, text: str) -> int:
         return number_of(text.strip())

@@ -30,7 +30,9 @@ from console.monitoring.sampler import sampler
 from kvserver.admin.diagnosis import Alarm, Health
 from kvserver.admin.observation import Member
 
-COMPACT, DISARM, TEST = "compact", "disarm", "test"
+COMPACT = "compact"
+DISARM = "disarm"
+TEST = "test"
 TITLES = {COMPACT: "Compact the history", DISARM: "Clear the NOSPACE alarm", TEST: "Test a write"}
 HEALTH_CHECKS_MAX = 120
 HEALTH_CHECK_SECONDS = 1.0
@@ -43,7 +45,7 @@ FULL_LEARNER = (
 
 
 class Requests:
-    """What the job sends to the cluster. Tests replace it."""
+    """The requests that the job sends. They raise `ClusterError`. Tests replace this class."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._writer = Writer(cluster)
@@ -66,7 +68,8 @@ class Requests:
         maintenance.disarm(self._writer, alarm.kind, alarm.member_id)
 
     def test_write(self) -> None:
-        """Grant a lease. A full cluster refuses that like a put, but it creates no revision."""
+        """Grant and revoke a lease. A full cluster refuses a grant as it refuses a put, but a grant
+        creates no revision."""
         self._writer.revoke_lease(self._writer.grant_lease(TEST_LEASE_SECONDS).id)
 
     def pause(self, seconds: float) -> None:
@@ -76,12 +79,16 @@ class Requests:
 def space_steps(
     members: list[Member], *, compacts: bool = False, disarms: bool = False
 ) -> list[JobStep]:
-    """The steps of a new job, in their order. A member's step has its ID."""
-    return [
-        *[stage(TITLES[COMPACT], COMPACT)] * compacts,
-        *(stage(member.label, member.hex_id) | {"before": _sizes(member)} for member in members),
-        *(stage(TITLES[name], name) for name in (DISARM, TEST) if disarms),
-    ]
+    """Return the steps of a new job, in order. The ID of a member's step is the member's ID."""
+    steps: list[JobStep] = []
+    if compacts:
+        steps.append(stage(TITLES[COMPACT], COMPACT))
+    for member in members:
+        steps.append(stage(member.label, member.hex_id) | {"before": _sizes(member)})
+    if disarms:
+        steps.append(stage(TITLES[DISARM], DISARM))
+        steps.append(stage(TITLES[TEST], TEST))
+    return steps
 
 
 def _sizes(member: Member) -> list[int] | None:
@@ -110,7 +117,9 @@ class FreeSpace(Worker):
         finally:
             sampler.forget(self.job.cluster)
         spaces = _spaces(self._requests.read_health())
-        room = [s.quota_bytes - s.sizes.in_use_bytes for s in spaces if s.quota_bytes]
+        room = [
+            space.quota_bytes - space.sizes.in_use_bytes for space in spaces if space.quota_bytes
+        ]
         if growth and growth.bytes_a_day > 0 and room:
             days = max(0, min(room)) // growth.bytes_a_day
             self.job.result |= {"bytes_a_day": growth.bytes_a_day, "days": days}
@@ -120,15 +129,19 @@ class FreeSpace(Worker):
 
     @contextmanager
     def _running(self, step: JobStep) -> Iterator[None]:
-        """Mark a step as running. An error of the cluster is recorded there, and ends the job."""
+        """Mark a step as running. A `ClusterError` is recorded in the step, and ends the job."""
         step["detail"] = ""
         self.begin(step)
         began = time.monotonic()
         try:
             yield
         except ClusterError as error:
-            failed = "refused" if isinstance(error, Denied) else "failed"
-            step["state"] = "unknown" if isinstance(error, OutcomeUnknown) else failed
+            if isinstance(error, OutcomeUnknown):
+                step["state"] = "unknown"
+            elif isinstance(error, Denied):
+                step["state"] = "refused"
+            else:
+                step["state"] = "failed"
             step["detail"] = error.message
             advice = MAKE_ROOM if "space exceeded" in error.message else self.aborted_text
             raise Stopped(f"{step['member']}: {error.message}. {advice}") from None
@@ -178,14 +191,16 @@ class FreeSpace(Worker):
         for _ in range(HEALTH_CHECKS_MAX):
             health = self._requests.read_health()
             self.check_allowed()
-            rejected = [f for f in health.problems if f.id == "credentials-rejected"]
-            if rejected and health.has_quorum and not any(r.member.status for r in health.rows):
+            rejected = [found for found in health.problems if found.id == "credentials-rejected"]
+            if rejected and health.has_quorum and not any(row.member.status for row in health.rows):
                 raise Stopped(f"{rejected[0].summary} {rejected[0].advice}")  # waiting can't help
             new = [text for about, text in problems(health).items() if about not in accepted]
             if not new:
-                step["state"], step["detail"] = "waiting", ""
+                step["state"] = "waiting"
+                step["detail"] = ""
                 return health
-            step["state"], step["detail"] = "blocked", f"because {', and '.join(new)}"
+            step["state"] = "blocked"
+            step["detail"] = f"because {', and '.join(new)}"
             self.save()
             self._requests.pause(HEALTH_CHECK_SECONDS)
         raise Stopped(f"The job didn't continue, {step['detail']}. Run it again to go on anyway.")
@@ -213,7 +228,7 @@ class FreeSpace(Worker):
         with self._running(step), self._audited("defragment member", member.label, command) as row:
             after = self._requests.defragment(member, self._revision, report)
             row.detail = f"{size_bytes} to {after.size_bytes if after else '?'} bytes, "
-        step["after"] = after and [after.size_bytes, after.in_use_bytes]
+        step["after"] = [after.size_bytes, after.in_use_bytes] if after else None
         self.finish(step)
         if after is None:
             raise Stopped(f"{member.label} was defragmented, but then stopped responding.")

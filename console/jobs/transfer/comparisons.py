@@ -1,7 +1,8 @@
 """Computes the differences of a plan: one function for each way to change many keys.
 
-Each yields a `Difference` for a key to write, and None for a key that needs no change. Keys in
-their arguments are byte text. They raise `BadPlan`, `KeyFileError`, `Expired` and `ClusterError`.
+Each function yields a `Difference` for a key to write, and None for a key that needs no change.
+Keys in the arguments are byte text. The functions raise `BadPlan`, `KeyFileError`, `Expired` and
+`ClusterError`.
 """
 
 from __future__ import annotations
@@ -79,11 +80,12 @@ def _no_lease(lease: int) -> bool:
 
 
 def delete_range(reader: Reader, plan: Plan, prefix: str) -> Differences:
-    keys = prefix_range(name := parse(prefix))
+    name = parse(prefix)
+    keys = prefix_range(name)
     plan.facts.listed_at = reader.newest_revision(keys)
     for key in walk(reader, keys, plan.facts.listed_at, has_values=True):
         found = difference(None, key, _no_lease)
-        yield found and found.under(name)
+        yield found.under(name) if found else None
 
 
 def delete_listed(reader: Reader, plan: Plan, keys: list[str]) -> Differences:
@@ -93,7 +95,8 @@ def delete_listed(reader: Reader, plan: Plan, keys: list[str]) -> Differences:
 
 def move_prefix(reader: Reader, plan: Plan, prefix: str, target: str) -> Differences:
     """All keys are read at one revision, so the prefixes may overlap, as in /a/ to /a/old/."""
-    source, new = parse(prefix), parse(target)
+    source = parse(prefix)
+    new = parse(target)
     revision = reader.newest_revision(prefix_range(source))
     for block in blocks(walk(reader, prefix_range(source), revision, has_values=True)):
         names = [new + key.key.removeprefix(source) for key in block]
@@ -119,7 +122,8 @@ def from_file(
 ) -> Differences:
     """Write the keys in the plan's source file, which are under `prefix`. With `deletes`, also
     delete the other keys under it. With `attaches`, the file's leases are of this cluster."""
-    name, may_attach = parse(prefix), _leases(reader) if attaches else _no_lease
+    name = parse(prefix)
+    may_attach = _leases(reader) if attaches else _no_lease
     seen: set[bytes] = set()
     with plan.source_path.open("rb") as file:
         for block in blocks(read_entries(file, kind)):
@@ -127,13 +131,13 @@ def from_file(
             for entry, now in zip(block, current, strict=True):
                 seen.add(key_digest(entry.key))
                 found = difference(entry, now, may_attach, restores=restores)
-                yield found and found.under(name)
+                yield found.under(name) if found else None
     if deletes:
         listed = walk(reader, prefix_range(name), 0, has_values=False)
         for names in blocks(key.key for key in listed if key_digest(key.key) not in seen):
             for now in reader.keys_at(names, 0):
                 found = difference(None, now, _no_lease)
-                yield found and found.under(name)
+                yield found.under(name) if found else None
     elif not seen:
         raise BadPlan(f"the source has no keys under {prefix}" if prefix else "there are no keys")
 
@@ -141,8 +145,11 @@ def from_file(
 def to_revision(
     reader: Reader, plan: Plan, prefix: str, revision: int, *, deletes: bool
 ) -> Differences:
-    """Values are read only for keys whose mod_revisions differ (spec/kv.md M4)."""
-    keys, may_attach = prefix_range(name := parse(prefix)), _leases(reader)
+    """Restore the keys under `prefix` to their state at `revision`. Values are read only for keys
+    whose mod_revisions differ (spec/kv.md M4)."""
+    name = parse(prefix)
+    keys = prefix_range(name)
+    may_attach = _leases(reader)
     revisions = (revision, reader.newest_revision(keys))
     listings = (walk(reader, keys, at, has_values=False) for at in revisions)
     for block in blocks(paired(*listings)):
@@ -152,7 +159,7 @@ def to_revision(
         for key in names:
             if old[key] or deletes:
                 found = difference(old[key], now[key], may_attach, restores=True)
-                yield found and found.under(name)
+                yield found.under(name) if found else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,14 +185,16 @@ def _undone(
     *,
     moves_edits: bool,
 ) -> Differences:
-    """Return the keys of one transaction to their state at the revision `before`. A step is one
-    write, or a move: the writes of the new and of the old name. A move is undone by one move. With
-    `moves_edits`, that also holds if the moved key has been edited, and it keeps the edit."""
+    """Restore the keys of one transaction to their state at the revision `before`.
+
+    A step is either one write, or the two writes of a move: the new name, then the old name. A move
+    is undone by moving the key back. A key that was edited after its move is moved back only with
+    `moves_edits`, and then keeps the edit."""
     for block in blocks(steps):
         old: dict[bytes, Key | None] = {}
         now: dict[bytes, Key | None] = {}
-        for half in (slice(1), slice(1, 2)):  # new and old names are in different ranges
-            names = [write.key for step in block for write in step[half]]
+        for position in (0, 1):  # new and old names are in different ranges
+            names = [step[position].key for step in block if position < len(step)]
             old |= _versions(reader, names, before)
             now |= _versions(reader, names, 0)
         for step in block:
@@ -198,8 +207,8 @@ def _undone(
                 back = move(moved, step[1].key, now[step[1].key])
                 found = [leaving(back, old[moved.key], may_attach)]
             has_changed = not all(write.is_last(now[write.key]) for write in step)
-            for one in found:
-                yield one and one.with_caution(Caution.CHANGED, when=has_changed)
+            for undoing in found:
+                yield undoing.with_caution(Caution.CHANGED, when=has_changed) if undoing else None
 
 
 def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
@@ -208,10 +217,12 @@ def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
     unpaired: dict[tuple[bool, bytes, int], deque[list[_Write]]] = defaultdict(deque)
     for event in events:
         step = [_Write(event.key, event.is_delete, event.revision)]
-        if version := event.prev if event.is_delete else event.now:
+        version = event.prev if event.is_delete else event.now
+        if version:
             content = (key_digest(version.value or b""), version.lease)
             if others := unpaired.get((not event.is_delete, *content)):
-                others.popleft().insert(event.is_delete, step[0])
+                position = 1 if event.is_delete else 0  # a move lists its put first
+                others.popleft().insert(position, step[0])
                 continue
             unpaired[event.is_delete, *content].append(step)
         steps.append(step)
@@ -233,7 +244,8 @@ def before_revision(
 ) -> Differences:
     """Undo what one revision did to a range, including moves into and out of it. Like the
     timeline, this covers the permitted keys."""
-    reader, keys = within_own_ranges(reader), KeyRange(parse(start), parse(end))
+    reader = within_own_ranges(reader)
+    keys = KeyRange(parse(start), parse(end))
     reader.count(keys, revision)  # fails for a future revision
     # The replay ends before anything else is read, so that it can't time out.
     events = _events_at(reader, revision)
@@ -253,8 +265,8 @@ def check_cluster(reader: Reader, plan: Plan, key: bytes) -> None:
 
 
 def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
-    """Undo what the plans with the tokens `applied` have written, or may have written. They are a
-    job and those that resumed it, newest first."""
+    """Undo the writes, confirmed or not, of the plans with the tokens `applied`. These plans belong
+    to one job and to the jobs that resumed it, newest first."""
     seen: set[bytes] = set()
     try:
         for found in chain.from_iterable(_undone_plan(reader, token) for token in applied):
@@ -277,13 +289,19 @@ def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
 def _undone_plan(reader: Reader, token: str) -> Differences:
     may_attach = _leases(reader)
     with open_plan(token) as earlier:
-        for row in islice(earlier.sent(), 1):
-            check_cluster(reader, earlier, row.difference.key)
+        first = next(earlier.sent(), None)
+        if first is not None:
+            check_cluster(reader, earlier, first.difference.key)
         for before, rows in groupby(earlier.sent(), lambda row: row.before):
             steps = (
                 [
-                    _Write(one.key, one.value is None, row.is_written * (before + 1), one.value)
-                    for one in row.difference.changes
+                    _Write(
+                        change.key,
+                        is_deletion=change.value is None,
+                        revision=before + 1 if row.is_written else 0,
+                        value=change.value,
+                    )
+                    for change in row.difference.changes
                 ]
                 for row in rows
             )
@@ -294,8 +312,9 @@ def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
     """Write the selected keys that the plan with the token `applied` has not written."""
     may_attach = _leases(reader)
     with open_plan(applied) as earlier:
-        for row in islice(earlier.unwritten(), 1):
-            check_cluster(reader, earlier, row.difference.key)
+        first = next(earlier.unwritten(), None)
+        if first is not None:
+            check_cluster(reader, earlier, first.difference.key)
         for block in blocks(earlier.unwritten()):
             names = [change.key for row in block for change in row.difference.changes]
             current = dict(zip(names, reader.keys_at(names, 0), strict=True))
@@ -306,10 +325,12 @@ def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
 def _again(
     old: Difference, current: dict[bytes, Key | None], may_attach: Callable[[int], bool]
 ) -> Difference | None:
-    """Compare a difference again. It loses the cautions that the user has accepted."""
-    change, now = old.change, current[old.change.key]
+    """Recompute a difference from the current keys, without the cautions that the user accepted."""
+    change = old.change
+    now = current[old.change.key]
     if origin := old.origin:
-        source, value = current[origin.key], origin.value
+        source = current[origin.key]
+        value = origin.value
         left = None if value is None else KeyFileEntry(origin.key, value, origin.lease, 0)
         found = leaving(move(source, change.key, now), left, may_attach) if source else None
     elif change.value is None:
@@ -327,8 +348,14 @@ def _again(
 COMPARISONS: dict[str, Callable[..., Differences]] = {
     function.__name__: function
     for function in (
-        *(delete_range, delete_listed, move_prefix, from_file),
-        *(to_revision, before_revision, undo, remainder),
+        delete_range,
+        delete_listed,
+        move_prefix,
+        from_file,
+        to_revision,
+        before_revision,
+        undo,
+        remainder,
     )
 }
 

@@ -67,7 +67,7 @@ class Facts:
     form_url: str = ""
     notes: list[str] = field(default_factory=list)
     resumes: str = ""
-    """The token of the first plan, if this one writes what an earlier job has left."""
+    """If this plan resumes an earlier job, the token of the original plan."""
     connection: int = 0
     cluster_id: int = 0
     same: int = 0
@@ -129,7 +129,8 @@ def remove_old_plans(owner: int = 0) -> None:
     for age, path in sorted(files):
         if path.stem not in applied:
             is_own = path.name.startswith(f"{owner}-")
-            own += is_own
+            if is_own:
+                own += 1
             if age > PREVIEW_SECONDS or (is_own and own >= PREVIEWS_MAX):
                 path.unlink(missing_ok=True)
 
@@ -163,7 +164,8 @@ class Plan:
     """An open plan. Its selection can't be changed once it is applied."""
 
     def __init__(self, path: Path, database: sqlite3.Connection) -> None:
-        self._path, self._database = path, database
+        self._path = path
+        self._database = database
         self.token = path.stem
         self.source_path = path.with_suffix(".source")
         """The file with the keys to import or copy, until they have been compared."""
@@ -178,11 +180,13 @@ class Plan:
 
     def fill(self, differences: Iterable[Difference | None]) -> None:
         """Store the result of a comparison, in which None is a key that needs no change. Nothing
-        is stored if it raises. Raises `BadPlan` if it is too large."""
-        size = self.facts.same = 0
+        is stored if the comparison fails. Raises `BadPlan` if the result is too large."""
+        size = 0
+        self.facts.same = 0
         with self._database:
             for count, found in enumerate(differences):
-                size += sum(change.size_bytes for change in found.changes) if found else 0
+                if found:
+                    size += sum(change.size_bytes for change in found.changes)
                 if count >= KEYS_MAX or size > BYTES_MAX:
                     limits = f"{KEYS_MAX:,} keys or {BYTES_MAX >> 30} GiB"
                     raise BadPlan(f"this involves more than {limits}: choose a longer prefix")
@@ -196,14 +200,23 @@ class Plan:
         self.source_path.unlink(missing_ok=True)
 
     def _insert(self, found: Difference) -> None:
-        change, origin = found.change, found.origin
+        change = found.change
+        origin = found.origin
+        origin_columns: tuple[object, ...] = (None, None, None, None)
+        if origin:
+            origin_columns = (origin.key, origin.base, origin.lease, origin.value)
         self._database.execute(
             "INSERT INTO rows VALUES (NULL, ?, ?, 0, 0, 0, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
-                *(found.kind, int(found.cautions)),
+                found.kind,
+                int(found.cautions),
                 "\n".join(show(one.key) for one in found.changes).casefold(),
-                *((origin.key, origin.base, origin.lease, origin.value) if origin else [None] * 4),
-                *(change.key, change.base, change.lease, change.keeps_lease, change.value),
+                *origin_columns,
+                change.key,
+                change.base,
+                change.lease,
+                change.keeps_lease,
+                change.value,
             ),
         )
 
@@ -214,9 +227,12 @@ class Plan:
             [row] = self._database.execute("SELECT * FROM rows WHERE number = ?", wanted).fetchall()
             number, _, cautions, is_selected, before, is_written, _, *written = row
             origin, origin_base, origin_lease, left, key, base, lease, keeps_lease, value = written
-            left = left and labelled(origin, left)
+            if left:
+                left = labelled(origin, left)
+            if value:
+                value = labelled(key, value)
             found = Difference(
-                Change(key, base, value and labelled(key, value), lease, bool(keeps_lease)),
+                Change(key, base, value, lease, bool(keeps_lease)),
                 Caution(cautions),
                 Change(origin, origin_base, left, origin_lease) if origin else None,
             )
@@ -298,9 +314,10 @@ class Plan:
 
     @contextmanager
     def applying(self, page: Sequence[int], ticked: Sequence[int], digest: str) -> Iterator[bool]:
-        """Make the selection of a page final. Other requests wait until the body has ended. Yields
-        False if the plan has been applied before, or if the rest of the selection is not the one
-        that the page has counted."""
+        """Make the selection of a page final. Other requests wait until the `with` block ends.
+
+        Yields False if the plan is already applied, or if the selection on the other pages no
+        longer matches `digest`."""
         with self._database:
             self._tick(page, ticked)
             is_accepted = not self.is_applied and self.digest(page) == digest

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import chain, groupby, islice
+from itertools import chain, groupby
 from typing import Any, ClassVar
 
 from console.audit_log import Outcome, etcdctl_for, recorded
@@ -49,7 +49,8 @@ def _command_of(cluster: Cluster, rows: Sequence[Row]) -> str:
 
 
 def batches_of(plan: Plan, rows: Iterator[Row]) -> Iterator[list[Row]]:
-    return batches.batched(rows, batches.OPS_MAX // (2 if "move" in plan.counts() else 1))
+    ops_per_row = 2 if "move" in plan.counts() else 1
+    return batches.batched(rows, batches.OPS_MAX // ops_per_row)
 
 
 class _RetryingWriter(Writer):
@@ -109,15 +110,18 @@ class CompareJob(_PlanJob):
 
 
 class WriteJob(_PlanJob):
-    """Writes a plan. Its step counts the `written` keys by kind, names the first `skipped` ones,
-    has the first and last of the `revisions`, and says whether a write `is_unconfirmed`."""
+    """Writes a plan, and records the progress in the job's step.
+
+    `written` counts the keys by kind, and `skipped` names the first skipped keys. `revisions` has
+    the first and the last revision. `is_unconfirmed` is set while a write's outcome is unknown."""
 
     def process(self, plan: Plan) -> None:
         self.plan = plan
         self.step |= {"written": {}, "skipped": [], "skipped_count": 0, "revisions": []}
-        for row in islice(plan.selected(), 1):
-            check_cluster(self.writer, plan, row.difference.key)
-            self.revision = self.writer.newest_revision(one_key(row.difference.key))
+        first = next(plan.selected(), None)
+        if first is not None:
+            check_cluster(self.writer, plan, first.difference.key)
+            self.revision = self.writer.newest_revision(one_key(first.difference.key))
         rows = plan.selected()
         if plan.facts.listed_at and self.step["total"] > batches.OPS_MAX:
             parts = blocks(rows, RANGE_KEYS_MAX)
@@ -140,8 +144,12 @@ class WriteJob(_PlanJob):
                 self.rows_max = len(part) // 2
                 continue
             self._skip([row for row in part if row.number in changed])
-            ended = changed or {row.number for row in part}
-            rows = [] if is_atomic else [row for row in rows if row.number not in ended]
+            if is_atomic:
+                return
+            if changed:  # nothing was written, so the other rows are sent again
+                rows = [row for row in rows if row.number not in changed]
+            else:
+                rows = rows[len(part) :]
 
     def _delete_ranges(self, rows: list[Row]) -> bool:
         """Delete neighbouring keys as ranges, in one revision. Returns False if the keys have to
@@ -188,14 +196,16 @@ class WriteJob(_PlanJob):
         self.save()
         self.plan.mark(rows, self.revision)
         counts = Counter(row.difference.kind for row in rows)
-        action, title = f"{self.job.kind} keys", self.plan.facts.title
+        action = f"{self.job.kind} keys"
+        title = self.plan.facts.title
         try:
             with recorded(
                 Actor.of(self.job), action, title, command=command, writer=self.writer
             ) as audit:
                 result = self.writer.txn(txn)
                 audit.outcome = Outcome.DONE if result.succeeded else Outcome.CONFLICT
-                audit.revision_after = self.revision = result.revision
+                self.revision = result.revision
+                audit.revision_after = result.revision
                 audit.detail = effect(counts, is_past=True) if result.succeeded else ""
         except ClusterError as error:
             if not isinstance(error, OutcomeUnknown):
@@ -210,7 +220,10 @@ class WriteJob(_PlanJob):
 
     def _record(self, rows: list[Row], revision: int) -> None:
         """Record that the rows were written at `revision`, or, if that is 0, that they weren't."""
-        self.plan.mark(rows, revision and revision - 1, is_written=bool(revision))
+        if revision:
+            self.plan.mark(rows, revision - 1, is_written=True)
+        else:
+            self.plan.mark(rows, 0, is_written=False)
         self.step["is_unconfirmed"] = False
 
     def _skip(self, rows: list[Row]) -> None:

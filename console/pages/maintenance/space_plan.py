@@ -55,7 +55,8 @@ class Usage:
         return bool(nospace_alarms(self.health))
 
     def space_of(self, member: Member) -> Space | None:
-        """A member's database. If it doesn't respond: as last seen, with an unknown history."""
+        """Return the sizes of a member's database. If the member doesn't respond, return its last
+        known sizes, without an estimate of the history."""
         if member.status:
             return Space(Sizes.of(member.status), self.quotas[member.id], self.reclaim)
         status = self.poll.last_status.get(member.id, member).status
@@ -63,14 +64,18 @@ class Usage:
 
     @cached_property
     def fullest(self) -> Space | None:
-        """The database with the most in use, among the usable members."""
+        """The database that uses the largest share of its quota, among the usable members."""
         members = [row.member for row in self.health.rows if row.is_usable]
         spaces = filter(None, map(self.space_of, members))
-        return max(spaces, key=lambda s: s.sizes.in_use_bytes / (s.quota_bytes or 1), default=None)
+        return max(
+            spaces,
+            key=lambda space: space.sizes.in_use_bytes / (space.quota_bytes or 1),
+            default=None,
+        )
 
 
 class SpaceForm(Form):
-    """`member` defragments one member only."""
+    """Chooses the steps. `defragment` selects all usable members, and `member` selects one."""
 
     defragment = forms.BooleanField(required=False)
     revision = RevisionField(required=False)
@@ -132,13 +137,18 @@ class SpacePlan:
         whom = self.members[0].label if count == 1 else f"{count} members"
         if not self.revision:
             return f"Defragment {whom}"
-        return f"Compact at {self.revision:,}" + f" and defragment {whom}" * bool(count)
+        if not self.members:
+            return f"Compact at {self.revision:,}"
+        return f"Compact at {self.revision:,} and defragment {whom}"
 
     @property
     def sizes(self) -> list[tuple[Member, int, int]]:
         """Each member with the bytes of its file now, and as expected afterwards."""
-        spaces = [(m, space) for m in self.members if (space := self.usage.space_of(m))]
-        return [(m, space.sizes.size_bytes, space.size_after(self.revision)) for m, space in spaces]
+        sizes = []
+        for member in self.members:
+            if space := self.usage.space_of(member):
+                sizes.append((member, space.sizes.size_bytes, space.size_after(self.revision)))
+        return sizes
 
     @property
     def compacted_bytes(self) -> int:
@@ -159,14 +169,16 @@ class SpacePlan:
     @property
     def learners(self) -> list[str]:
         """The names of the members that should be defragmented too, but reject the request."""
-        rows = self.usage.health.rows if self.members and not self.is_one_member else ()
-        return [row.member.label for row in rows if row.member.is_learner]
+        if not self.members or self.is_one_member:
+            return []
+        return [row.member.label for row in self.usage.health.rows if row.member.is_learner]
 
     @property
     def left_out(self) -> list[MemberHealth]:
         """The members that should be defragmented too, but don't respond or are cut off."""
-        rows = self.usage.health.rows if self.members and not self.is_one_member else ()
-        return [row for row in in_order(rows) if not row.is_usable]
+        if not self.members or self.is_one_member:
+            return []
+        return [row for row in in_order(self.usage.health.rows) if not row.is_usable]
 
     @property
     def pausing(self) -> list[Member]:

@@ -51,8 +51,8 @@ class MoveForm(Form):
 
 
 class RestoreForm(Form):
-    """`source` is "cluster:SLUG", "snapshot:NAME" or "continuous". It decides how `revision` is
-    read, so that stays text."""
+    """Chooses the keys to restore. `source` is "cluster:SLUG", "snapshot:NAME" or "continuous".
+    `revision` stays text, because its meaning depends on the source."""
 
     source = forms.ChoiceField(
         label="From", error_messages={"invalid_choice": "This source is not available."}
@@ -77,7 +77,8 @@ class RestoreForm(Form):
 
     def _backups(self) -> list[tuple[str, str]]:
         """Backups hold all values, so they need the operator role."""
-        request, cluster = self.request, self.request.cluster
+        request = self.request
+        cluster = self.request.cluster
         if request.role < Role.OPERATOR or not sees_all_results(cluster, request.user):
             return []
         found = []
@@ -106,7 +107,8 @@ class CopyForm(RestoreForm):
     field_order = ("source", "prefix", "target")
 
     def clusters(self) -> list[tuple[str, str]]:
-        own, user = self.request.cluster, self.request.user
+        own = self.request.cluster
+        user = self.request.user
         others = [
             one for one in Cluster.objects.exclude(pk=own.pk) if user.role_on(one) is not None
         ]
@@ -160,8 +162,10 @@ class ViewForm(Form):
 
 
 class SelectionForm(ViewForm):
-    """The checkboxes of one page, and the button that was pressed. The label of the Apply button
-    has counted the rows `counted`, and the selection of other pages with the digest `others`."""
+    """The checkboxes of one page, and the button that was pressed.
+
+    Two fields identify the selection that the Apply button's label describes: `counted` has the
+    selected rows of this page, and `others` is a digest of the selection on the other pages."""
 
     listed = _Numbers()
     ticked = _Numbers()

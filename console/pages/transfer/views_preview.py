@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import islice
 from typing import Any
 
 from django.core.paginator import Paginator
@@ -53,16 +52,18 @@ class _TooMany(Exception):
 
 
 def _limited(found: Differences) -> Differences:
-    yield from islice(found, AT_ONCE_KEYS_MAX)
-    for _ in found:
-        raise _TooMany
+    for count, difference in enumerate(found, 1):
+        if count > AT_ONCE_KEYS_MAX:
+            raise _TooMany
+        yield difference
 
 
 def open_preview(
     request: ConsoleRequest, facts: Facts, source: Iterable[bytes] | None = None
 ) -> HttpResponse:
     """Compute a plan and redirect to its preview, or to the job that computes it. `source` is the
-    content of its source file. Raises what the comparison raises."""
+    content of the plan's source file. Raises `BadPlan`, `KeyFileError`, `Expired`, `ClusterError`
+    or `OSError`, and passes on the errors of `source`."""
     facts.connection = request.cluster.pk
     with open_plan(create_plan(request.user.pk, facts)) as plan:
         try:
@@ -133,7 +134,8 @@ def preview(request: WriteRequest, token: str) -> HttpResponse:
         job = None
         if set(given["ticked"]) <= set(given["counted"]):
             with plan.applying(given["listed"], given["ticked"], given["others"]) as is_accepted:
-                job = _create_job(request, plan, plan.facts.kind) if is_accepted else None
+                if is_accepted:
+                    job = _create_job(request, plan, plan.facts.kind)
         if job:
             runner.launch_and_wait(job)
         if plan.is_applied:  # also by the first request of a double click
@@ -146,15 +148,18 @@ def preview(request: WriteRequest, token: str) -> HttpResponse:
 def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
     """Store the checkboxes of a page, and carry out one of its buttons."""
     with _own_plan(request, token) as plan:
-        given = (form := SelectionForm.posted(request)).checked()
+        form = SelectionForm.posted(request)
+        given = form.checked()
         plan.tick(given["listed"], given["ticked"])
         if request.htmx:  # a checkbox has changed
             context = _effect(request, plan, _view(request)[0], given["listed"])
             return render(request, "transfer/_effect.html", context)
         if given["select"]:
             plan.select(_view(request)[0], given["select"])
-        if caution := given["include"] or given["exclude"]:
-            plan.include(caution, is_included=bool(given["include"]))
+        if given["include"]:
+            plan.include(given["include"], is_included=True)
+        elif given["exclude"]:
+            plan.include(given["exclude"], is_included=False)
     # A button names only what it changes. Another filter starts on the first page.
     view = request.GET.dict() | {"text": given["text"]}
     if "kind" in form.data or given["caution"]:
@@ -231,8 +236,10 @@ def _render(request: ConsoleRequest, plan: Plan, status: int = 200, **errors: st
 
 
 def _row(row: Row, now: Key | None) -> dict[str, Any]:
-    found, change = row.difference, row.difference.change
-    before, after = (now.value if now else None) or b"", change.value or b""
+    found = row.difference
+    change = row.difference.change
+    before = now.value if now and now.value else b""
+    after = change.value or b""
     if found.kind == "delete" or (found.origin and not now):
         diff = None
     elif max(len(before), len(after)) > DIFFED_BYTES_MAX:

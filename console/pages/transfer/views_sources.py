@@ -114,7 +114,8 @@ def _move(request: ConsoleRequest, prefix: bytes, target: bytes) -> HttpResponse
 def delete_keys(request: ConsoleRequest) -> HttpResponse:
     given = DeleteForm.previewed(request).checked()
     if keys := given["key"]:
-        title, listed = "Delete the selected keys", {"keys": [show(key) for key in keys]}
+        title = "Delete the selected keys"
+        listed = {"keys": [show(key) for key in keys]}
         facts = Facts(Job.Kind.DELETE, title, "delete_listed", listed, show(common_folder(*keys)))
     else:
         prefix = show(given["prefix"])
@@ -159,38 +160,52 @@ def _copy(
     is_restore = target is None
     prefix, target = aligned(prefix, target or prefix)
     fields = {"source": source, "prefix": show(prefix), "revision": revision}
-    fields |= {"deletes": "on" * deletes} | ({} if is_restore else {"target": show(target)})
+    fields["deletes"] = "on" if deletes else ""
+    if not is_restore:
+        fields["target"] = show(target)
     kind = Job.Kind.RESTORE if is_restore else Job.Kind.COPY
     arguments = {"prefix": show(target), "deletes": deletes}
     of_file = {"kind": "ndjson", "attaches": is_restore, "restores": is_restore}
     facts = Facts(kind, "", "from_file", arguments | of_file)
-    facts.folder, facts.form_url = show(target), page_url(request.cluster, f"{kind}_keys", **fields)
-    named, origin = show(prefix) or "all keys", request.cluster
+    facts.folder = show(target)
+    facts.form_url = page_url(request.cluster, f"{kind}_keys", **fields)
+    named = show(prefix) or "all keys"
+    origin = request.cluster
     place, _, name = source.partition(":")
     keys: Iterable[Key]
     if place == "cluster":
         origin = _source_cluster(request, name)
-        reader, is_own = Reader(origin), origin.pk == request.cluster.pk
+        reader = Reader(origin)
+        is_own = origin.pk == request.cluster.pk
         number = _revision(reader, revision, prefix, facts.notes)
         if is_own and prefix == target and not number:
             raise forms.ValidationError(NO_REVISION if is_restore else NO_TARGET)
         if is_restore:
             facts.title = f"Restore {named} to revision {number}"
-            facts.comparison, facts.arguments = "to_revision", arguments | {"revision": number}
+            facts.comparison = "to_revision"
+            facts.arguments = arguments | {"revision": number}
             return open_preview(request, facts)
-        parts = [f"on {origin.name}"] * (not is_own) + [f"as of revision {number}"] * bool(number)
-        number = number or reader.newest_revision(prefix_range(prefix))
-        keys, text = walk(reader, prefix_range(prefix), number, has_values=True), " ".join(parts)
+        parts = []
+        if not is_own:
+            parts.append(f"on {origin.name}")
+        if number:
+            parts.append(f"as of revision {number}")
+        else:
+            number = reader.newest_revision(prefix_range(prefix))
+        keys = walk(reader, prefix_range(prefix), number, has_values=True)
+        text = " ".join(parts)
     elif place == "snapshot":
         keys = snapshots.keys_under(str(file_of(origin, name)), prefix)
         text = f"from the snapshot {name}"
     else:
         if not revision:
             raise forms.ValidationError(NO_REVISION)
-        time = time_of(revision, asked := now())
+        asked = now()
+        time = time_of(revision, asked)
         number = 0 if time else number_of(revision)
         moment = continuous_backup.find(origin, None if time == asked else time, number)
-        keys, facts.notes = continuous_backup.keys_at(moment, prefix), list(moment.notes)
+        keys = continuous_backup.keys_at(moment, prefix)
+        facts.notes = list(moment.notes)
         text = f"from the backup of {time_text(moment.time)} (revision {moment.revision})"
     destination = "" if is_restore else f"to {show(target) or request.cluster.name}"
     facts.title = " ".join(filter(None, [kind.label, named, text, destination]))
@@ -217,6 +232,8 @@ def _revision(reader: Reader, text: str, prefix: bytes, notes: list[str]) -> int
         raise forms.ValidationError({"revision": sentence(error)}) from None
     if found:
         notes.append(found.description)
-    if number and number > (newest := reader.newest_revision(prefix_range(prefix))):
-        raise forms.ValidationError({"revision": f"The newest revision is {newest}."})
+    if number:
+        newest = reader.newest_revision(prefix_range(prefix))
+        if number > newest:
+            raise forms.ValidationError({"revision": f"The newest revision is {newest}."})
     return number
