@@ -81,14 +81,16 @@ class ClusterObserver:
         self.members = None
 
     def observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> ObservedCluster:
-        """Observe the cluster, whose previous status is `last`."""
-        pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
+        """Observe the cluster, whose previous status is `last`. Raises lightkube's `ApiError`."""
+        pods = self._objects.pods(spec)
+        volumes = self._objects.volumes(spec)
         stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
         found = instances(spec, pods, volumes, stranded, self._clock.wall())
         password = wanted_password(self._objects, spec)
         is_new_password = password is not None and password.version != last.get("rootSecretVersion")
         health, report, problem = self._diagnose(spec, pods, found, last)
-        now, since = self._clock.wall(), unhealthy_since(last)
+        now = self._clock.wall()
+        since = unhealthy_since(last)
         members = tuple(_member(spec, health, row, since, now) for row in health.rows)
         is_formed = bool(last.get("formed")) or any(map(_has_cluster_data, found))
         is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
@@ -100,9 +102,8 @@ class ClusterObserver:
         hashes = self._hashes(pods, found, members, stored, report) if report else stored
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
-        is_unclear = len(ready) > 1 and not ready <= {
-            m.name for m in members if report and m.leader
-        }
+        with_leader = {member.name for member in members if report and member.leader}
+        is_unclear = len(ready) > 1 and not ready <= with_leader
         state = ClusterState(
             now=now,
             replicas=spec.replicas,
@@ -144,7 +145,8 @@ class ClusterObserver:
             or ClusterSpec.parse(cluster, spec.tools_image) != spec
         ):
             return False
-        pods, volumes = self._objects.pods(spec), self._objects.volumes(spec)
+        pods = self._objects.pods(spec)
+        volumes = self._objects.volumes(spec)
         return _essentials(pods, volumes) == _essentials(observed.pods, observed.volumes)
 
     def _diagnose(
@@ -239,7 +241,8 @@ def _essentials(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
 
 
 def _has_cluster_data(instance: Instance) -> bool:
-    """A deleted volume counts for as long as a member keeps running with its data."""
+    """Whether a member has joined and still has its data. A deleted volume counts for as long as
+    the member's pod keeps running on it."""
     pod = instance.pod
     runs = pod is not None and not (
         pod.is_terminating or pod.may_start_empty or instance.is_retired
@@ -248,10 +251,12 @@ def _has_cluster_data(instance: Instance) -> bool:
 
 
 def _foreign_url(spec: ClusterSpec, found: Sequence[Instance], volumes: Mapping[str, Any]) -> str:
-    for name in (i.name for i in found if i.has_joined and i.has_volume and not i.is_retired):
-        url = (volumes[name].metadata.annotations or {}).get(manifests.PEER_URL)
-        if url not in (None, spec.peer_url(name)):
-            return str(url)
+    """Return a peer URL that a volume records and that doesn't match the spec, or ""."""
+    for instance in found:
+        if instance.has_joined and instance.has_volume and not instance.is_retired:
+            url = (volumes[instance.name].metadata.annotations or {}).get(manifests.PEER_URL)
+            if url not in (None, spec.peer_url(instance.name)):
+                return str(url)
     return ""
 
 
@@ -289,7 +294,8 @@ def missing_password(spec: ClusterSpec, wanted: RootPassword | None) -> str:
 def _member(
     spec: ClusterSpec, health: Health, row: MemberHealth, since: Mapping[str, float], now: float
 ) -> Member:
-    name, status = name_of(spec, row.member), row.member.status
+    name = name_of(spec, row.member)
+    status = row.member.status
     is_corrupt = any(
         (alarm.kind, alarm.member_id) == ("CORRUPT", row.member.id) for alarm in health.alarms
     )

@@ -58,8 +58,9 @@ def plan(state: ClusterState) -> Step:
         )
         return Wait("Paused: the operator changes nothing until spec.paused is false", is_down)
     if state.replicas == 0:
-        running = (i for i in state.instances if i.pod and not i.pod.is_terminating)
-        if held := [i.name for i in running if not (i.has_volume or i.is_retired)]:
+        running = (found for found in state.instances if found.pod and not found.pod.is_terminating)
+        held = [found.name for found in running if not (found.has_volume or found.is_retired)]
+        if held:
             text = f"Only their pods keep the deleted volumes of {', '.join(held)}"
             return Wait(f"{text}. Save a snapshot, then delete these pods", True)
         return _stop(state, "spec.replicas is 0") or Step()
@@ -136,7 +137,8 @@ def serving(state: ClusterState) -> set[str]:
         # Clients may work although the operator's requests fail, so restarted voters are added.
         names = {name for name, pod in pods.items() if pod.has_clients}
         ready = {name for name, pod in pods.items() if pod.is_ready}
-        names |= set() if state.last_disagreement else state.known_voters & ready
+        if not state.last_disagreement:
+            names |= state.known_voters & ready
         names -= set(state.leaders) if len(state.leaders) > 1 else set()
         sizes, needed = Counter(state.hashes.values()), quorum(len(state.known_voters))
         names -= {name for name, found in state.hashes.items() if sizes[found] < needed}
@@ -245,7 +247,8 @@ def _recover(state: ClusterState) -> Step | None:
         # Until all pods have ended, the quorum can return, so each step needs a valid request.
         name = state.recovery.member
         return _stop_for_recovery(state, name) or BeginRecovery(name)
-    name, pod = chosen.name, chosen.pod
+    name = chosen.name
+    pod = chosen.pod
     if state.members is not None and not (pod and pod.forces_new_cluster):
         return CancelRecovery(name, "the cluster has a quorum again")
     if pod is None:
@@ -263,7 +266,7 @@ def _recover(state: ClusterState) -> Step | None:
 
 
 def _stop_for_recovery(state: ClusterState, name: str) -> Step | None:
-    """Return the next step in ending all pods. That of the chosen member `name` is the last."""
+    """Return the next step in stopping all pods. The pod of the chosen member `name` stops last."""
     pods = {found.name: found.pod for found in state.instances if found.pod}
     for other in sorted(pods, key=lambda other: other == name):
         if not pods[other].is_terminating:
@@ -274,7 +277,10 @@ def _stop_for_recovery(state: ClusterState, name: str) -> Step | None:
 
 def _hold(state: ClusterState) -> Step | None:
     """While the members disagree, only start their pods again (spec/operator.md R17)."""
-    if (state.members is None and len(state.leaders) < 2) or not (why := disagreement(state)):
+    if state.members is None and len(state.leaders) < 2:
+        return None
+    why = disagreement(state)
+    if not why:
         return None
     no_update = replace(state.image, is_new=True, program="")
     return _start_pods(replace(state, members=None, image=no_update)) or Wait(why, True)
@@ -326,14 +332,16 @@ def _start(
 
 
 def _restart(state: ClusterState, instance: Instance | None) -> Step | None:
-    """Return a step that deletes a pod if a new one may do better: it has ended, or it fails and is
-    outdated."""
+    """Return a step that deletes a pod that has ended, or that fails and has outdated settings."""
     if instance is None or instance.pod is None or instance.pod.is_terminating:
         return None
     pod = instance.pod
     if pod.revision != state.revision and state.image.is_usable:
-        is_live = _is_live(state, instance.name)
-        if _may_update_live(state, instance, pod) if is_live else _may_update(state, pod):
+        if _is_live(state, instance.name):
+            may_update = _may_update_live(state, instance, pod)
+        else:
+            may_update = _may_update(state, pod)
+        if may_update:
             return UpdatePod(instance.name)
     return StopPod(instance.name, f"it has ended ({pod.problem})") if pod.has_ended else None
 
@@ -344,8 +352,11 @@ def _is_live(state: ClusterState, name: str) -> bool:
 
 
 def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
-    """Whether a member that fails only its probe, or only the operator's calls, gets the spec's
-    settings. If its own have worked, the fault may be the operator's, so all others must work."""
+    """Whether to give the spec's settings to a member that fails either its readiness probe or the
+    operator's calls, but not both.
+
+    If the member's current settings have worked before, the fault may be the operator's. The member
+    is then updated only while all other voters work."""
     if not is_failing(state, instance):
         return False
     if instance.ready_revision == pod.revision:
@@ -367,8 +378,10 @@ def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
 
 
 def _may_update(state: ClusterState, pod: Pod) -> bool:
-    """Whether an unready pod gets the spec's settings. Settings that have worked are exchanged for
-    untried ones only on pods that fail, and on no more than a trial needs (spec/operator.md R8)."""
+    """Whether to give the spec's settings to an unready pod (spec/operator.md R8).
+
+    Untried settings replace settings that have worked only on failing pods, and only on as many
+    pods as are needed to try them."""
     # A learner proves nothing, because it can't start without a quorum.
     names = {state.recovering.name} if state.recovering else state.known_voters
     voters = [found for found in _expected(state) if found.name in names and found.image]
@@ -463,8 +476,10 @@ def loss(state: ClusterState, member: Member) -> str:
 
 def lost_since(state: ClusterState, before: Mapping[str, float]) -> Mapping[str, float]:
     """Return `ClusterState.lost_since`, given its value in the previous observation."""
-    lost = (m.name for m in state.voters if not m.is_healthy and loss(state, m))
-    return before if state.members is None else {name: before.get(name, state.now) for name in lost}
+    if state.members is None:
+        return before
+    lost = (member.name for member in state.voters if not member.is_healthy and loss(state, member))
+    return {name: before.get(name, state.now) for name in lost}
 
 
 def _replace_lost(state: ClusterState) -> Step | None:
@@ -518,7 +533,7 @@ def _size(state: ClusterState) -> int:
     """The number of members to have now. A running member whose volume is being deleted gets its
     successor first, because it may have the only copy of the data."""
     is_leaving = any(member.is_healthy and loss(state, member) for member in state.voters)
-    return state.replicas + is_leaving
+    return state.replicas + 1 if is_leaving else state.replicas
 
 
 def _scale(state: ClusterState) -> Step | None:
@@ -612,11 +627,13 @@ def _wait_for_voter(state: ClusterState, purpose: str = "") -> Wait | None:
 
 
 def _report_unhealthy(state: ClusterState) -> Step | None:
-    return _wait_for_voter(state) or (Wait(state.missing, True) if state.missing else None)
+    if wait := _wait_for_voter(state):
+        return wait
+    return Wait(state.missing, True) if state.missing else None
 
 
 def _cancel_removal(state: ClusterState) -> Step | None:
-    """Return a step that records that a member stays after all, whose removal had failed."""
+    """Return a step that clears the leaving label of a member that stays after a failed removal."""
     leaving = (found for found in state.instances if found.is_leaving and not found.is_retired)
     return next((NoteJoined(found.name) for found in leaving if found.has_volume), None)
 
@@ -624,7 +641,8 @@ def _cancel_removal(state: ClusterState) -> Step | None:
 def _report_volumes(state: ClusterState) -> Step | None:
     """Return a `Wait` if a member's volume differs from `spec.storage`."""
     for instance in _expected(state):
-        name, claim = instance.name, instance.claim
+        name = instance.name
+        claim = instance.claim
         if claim.is_too_small:
             return Wait(f"Waiting for the volume of {name} to grow")
         if claim.is_outdated:
@@ -664,4 +682,6 @@ def _may_start(state: ClusterState, instance: Instance) -> bool:
 
 
 def _unhealthy_seconds(state: ClusterState, member: Member) -> float:
-    return state.now - (state.now if member.unhealthy_since is None else member.unhealthy_since)
+    if member.unhealthy_since is None:
+        return 0.0
+    return state.now - member.unhealthy_since

@@ -51,7 +51,8 @@ from kvserver.tools.operator.state import SEVERAL_IMAGES, ClusterState
 from kvserver.tools.operator.status import new_status
 from kvserver.tools.operator.steps import Step, Wait
 
-BUSY_SECONDS, IDLE_SECONDS = 1.0, 15.0
+BUSY_SECONDS = 1.0
+IDLE_SECONDS = 15.0
 QUOTA_LAG_SECONDS = 30.0
 """How long a ResourceQuota may still count a deleted pod."""
 TOO_EARLY = ("unhealthy cluster", "in sync with leader")
@@ -168,7 +169,8 @@ class Reconciler:
         for manifest in shared:
             with self._isolated(spec):
                 self._objects.apply(manifest)
-        wall, seconds = self._clock.wall(), self._settings.certificate_seconds
+        wall = self._clock.wall()
+        seconds = self._settings.certificate_seconds
         with self._isolated(spec):
             if needed:
                 exists = observed.state.is_formed or any(map(address_of, observed.pods.values()))
@@ -196,10 +198,12 @@ class Reconciler:
             if any(text in str(error) for text in TOO_EARLY):
                 return Wait("Waiting for the cluster to accept the next membership change")
             FAILURES.labels(spec.namespace, spec.name).inc()
-            text, state = f"{type(step).__name__} failed: {error}", observed.state
+            text = f"{type(step).__name__} failed: {error}"
+            state = observed.state
             if isinstance(step, steps.StartPod):
                 state = replace(state, rejected_pods=state.rejected_pods | {step.name})
-                if (other := plan(state)).is_action and other != step:
+                other = plan(state)
+                if other.is_action and other != step:
                     self._errors.append(text)
                     return self._attempt(spec, replace(observed, state=state), other)
             if not (isinstance(step, steps.EnableAuth | steps.ChangePassword) and state.is_formed):
@@ -282,9 +286,12 @@ class Reconciler:
     ) -> None:
         """Create a member's pod with the settings that the member had. If the API server no longer
         accepts those, use the spec's."""
-        name, instance = step.name, observed.state.instance(step.name)
+        name = step.name
+        instance = observed.state.instance(step.name)
         assert instance is not None
-        peers = [member.name for member in observed.state.members or () if step.joins_cluster]
+        peers = []
+        if step.joins_cluster:
+            peers = [member.name for member in observed.state.members or ()]
         start = Start(peers, step.founds_cluster, step.forces_new_cluster, step.converts_to_etcd)
         current = replace(spec, image=step.image)
         spec = current.with_settings(instance.settings)
@@ -306,10 +313,12 @@ class Reconciler:
         would be rejected, which the CRD can't rule out."""
         if error := self._rejection(spec, name, counts_quota=False):  # the old pod still uses it
             raise error
-        # Only the budget can decide between this step and a drain. If it lacks a voter, it allows
-        # neither, and the plan has decided that this repair can't wait. A smaller cluster loses its
-        # quorum in any restart, and its budget may allow none.
-        voters, counted = state.known_voters, set(filter(state.is_ready, serving(state)))
+        # An eviction respects the disruption budget, so this step can't coincide with a drain. The
+        # pod is deleted instead where the budget may never allow an eviction: if a voter is down
+        # and the plan has decided that this repair can't wait, or if the cluster is so small that
+        # every restart loses the quorum.
+        voters = state.known_voters
+        counted = set(filter(state.is_ready, serving(state)))
         if voters <= counted and len(voters) >= manifests.FAULT_TOLERANT_MIN:
             self._objects.evict(name)
         else:
@@ -334,7 +343,8 @@ class Reconciler:
         with self._isolated(spec):
             objects.follow_reclaim(spec, observed.volumes)
         for instance in observed.state.instances:
-            name, pod = instance.name, instance.pod
+            name = instance.name
+            pod = instance.pod
             with self._isolated(spec), _unless_gone():
                 if pod and pod.has_clients != (name in voters):
                     objects.label(Pod, name, {VOTER: "true" if name in voters else None})
@@ -406,7 +416,8 @@ class Reconciler:
             try:
                 tasks.check_target(self._objects, spec.backup.target)
             except Refused as error:
-                problems.append("" if str(error) in problems[-1] else str(error))
+                if str(error) not in problems[-1]:
+                    problems.append(str(error))
         return ". ".join(filter(None, problems))
 
 
