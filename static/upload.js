@@ -51,6 +51,7 @@
       for (const [name, value] of Object.entries(upload)) formData.set(name, value);
     };
     form.addEventListener("formdata", replaceFile, { once: true });
+    form.ariaBusy = "true";
     form.submit();
   }
 
@@ -70,7 +71,6 @@
     progress.querySelector("button").onclick = () => cancellation.abort();
     addEventListener("pagehide", reset, { once: true });
     failure.hidden = true;
-    form.ariaBusy = "true";
     const upload = { token: newToken(), name: file.name, size: file.size };
     try {
       for (let offset = 0; offset < file.size; offset += PIECE_BYTES) {

@@ -8,7 +8,7 @@ from channels.db import database_sync_to_async
 from django.template.loader import render_to_string
 
 from console.models import Account
-from console.monitoring.sampler import sampler
+from console.monitoring.sampler import Poll, sampler
 from console.pages.overview.context import live_context
 from console.web.live import LiveConsumer, account_of
 
@@ -17,12 +17,12 @@ TICK_SECONDS = 2.0
 
 class OverviewConsumer(LiveConsumer):
     async def run(self) -> None:
-        # A cluster that hangs must not block the thread that all sockets share.
-        render = database_sync_to_async(self._render, thread_sensitive=False)
         while account := await database_sync_to_async(account_of)(self.session_key):
-            await self.send(await render(account))
+            # A cluster that hangs must not block the thread that all sockets share.
+            poll = await database_sync_to_async(sampler.poll, thread_sensitive=False)(self.cluster)
+            await self.send(await database_sync_to_async(self._render)(account, poll))
             await asyncio.sleep(TICK_SECONDS)
 
-    def _render(self, account: Account) -> str:
-        context = live_context(self.cluster, account, sampler.poll(self.cluster))
+    def _render(self, account: Account, poll: Poll) -> str:
+        context = live_context(self.cluster, account, poll)
         return render_to_string("overview/_live.html", context | {"oob": True})

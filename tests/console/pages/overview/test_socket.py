@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -98,3 +100,20 @@ async def test_error_in_a_socket_is_logged(
     assert await closed_with(communicator) == live.CLOSE_FAILED
     await communicator.disconnect()
     assert "RuntimeError: planted" in caplog.text
+
+
+async def test_poll_that_hangs_does_not_block_another_socket(server, monkeypatch) -> None:
+    def poll_together(cluster):
+        both_are_polling.wait(SECONDS_MAX)
+        return poll(cluster)
+
+    both_are_polling, poll = threading.Barrier(2), consumer.sampler.poll
+    monkeypatch.setattr(consumer, "sampler", SimpleNamespace(poll=poll_together))
+    monkeypatch.setattr(consumer, "TICK_SECONDS", 3600)
+    session = await viewer(server)
+    communicators = [socket(session), socket(session)]
+    for communicator in communicators:
+        await communicator.connect(timeout=SECONDS_MAX)
+    for communicator in communicators:
+        assert 'id="state"' in await communicator.receive_from(timeout=SECONDS_MAX)
+        await communicator.disconnect(timeout=SECONDS_MAX)
