@@ -46,6 +46,16 @@ class LocalMember:
     client_port: int
     peer_port: int
     log: Path
+    client_host: str = HOST
+
+    @property
+    def listen_client_urls(self) -> str:
+        """The URL on `client_host` and, unless that includes it, the console's `client_url`."""
+        host = f"[{self.client_host}]" if ":" in self.client_host else self.client_host
+        url = f"http://{host}:{self.client_port}"
+        if self.client_host in (HOST, "localhost", "0.0.0.0", "::"):
+            return url
+        return f"{url},{self.client_url}"
 
     @property
     def client_url(self) -> str:
@@ -92,7 +102,7 @@ def command_line(member: LocalMember, cluster: Sequence[LocalMember]) -> list[st
         *(program.split() if program else [sys.executable, "-P", "-m", "kvserver"]),
         f"--name={member.name}",
         f"--data-dir={member.data_dir}",
-        f"--listen-client-urls={member.client_url}",
+        f"--listen-client-urls={member.listen_client_urls}",
         f"--advertise-client-urls={member.client_url}",
         f"--listen-peer-urls={member.peer_url}",
         f"--initial-advertise-peer-urls={member.peer_url}",

@@ -47,6 +47,6 @@ RUN ln -s /opt/keydeck/bin/kvserver /usr/local/bin/etcd \
 ENV PATH=/opt/keydeck/bin:$PATH PYTHONDONTWRITEBYTECODE=1 KEYDECK_DATA_DIR=/var/lib/keydeck
 WORKDIR /var/lib/etcd
 EXPOSE 2379 2380 8000
-HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["etcdctl", "endpoint", "health"]
+HEALTHCHECK --interval=10s --timeout=20s --start-period=60s CMD ["python", "-m", "kvserver.tools.container_health"]
 CMD ["etcd"]
 COPY --from=build /program /opt/keydeck

@@ -45,6 +45,7 @@ def install_programs(tier: Tier) -> None:
         tools.go_program()
         tools.kubernetes_programs()
         tools.coredns_programs()
+        tools.compose_programs()
         tools.newest_python()
     installed_programs()
 

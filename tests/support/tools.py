@@ -69,6 +69,11 @@ def kubernetes_programs() -> Path:
     return from_conda(f"kubernetes-{KUBERNETES_VERSION}", *parts, "kubernetes-helm")
 
 
+def compose_programs() -> Path:
+    """The directory with `docker-compose`."""
+    return from_conda("docker-compose", "docker-compose")
+
+
 def coredns_programs() -> Path:
     """The directory with `coredns`."""
     return from_conda("coredns", "coredns")

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from argparse import SUPPRESS
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -62,6 +63,12 @@ class Command(BaseCommand):
             default=HOST,
             metavar="HOST",
             help="listen address of the web console (default: %(default)s)",
+        )
+        parser.add_argument(
+            "--client-host",
+            default=HOST,
+            metavar="IP",
+            help="listen address of the members' client ports (default: %(default)s)",
         )
         parser.add_argument(
             "--no-member", action="store_true", help="start only the console; requires --endpoints"
@@ -135,9 +142,10 @@ class Command(BaseCommand):
 
     def _members(self, options: dict[str, Any]) -> list[LocalMember]:
         directory = Path(settings.DATA_DIR)
-        return local_members(
+        members = local_members(
             directory, options["members"], options["client_port"], options["peer_port"]
         )
+        return [replace(member, client_host=options["client_host"]) for member in members]
 
     def _endpoints(self, options: dict[str, Any], cluster: list[LocalMember]) -> list[str]:
         if cluster:
@@ -159,7 +167,7 @@ class Command(BaseCommand):
         wanted = [("--console-port", options["console_host"], options["console_port"])]
         for member in cluster:
             wanted += [
-                ("--client-port", HOST, member.client_port),
+                ("--client-port", member.client_host, member.client_port),
                 ("--peer-port", HOST, member.peer_port),
             ]
         for flag, host, port in wanted:
@@ -171,6 +179,8 @@ class Command(BaseCommand):
 
     def _announce(self, options: dict[str, Any], endpoints: list[str]) -> None:
         host = options["console_host"]
+        if host in ("0.0.0.0", "::"):  # not addresses for a browser
+            host = "localhost"
         address = f"http://{f'[{host}]' if ':' in host else host}:{options['console_port']}"
         address += settings.BASE_PATH
         self.stdout.write("")

@@ -1,0 +1,102 @@
+"""The health check of the container image: `python -m kvserver.tools.container_health`.
+
+The image runs members, consoles and tools, with any ports and certificates. So the check finds the
+container's processes, and reads their settings. It uses HTTP probes, which need no etcd user. A
+container without a member or a console, such as that of a backup, is healthy while it runs."""
+
+from __future__ import annotations
+
+import ssl
+import sys
+from argparse import ArgumentParser
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import psutil
+
+from kvserver.config.complete import complete
+from kvserver.config.config import Config
+from kvserver.config.load import add_other_sources
+from kvserver.config.sources import read_arguments, resolve_older_names
+
+TIMEOUT_SECONDS = 8
+LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+
+
+class Unhealthy(Exception):
+    """A probe has responded with an error."""
+
+
+def problem_of(process: psutil.Process) -> str:
+    """Return why a member or a console is unhealthy; "" if it is healthy or another program."""
+    words = process.cmdline()
+    if not words or not Path(words[0]).name.lower().startswith("python"):
+        return ""
+    while len(words) > 1 and words[1].startswith("-"):  # the interpreter's options, and -m
+        del words[1]
+    program = Path(words[1]).name if len(words) > 1 else ""
+    arguments = words[2:]
+    try:
+        if program in ("etcd", "kvserver"):
+            options = add_other_sources(read_arguments(arguments), process.environ())
+            _check_member(complete(resolve_older_names(options)))
+        elif program == "keydeck" and arguments[:1] == ["serve"]:
+            _check_console(arguments)
+    except (Unhealthy, OSError, HTTPException) as error:
+        return f"{program}: {error}"
+    return ""
+
+
+def _check_console(arguments: list[str]) -> None:
+    parser = ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--console-host", default="127.0.0.1")
+    parser.add_argument("--console-port", type=int, default=8000)
+    given, _ = parser.parse_known_args(arguments)
+    _get(given.console_host, given.console_port, "/healthz")
+
+
+def _check_member(config: Config) -> None:
+    client_urls = config.listen_client_http_urls or config.listen_client_urls
+    urls = [urlsplit(url) for url in (*config.listen_metrics_urls, *client_urls)]
+    plain = [url for url in urls if url.scheme == "http"]
+    secure = [url for url in urls if url.scheme == "https"]
+    path = "/readyz?exclude=non_learner"
+    if plain:
+        _get(plain[0].hostname, plain[0].port, path)
+    elif secure:
+        # The request stays in the container and has no secret, so the server needn't be verified.
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname = False
+        tls.verify_mode = ssl.CERT_NONE
+        if certificate := config.client_cert_file or config.cert_file:
+            tls.load_cert_chain(certificate, config.client_key_file or config.key_file)
+        # A member may reject its own certificate as that of a client. It has responded, though.
+        with suppress(ssl.SSLError, ConnectionResetError, BrokenPipeError):
+            _get(secure[0].hostname, secure[0].port, path, tls)
+
+
+def _get(host: str | None, port: int | None, path: str, tls: ssl.SSLContext | None = None) -> None:
+    host = LOOPBACK.get(host, host) if host else "127.0.0.1"
+    if tls is None:
+        connection = HTTPConnection(host, port, timeout=TIMEOUT_SECONDS)
+    else:
+        connection = HTTPSConnection(host, port, timeout=TIMEOUT_SECONDS, context=tls)
+    with closing(connection):
+        connection.request("GET", path)
+        response = connection.getresponse()
+        text = response.read().decode(errors="replace")
+    if response.status != 200:
+        raise Unhealthy(text.strip())
+
+
+def main() -> None:
+    for process in psutil.process_iter():
+        with suppress(psutil.NoSuchProcess):
+            if problem := problem_of(process):
+                sys.exit(problem)
+
+
+if __name__ == "__main__":
+    main()
