@@ -1,6 +1,6 @@
 """The daphne web server with three additions. Importing this module installs daphne's reactor.
 
-- A request body above the limit gets status 413.
+- A request body above the limit gets status 413, and a URL 414.
 - A response waits for its reader, so that a large download isn't buffered in memory.
 - The connection closes if a view fails during its response, so that the browser stops waiting."""
 
@@ -13,6 +13,11 @@ from daphne.http_protocol import WebRequest
 from daphne.server import Server
 from django.conf import settings
 from twisted.web.http import HTTPChannel
+
+URL_TOO_LONG = (
+    b"HTTP/1.1 414 URI Too Long\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
+    b"This address is longer than 16 KiB. Use kvctl or etcdctl for keys with such long names.\n"
+)
 
 
 class FlowControl:
@@ -64,10 +69,15 @@ class Connection(HTTPChannel):
     """A URL contains a key and may have 16 KiB. Referer and HX-Current-URL repeat it."""
 
     requestFactory: Any
+    transport: Any
 
     def connectionMade(self) -> None:
         self.requestFactory = Request  # daphne has assigned its own class
         super().connectionMade()  # type: ignore[no-untyped-call]
+
+    def lineLengthExceeded(self, line: bytes) -> None:
+        self.transport.write(URL_TOO_LONG)
+        self.transport.loseConnection()
 
 
 class ConsoleServer(Server):

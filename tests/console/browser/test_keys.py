@@ -182,7 +182,7 @@ def test_edit_is_told_about_a_change_and_keeps_its_text(tab: Visit, keys: Store)
 
 
 def test_key_with_a_very_long_name_is_opened_and_saved(tab: Visit, keys: Store) -> None:
-    page, name = tab.page, b"/long/" + b"k" * 30_000
+    page, name = tab.page, b"/long/" + b"k" * 15_000
     keys.put(name, b"one")
     tab.open("/c/local/key/edit?key=" + name.decode())
     tab.write_value("two")

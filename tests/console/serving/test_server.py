@@ -63,6 +63,10 @@ def test_long_url_may_be_repeated_in_headers(served: ServeProcess) -> None:
     assert request(served, path, headers=headers).status_code == 200
 
 
+def test_url_above_the_limit_gets_status_414(served: ServeProcess) -> None:
+    assert request(served, "/login?key=" + "k" * 17_000).status_code == 414
+
+
 def test_client_cannot_set_the_root_path(served: ServeProcess) -> None:
     response = request(served, "/audit", headers={"Daphne-Root-Path": "https://other.example"})
     assert response.headers["Location"] == "/login?next=/audit"
