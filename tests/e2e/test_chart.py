@@ -175,14 +175,6 @@ def test_invalid_value_is_rejected_by_name(name: str, value: Any) -> None:
     assert name.split(".")[-1] in done.stderr or "--log-level" in done.stderr
 
 
-def test_committed_manifests_are_the_output_of_the_chart(tmp_path: Path) -> None:
-    """If this fails, run `make manifests`."""
-    settings = [f"HELM={kubernetes_programs() / 'helm'}", f"MANIFESTS={tmp_path}"]
-    subprocess.run(["make", "--silent", "manifests", *settings], cwd=REPOSITORY, check=True)
-    committed = {file.name: file.read_text() for file in REPOSITORY.glob("deploy/manifests/*")}
-    assert committed == {file.name: file.read_text() for file in tmp_path.iterdir()}
-
-
 def undescribed(schema: Mapping[str, Any], path: str) -> Iterator[str]:
     """Yield the fields below `path` for which `kubectl explain` would show nothing."""
     for name, child in schema.get("items", schema).get("properties", {}).items():

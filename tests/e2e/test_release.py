@@ -102,10 +102,11 @@ def fetch(url: str) -> str:
         return response.read().decode()
 
 
-def test_release_has_six_files_and_their_checksums(dist: Path) -> None:
+def test_release_has_all_files_and_their_checksums(dist: Path) -> None:
     [compiled] = dist.glob(COMPILED)
     expected = {f"{NAME}.tar.gz", PURE, compiled.name, f"{NAME}-image.tar", f"{NAME}.tgz"}
     expected.add(f"keydeck_client-{__version__}-py3-none-any.whl")
+    expected |= {f"keydeck-{part}.yaml" for part in ("operator", "cluster", "console")}
     assert {file.name for file in dist.iterdir()} == {*expected, "SHA256SUMS"}
     checked = run("sha256sum", "--check", "--strict", "SHA256SUMS", directory=dist)
     assert set(checked.splitlines()) == {f"{name}: OK" for name in expected}

@@ -80,19 +80,10 @@ def test_scaling_to_zero_replicas_keeps_the_data(kubernetes: Kubernetes, three: 
 
 
 def test_deleted_cluster_keeps_its_volumes(kubernetes: Kubernetes) -> None:
-    """Kubernetes' garbage collector deletes the pods; the volumes only if the spec says so."""
-    kubernetes.node.apply(
-        cluster("kept", replicas=1),
-        cluster("gone", replicas=1, storage={"size": "1Gi", "reclaim": "Delete"}),
-    )
+    kubernetes.node.apply(cluster("kept", replicas=1))
     kubernetes.wait_settled("kept", 1)
-    kubernetes.wait_settled("gone", 1)
-    kubernetes.node.kubectl("delete", "ec", "kept", "gone")
-    kubernetes.wait(
-        "the pods are deleted",
-        lambda: not kubernetes.names("pod", "kept") + kubernetes.names("pod", "gone"),
-    )
-    kubernetes.wait("its volume is deleted", lambda: not kubernetes.names("pvc", "gone"))
+    kubernetes.node.kubectl("delete", "ec", "kept")
+    kubernetes.wait("the pod is deleted", lambda: not kubernetes.names("pod", "kept"))
     (claim,) = kubernetes.all("pvc", "kept")
     assert "deletionTimestamp" not in claim["metadata"]
 
@@ -103,14 +94,14 @@ def test_member_that_restarts_with_other_data_splits_the_cluster(kubernetes: Kub
     name, *others = (member["name"] for member in kubernetes.wait_settled("forked", 3)["members"])
     kubernetes.put("forked", b"a", b"right value")
     kubernetes.read("forked", lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"a"), pod=name)
-    kubernetes.node.kubectl("scale", "ec/forked", "--replicas=0")
-    kubernetes.wait("the pods have ended", lambda: not kubernetes.names("pod", "forked"))
+    kubernetes.node.apply(cluster("forked", image=ETCD, paused=True))
+    kubernetes.wait("it pauses", lambda: "Paused" in str(kubernetes.status("forked")))
+    kubernetes.node.kubectl("delete", "pod", name)
     file = kubernetes.data_directory(name) / "member/snap/db"
     file.write_bytes(file.read_bytes().replace(b"right value", b"wrong value"))
-    kubernetes.node.kubectl("scale", "ec/forked", "--replicas=3")
-    kubernetes.wait("Split", lambda: "hashes" in kubernetes.condition("forked", "Split")["message"])
+    kubernetes.node.apply(cluster("forked", image=ETCD))
+    kubernetes.wait("Split", lambda: name in kubernetes.condition("forked", "Split")["message"])
     kubernetes.wait("the majority serves", lambda: kubernetes.serving("forked") == set(others))
     kubernetes.wait("the status follows", lambda: kubernetes.status("forked")["ready"] == "2/3")
-    assert len({member["hash"] for member in kubernetes.status("forked")["members"]}) == 2
     kubernetes.node.kubectl("label", "pvc", name, f"{RETIRED}=true")
     kubernetes.wait("no Split", lambda: not kubernetes.condition("forked", "Split")["message"])

@@ -87,7 +87,7 @@ def test_emptied_founder_does_not_start_and_its_past_splits_the_cluster_without_
     assert others < set(members(kubernetes)) and first in kubernetes.names("pvc", NAME)
 
 
-def test_corrupt_member_is_replaced_its_alarms_disarmed_and_its_volume_kept(
+def test_corrupt_member_is_replaced_and_its_alarms_disarmed_once_it_is_retired(
     kubernetes: Kubernetes,
 ) -> None:
     name = members(kubernetes)[0]
@@ -98,6 +98,8 @@ def test_corrupt_member_is_replaced_its_alarms_disarmed_and_its_volume_kept(
                 action="ACTIVATE", memberID=int(member["id"], 16), alarm=kind
             )
             client.write(lambda stubs: stubs.maintenance.Alarm, alarm, 30)
+    wait_reason(kubernetes, "The alarm may name an intact member")
+    kubernetes.node.kubectl("label", "pvc", name, f"{RETIRED}=true")
     wait_replaced(kubernetes, name)
     kubernetes.put(NAME, b"k", b"v", **ROOT)
     assert kubernetes.get("pvc", name)["metadata"]["labels"][RETIRED] == "true"

@@ -29,7 +29,6 @@ class Run:
         self._spec: dict[str, Any] = {
             "replicas": 3,
             "replaceAfterSeconds": 1,
-            "storage": {"size": "1Gi", "reclaim": "Delete"},
             "auth": {"rootSecret": "root"},
             "podTemplate": {"resources": resources},
         }
@@ -101,16 +100,9 @@ class Run:
         )
 
     def shrink(self) -> None:
-        self._kubernetes.wait(
-            "the members' data is compared",
-            lambda: self._kubernetes.condition(NAME, "Split")["status"] == "False",
-        )
         self._edit(replicas=3)
         self._settle()
-        self._kubernetes.wait(
-            "the removed members' volumes are deleted",
-            lambda: set(self._kubernetes.names("pvc", NAME)) == self._members(),
-        )
+        assert len(self._kubernetes.names("pvc", NAME)) == 5
 
     def change_image_to_missing_one_then_to_etcd(self) -> None:
         missing = "registry.example/missing:1"

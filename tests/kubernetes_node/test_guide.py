@@ -247,8 +247,9 @@ def test_commands_in_the_notes_work_with_one_namespace_and_any_user_id(
 
 
 def test_plain_manifests_install_the_operator_a_cluster_and_the_console(
-    node: Node, shell: Shell
+    node: Node, shell: Shell, tmp_path: Path
 ) -> None:
+    node.run("make", "manifests", f"MANIFESTS={tmp_path}/dist")
     output = shell.follow("Install without Helm")
     create_single_member(node, "keydeck")
     shell.run("kubectl --namespace keydeck exec keydeck-0 -- etcdctl put greeting hello")

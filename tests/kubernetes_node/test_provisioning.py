@@ -18,7 +18,7 @@ from lightkube.resources.core_v1 import Node
 from lightkube.types import PatchType
 
 from kvserver.kubernetes.quantity import to_integer
-from kvserver.tools.operator.manifests import RETIRED
+from kvserver.tools.operator.manifests import REMOVED, RETIRED
 from kvserver.tools.operator.observer import SELECTED_NODE
 from kvserver.tools.operator.status import timestamp
 from tests.kubernetes_node.deployment import Kubernetes, cluster, object_of
@@ -162,7 +162,7 @@ def test_member_on_a_dead_node_is_replaced_while_its_pod_stays_terminating(
         for member in kubernetes.wait_settled("spread", 3)["members"]:
             assert kubernetes.run_in(member["name"], "kvctl", "get", "a").split() == ["a", "1"]
         assert "deletionTimestamp" in kubernetes.get("pod", lost)["metadata"]
-        assert kubernetes.get("pvc", lost)["metadata"]["labels"][RETIRED] == "true"
+        assert kubernetes.get("pvc", lost)["metadata"]["labels"][RETIRED] == REMOVED
         assert "node second doesn't end it" in kubernetes.operator_log()
     finally:
         kubernetes.node.kubectl("delete", "node", "second")

@@ -88,7 +88,6 @@ FAULTS: list[tuple[dict[str, str], list[str]]] = [
     ),
     ({f"keydeck_operator_clusters{{{OPERATOR}}}": ABSENT}, ["KeydeckOperatorDown critical"]),
     ({condition("Split"): ONE}, ["KeydeckClusterSplit critical operator"]),
-    ({condition("Split"): "-1x60"}, ["KeydeckClusterNotCompared warning operator"]),
     ({condition("QuorumLost"): ONE}, ["KeydeckQuorumLost critical operator"]),
     (
         {condition("Degraded"): ONE, condition("Available"): ZERO},

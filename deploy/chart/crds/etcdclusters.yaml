@@ -59,9 +59,9 @@ spec:
                   pattern: '^[a-zA-Z0-9][a-zA-Z0-9._:/@-]*$'
                 imagePullPolicy: {description: When a node pulls the image of a member., type: string, enum: [Always, IfNotPresent, Never], default: IfNotPresent}
                 storage:
-                  description: Where the members keep their data.
+                  description: Where the members keep their data. Volumes outlast their members and the EtcdCluster.
                   type: object
-                  default: {size: 8Gi, reclaim: Retain}
+                  default: {size: 8Gi}
                   properties:
                     size:
                       description: The size of each member's volume. It can be raised if the storage class allows it.
@@ -75,11 +75,6 @@ spec:
                     storageClassName:
                       description: The storage class of new volumes. Without it, they have the default class.
                       type: string
-                    reclaim:
-                      description: What happens to a volume when the EtcdCluster is deleted, or when the operator has removed its member.
-                      type: string
-                      enum: [Retain, Delete]
-                      default: Retain
                 options:
                   description: >-
                     Flags of the server without the leading dashes, such as quota-backend-bytes. Sizes may have a unit, such as 4Gi.
@@ -266,7 +261,7 @@ spec:
                       type: array
                       items: {type: object, x-kubernetes-preserve-unknown-fields: true}
                 replaceAfterSeconds:
-                  description: How long the operator waits before it replaces a member whose volume is gone, whose data is corrupt, or whose pod doesn't end.
+                  description: How long the operator waits before it replaces a member whose volume is gone or retired, or whose pod doesn't end.
                   type: integer
                   minimum: 0
                   default: 300
@@ -312,7 +307,6 @@ spec:
                       name: {description: "The name of the member, its pod and its volume.", type: string}
                       id: {description: The member's ID in hexadecimal., type: string}
                       node: {description: The node of the member's pod., type: string}
-                      hash: {description: A hash or revision of its data while the members' data differs., type: integer, format: int64}
                       learner: {description: Whether the member is still joining and doesn't vote., type: boolean}
                       healthy:
                         description: Whether the pod is ready and, if the operator can ask the cluster, the member responds and has a leader.

@@ -143,13 +143,6 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} isn't known to serve clients"
           description: "`kubectl describe ec` says why."
-      - alert: KeydeckClusterNotCompared
-        expr: keydeck_operator_condition{condition="Split"} == -1
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "The operator can't compare the members of {{ $labels.cluster }}"
-          description: Their data could differ without an alert. `kubectl describe ec` says why.
       - alert: KeydeckClusterDegraded
         expr: keydeck_operator_condition{condition="Degraded"} == 1
         for: 10m

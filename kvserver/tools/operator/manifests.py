@@ -88,7 +88,7 @@ def volume(spec: ClusterSpec, name: str) -> Manifest:
         "accessModes": ["ReadWriteOnce"],
         "resources": {"requests": {"storage": spec.storage_size}},
     }
-    metadata = _meta(spec, name, is_owned=spec.deletes_volumes)
+    metadata = _meta(spec, name, is_owned=False)
     metadata["annotations"] = {PEER_URL: spec.peer_url(name)}
     if spec.storage_class is not None:
         claim["storageClassName"] = spec.storage_class
@@ -278,6 +278,10 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
         "initial-cluster-state": "$(INITIAL_STATE)",
         "initial-cluster-token": spec.uid,
     }
+    # etcd 3.5 has no feature gates. It ignores the variable, but would refuse the flag.
+    gates = "InitialCorruptCheck=true"
+    if more_gates := flags.pop("feature-gates", ""):
+        gates += f",{more_gates}"
     mounts = []
     if spec.has_tls:
         for prefix, directory in (("", CERTIFICATES), ("peer-", PEER_CERTIFICATES)):
@@ -296,6 +300,7 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
         "env": [
             _from_annotation("INITIAL_CLUSTER", INITIAL_CLUSTER),
             _from_annotation("INITIAL_STATE", INITIAL_STATE),
+            {"name": "ETCD_FEATURE_GATES", "value": gates},
             *_client_environment(spec),
         ],
         "ports": [
@@ -391,7 +396,7 @@ def operator_certificate_name(spec: ClusterSpec) -> str:
 def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str) -> Manifest:
     data = {key: b64encode(value).decode() for key, value in content.items()}
     # The CAs are retained with the volumes, so that the clients' certificates stay valid.
-    is_retained = name == authority_name(spec) and not spec.deletes_volumes
+    is_retained = name == authority_name(spec)
     metadata = _meta(spec, name, is_owned=not is_retained)
     return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}
 

@@ -12,7 +12,6 @@ from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
 from kvserver.admin.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES
-from kvserver.tools.operator.hashes import lacks_write, read_hashes
 from kvserver.tools.operator.spec import ClusterSpec
 
 CALL_SECONDS = 5.0
@@ -86,18 +85,6 @@ class Members:
                 ):
                     found.append(name)
         return tuple(found)
-
-    def hashes(self, names: Collection[str]) -> dict[str, int]:
-        """Return the members' hashes; none if they can't be compared."""
-        return read_hashes(self._clients(names))
-
-    def lacks_write(self, names: Collection[str], report: Report) -> bool:
-        """Whether the members' revisions differ, and not only because one of them is behind."""
-        revisions = {status.revision for status in report.statuses}
-        return len(revisions) > 1 and lacks_write(self._clients(names))
-
-    def _clients(self, names: Collection[str]) -> dict[str, Client]:
-        return {name: self._client.with_options(endpoint=self._endpoints[name]) for name in names}
 
     def _locate(self, member: Member) -> list[Endpoint]:
         name = name_of(self._spec, member)

@@ -22,7 +22,6 @@ from kvserver.tools.operator.manifests import (
     CLUSTER,
     MANAGED,
     Manifest,
-    authority_name,
     version_pod_name,
 )
 from kvserver.tools.operator.spec import ClusterSpec
@@ -184,21 +183,6 @@ class Objects:
             name = found.metadata.name
             if name.endswith("-tls") and name not in keep:
                 self.delete(Secret, name)
-
-    def follow_reclaim(self, spec: ClusterSpec, volumes: Mapping[str, Any]) -> None:
-        """Make the EtcdCluster an owner of its volumes and CAs if and only if
-        `storage.reclaim` is Delete."""
-        authority = self.find(Secret, authority_name(spec))
-        own = [authority] if authority and _belongs_to(authority, spec.name) else []
-        for found in [*own, *volumes.values()]:
-            if bool(_cluster_owners(found)) == spec.deletes_volumes:
-                continue
-            owners = found.metadata.ownerReferences or []
-            wanted = [owner.to_dict() for owner in owners if owner.kind != "EtcdCluster"]
-            if spec.deletes_volumes:
-                self._check_adoption(found, spec.owner)
-                wanted.append(dict(spec.owner))
-            self.patch(type(found), found.metadata.name, {"metadata": {"ownerReferences": wanted}})
 
     def label(self, kind: Any, name: str, labels: Mapping[str, str | None]) -> None:
         """Set labels of an object, and remove those whose value is None."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any
 
 from lightkube.resources.core_v1 import Pod, Secret
@@ -15,7 +14,6 @@ from kvserver.admin.observation import Observation
 from kvserver.client import CallFailed, Endpoint
 from kvserver.platform.clock import Clock
 from kvserver.tools.operator import manifests
-from kvserver.tools.operator.hashes import HashCheck
 from kvserver.tools.operator.images import ImageCheck
 from kvserver.tools.operator.members import Members, Report, diagnose_pods, name_of
 from kvserver.tools.operator.objects import EtcdCluster, Objects, address_of
@@ -58,8 +56,6 @@ class ObservedCluster:
     pods: Mapping[str, Any]
     volumes: Mapping[str, Any]
     password: RootPassword | None
-    has_compared: bool
-    """Whether the members' data was compared after all else was read, which can take minutes."""
 
 
 class ClusterObserver:
@@ -69,7 +65,6 @@ class ClusterObserver:
         self._objects = objects
         self._clock = clock
         self._outage = Outage()
-        self._hash_check = HashCheck()
         self._image_check = ImageCheck(objects, clock)
         self._lost_since: Mapping[str, float] = {}
         self._members_key: object = None
@@ -97,9 +92,6 @@ class ClusterObserver:
         foreign_url = _foreign_url(spec, found, volumes)
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
-        stored = {m["name"]: m["hash"] for m in last.get("members", []) if "hash" in m}
-        attempts = self._hash_check.attempts
-        hashes = self._hashes(pods, found, members, stored, report) if report else stored
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         with_leader = {member.name for member in members if report and member.leader}
@@ -116,13 +108,10 @@ class ClusterObserver:
             known_voters=frozenset(member.name for member in members if not member.is_learner),
             leader=health.leader.id if report and health.leader else 0,
             leaders=self.members.leaders(ready) if self.members and is_unclear else (),
-            hashes=hashes,
-            equal_members=self._hash_check.equal if report else frozenset(),
             problem="" if report else problem or problem_text(health),
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
             foreign_url=foreign_url,
             is_paused=spec.is_paused,
-            deletes_volumes=spec.deletes_volumes,
             last_disagreement=condition_message(last, "Split"),
             stale_alarms=tuple(sorted(alarmed - {0, *(member.id for member in members)})),
             replace_after_seconds=spec.replace_after_seconds,
@@ -133,17 +122,12 @@ class ClusterObserver:
         )
         self._lost_since = lost_since(state, self._lost_since)
         state = replace(state, lost_since=self._lost_since)
-        has_compared = self._hash_check.attempts > attempts
-        return ObservedCluster(state, health, report, pods, volumes, password, has_compared)
+        return ObservedCluster(state, health, report, pods, volumes, password)
 
     def is_current(self, spec: ClusterSpec, observed: ObservedCluster) -> bool:
         """Whether a step may still rely on an observation (spec/operator.md R2)."""
         cluster = self._objects.find(EtcdCluster, spec.name)
-        if (
-            observed.has_compared
-            or not cluster
-            or ClusterSpec.parse(cluster, spec.tools_image) != spec
-        ):
+        if not cluster or ClusterSpec.parse(cluster, spec.tools_image) != spec:
             return False
         pods = self._objects.pods(spec)
         volumes = self._objects.volumes(spec)
@@ -182,32 +166,6 @@ class ClusterObserver:
             return health, self.members.report(observation, health), ""
         except CallFailed as error:
             return health, None, f"The members refuse the operator's requests: {error}"
-
-    def _hashes(
-        self,
-        pods: Mapping[str, Any],
-        found: Sequence[Instance],
-        members: Sequence[Member],
-        last: Mapping[str, int],
-        report: Report,
-    ) -> Mapping[str, int]:
-        assert self.members is not None
-        used = {i.name for i in found if i.has_data and not i.is_retired}
-        voters = [m for m in members if m.name in used and not m.is_learner]
-        # A CORRUPT alarm makes all pods unready, and asks for a new comparison, as a restart does.
-        alarmed = [member.name for member in members if member.is_corrupt]
-        containers = {
-            m.name: " ".join(
-                [*alarmed, *(c.containerID or "" for c in pod.status.containerStatuses or ())]
-            )
-            for m in voters
-            if m.is_healthy and (pod := pods.get(m.name)) and (alarmed or is_ready(pod))
-        }
-        read = partial(self.members.hashes, containers)
-        known = {m.name: last[m.name] for m in voters if m.name in last}
-        is_suspect = partial(self.members.lacks_write, containers, report)
-        now = self._clock.monotonic()
-        return self._hash_check.differences(known, containers, read, now, is_suspect)
 
     def _image(
         self,

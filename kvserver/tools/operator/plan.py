@@ -21,7 +21,6 @@ from kvserver.tools.operator.steps import (
     ChangePassword,
     CreateVolume,
     DeleteUnboundClaim,
-    DeleteVolume,
     DisarmAlarm,
     EnableAuth,
     MoveLeader,
@@ -44,8 +43,9 @@ START_SECONDS_MAX = 600.0
 RESTART_SECONDS_MAX = 30.0
 """How long a member may be unhealthy for no known reason before that counts as a problem."""
 VOLUME_GONE = "its volume is gone"
-CORRUPT = "a CORRUPT alarm names it"
-LEADER_LACKS = "The leader lacks entries that were committed on "
+DATA_DIFFERS = "These members have stopped, because their data differs from that of another: "
+INCONSISTENT = "found data inconsistency with peers"
+"""The error of Keydeck and etcd if the feature InitialCorruptCheck stops a member."""
 UNLISTED = -1
 """Stands for the unknown leader of members that aren't in the member list."""
 
@@ -106,19 +106,14 @@ def disagreement(state: ClusterState) -> str:
 
 def _different_data(state: ClusterState) -> str:
     # A new pod hasn't exited yet, so a member stays named until it is ready or retired.
-    named = state.last_disagreement.partition(LEADER_LACKS)[2].split(", ")
+    named = state.last_disagreement.partition(DATA_DIFFERS)[2].split(", ")
     unready = (found for found in _expected(state) if not state.is_ready(found.name))
-    stopped = [i.name for i in unready if i.name in named or (i.pod and DIVERGED in i.pod.problem)]
-    if stopped:
-        return LEADER_LACKS + ", ".join(stopped)
-    pairs = ", ".join(f"{name}: {found}" for name, found in sorted(state.hashes.items()))
-    return pairs and f"The hashes of the members' keys, leases or users differ ({pairs})"
-
-
-def uncompared(state: ClusterState) -> list[str]:
-    """Return the ready voters whose data isn't known to equal that of the others."""
-    ready = {i.name for i in _expected(state) if state.is_ready(i.name)} & state.known_voters
-    return sorted(ready - state.equal_members) if len(ready) > 1 else []
+    stopped = []
+    for instance in unready:
+        problem = instance.pod.problem if instance.pod else ""
+        if instance.name in named or DIVERGED in problem or INCONSISTENT in problem:
+            stopped.append(instance.name)
+    return DATA_DIFFERS + ", ".join(stopped) if stopped else ""
 
 
 def is_failing(state: ClusterState, instance: Instance) -> bool:
@@ -140,14 +135,11 @@ def serving(state: ClusterState) -> set[str]:
         if not state.last_disagreement:
             names |= state.known_voters & ready
         names -= set(state.leaders) if len(state.leaders) > 1 else set()
-        sizes, needed = Counter(state.hashes.values()), quorum(len(state.known_voters))
-        names -= {name for name, found in state.hashes.items() if sizes[found] < needed}
     elif disagreement(state):
-        # Only a majority of all members serves: those with one leader or hash, or the unlisted.
+        # Only a majority of all members serves: those with one leader, or the unlisted.
         expected = _expected(state)
         groups = {found.name: UNLISTED for found in expected if state.is_ready(found.name)}
         groups |= {m.name: 0 if m.is_learner else m.leader for m in state.members}
-        groups |= {name: found for name, found in state.hashes.items() if groups.get(name)}
         sizes = Counter(groups.values())
         voters = {*groups, *(i.name for i in expected)} - {m.name for m in state.learners}
         names = {name for name, id_ in groups.items() if id_ and sizes[id_] >= quorum(len(voters))}
@@ -446,9 +438,6 @@ def _clean_up(state: ClusterState) -> Step | None:
     members = {member.name for member in state.members or ()}
     for instance in state.instances:
         if instance.is_retired:
-            is_due = instance.is_removed and instance.has_volume and instance.pod is None
-            if is_due and state.deletes_volumes:
-                return DeleteVolume(instance.name)
             has_left = instance.name not in members and not instance.is_removed
             if has_left and instance.has_volume and not instance.is_former:
                 return RetireVolume(instance.name)
@@ -469,8 +458,6 @@ def loss(state: ClusterState, member: Member) -> str:
         return VOLUME_GONE
     if instance.is_retired:
         return "its volume is retired"
-    if member.is_corrupt:
-        return CORRUPT
     return "its pod doesn't end" if instance.pod and instance.pod.is_overdue else ""
 
 
@@ -523,7 +510,7 @@ def _join(state: ClusterState) -> Step | None:
 def _repair_pods(state: ClusterState) -> Step | None:
     """Return a step that replaces the outdated pod of a member that doesn't work."""
     for member in state.voters:
-        may_restart = not (state.works(member.name) or loss(state, member))
+        may_restart = not (state.works(member.name) or member.is_corrupt or loss(state, member))
         if may_restart and (step := _restart(state, state.instance(member.name))):
             return step
     return None
@@ -570,14 +557,9 @@ def _votes(state: ClusterState, member: Member) -> bool:
 
 def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     """Return a step that removes `member`, unless the others would then lack a quorum."""
-    # A leader with wrong data blames an intact member, and would give that data to its successor.
-    if loss(state, member) == CORRUPT and len(state.equal_members) < quorum(len(state.voters)):
-        text = (
-            f"{member.name} stays, because no majority without it was found equal. Compare"
-            " `etcdctl endpoint hashkv`, give the PersistentVolumeClaims of the wrong members the"
-            f" label {RETIRED}=true, and run `etcdctl alarm disarm`"
-        )
-        return Wait(text, True)
+    # A leader with wrong data blames an intact member, so only the user may choose who leaves.
+    if any(voter.is_corrupt for voter in state.voters) and not loss(state, member):
+        return Wait(f"{member.name} stays while there is a CORRUPT alarm", True)
     others = [m for m in state.voters if m is not member and m.is_healthy and m.has_caught_up]
     is_gone = loss(state, member) and not _votes(state, member)
     staying = [m for m in state.voters if _votes(state, m)] if is_gone else others

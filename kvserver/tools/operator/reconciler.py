@@ -119,8 +119,6 @@ class Reconciler:
         """
         spec = ClusterSpec.parse(cluster, self._settings.tools_image)
         last = cluster.get("status") or {}
-        if not spec.deletes_volumes:  # neither a pause nor a failure may delay this protection
-            self._objects.follow_reclaim(spec, self._objects.volumes(spec))
         self._errors = []
         observed = self._observer.observe(spec, last)
         if not spec.is_paused:
@@ -235,7 +233,7 @@ class Reconciler:
                 objects.annotate(Pod, name, manifests.initial_annotations(spec, name, Start()))
             case steps.RetireVolume(name):
                 label(name, {RETIRED: "true", FORMER: "true"})
-            case steps.DeleteVolume(name) | steps.DeleteUnboundClaim(name):
+            case steps.DeleteUnboundClaim(name):
                 objects.delete(PersistentVolumeClaim, name)
             case steps.NoteFormed(name) | steps.NoteJoined(name):
                 label(name, {JOINED: "true", LEAVING: None})
@@ -252,10 +250,7 @@ class Reconciler:
                 label(name, {LEAVING: "true"})
                 self._change_members(spec, observed, step)
                 if (instance := observed.state.instance(name)) and not instance.is_retired:
-                    # A voter that wasn't compared may have data that the others have lost.
-                    is_kept = name in observed.state.known_voters - observed.state.equal_members
-                    retired = "true" if is_kept else REMOVED
-                    label(name, {RETIRED: retired, FORMER: "true", LEAVING: None})
+                    label(name, {RETIRED: REMOVED, FORMER: "true", LEAVING: None})
             case _:
                 self._change_members(spec, observed, step)
 
@@ -340,8 +335,6 @@ class Reconciler:
     def _follow_changes(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
         """Update pod labels and volumes, neither of which needs a pod restart."""
         objects, voters = self._objects, serving(observed.state)
-        with self._isolated(spec):
-            objects.follow_reclaim(spec, observed.volumes)
         for instance in observed.state.instances:
             name = instance.name
             pod = instance.pod

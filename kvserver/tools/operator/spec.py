@@ -42,8 +42,6 @@ class ClusterSpec:
     image_pull_policy: str
     storage_size: str
     storage_class: str | None
-    deletes_volumes: bool
-    """Whether volumes are deleted with the EtcdCluster, and after the removal of their member."""
     options: Mapping[str, str]
     """The members' command-line options, with sizes such as 4Gi converted to plain numbers."""
     has_tls: bool
@@ -79,7 +77,6 @@ class ClusterSpec:
             image_pull_policy=spec.get("imagePullPolicy", "IfNotPresent"),
             storage_size=storage.get("size", "8Gi"),
             storage_class=storage.get("storageClassName"),
-            deletes_volumes=storage.get("reclaim") == "Delete",
             options={
                 name: str(to_integer(value)) if name.endswith("-bytes") else value
                 for name, value in options.items()

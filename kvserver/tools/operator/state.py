@@ -106,8 +106,7 @@ class Instance:
     is_retired: bool = False
     """Whether the volume is no longer used, after a removal, a recovery, or the user's decision."""
     is_removed: bool = False
-    """Whether the volume is retired because the operator has removed its member. No other volume is
-    ever deleted (spec/operator.md R5)."""
+    """Whether the volume is retired because the operator has removed its member."""
     is_former: bool = False
     """Whether the volume stays retired for good, because its member has left the cluster."""
     is_recovering: bool = False
@@ -158,10 +157,6 @@ class ClusterState:
     leader: int = 0
     leaders: tuple[str, ...] = ()
     """The members that claim to lead. Only read if a ready pod doesn't report its status."""
-    hashes: Mapping[str, int] = field(default_factory=dict)
-    """The members' hashes at one revision; empty unless they differ."""
-    equal_members: frozenset[str] = frozenset()
-    """The members that respond, and whose hashes were found equal since their start."""
     lost_since: Mapping[str, float] = field(default_factory=dict)
     """When this operator first saw each unhealthy voter as lost, in Unix seconds."""
     problem: str = ""
@@ -174,8 +169,6 @@ class ClusterState:
     rejected_pods: frozenset[str] = frozenset()
     """The members whose pods couldn't be created in this reconciliation."""
     is_paused: bool = False
-    deletes_volumes: bool = False
-    """Whether `storage.reclaim` is Delete."""
     last_disagreement: str = ""
     """What the members disagreed about when the member list was last read."""
     stale_alarms: tuple[int, ...] = ()

@@ -18,7 +18,6 @@ from kvserver.tools.operator.plan import (
     loss,
     recovery_refusal,
     serving,
-    uncompared,
 )
 from kvserver.tools.operator.pods import EMPTY_VOLUME
 from kvserver.tools.operator.spec import ClusterSpec
@@ -37,11 +36,14 @@ FULL_ADVICE = (
     "Delete keys and compact the history, or raise the option quota-backend-bytes. Keydeck then"
     " recovers by itself; etcd needs `etcdctl defrag --cluster` and `etcdctl alarm disarm`"
 )
+CORRUPT_ADVICE = (
+    "The alarm may name an intact member. Compare the members in the console, and give the"
+    f" PersistentVolumeClaims of the wrong ones the label {RETIRED}=true"
+)
 SPLIT_ADVICE = (
     "The operator changes no member and deletes no volume. Find the members whose data is wrong, or"
     f" that you have removed, and give their PersistentVolumeClaims the label {RETIRED}=true"
 )
-NOT_COMPARED = "The data of {} could not be compared: a read fails, or users are changing"
 ALL_IS_WELL = {
     "Available": "True",
     "BackupFresh": "True",
@@ -131,19 +133,10 @@ def new_status(
     ready = serving(state) & {i.name for i in state.instances if i.pod and i.pod.is_ready}
     if split:  # the list may be that of the wrong cluster, so the last one is kept
         members = [{**m, "healthy": m["name"] in ready} for m in last.get("members", [])]
-        for member in members:
-            member.pop("hash", None)
-            if member["name"] in state.hashes:
-                member["hash"] = state.hashes[member["name"]]
     confirmed = ready if health.has_quorum else set()
     healthy = sum(m["healthy"] and not m["learner"] and m["name"] in confirmed for m in members)
     conditions = _Conditions(last, state.now)
-    unknown = ", ".join(uncompared(state))
-    doubt = NOT_COMPARED.format(unknown) if unknown and not split else ""
-    if doubt:
-        conditions.set("Split", None, "NotCompared", doubt)
-    else:
-        conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
+    conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
     _set_availability(conditions, state, health, bool(ready))
     is_settled = type(step) is Step
     conditions.set("Progressing", not is_settled, type(step).__name__, str(step))
@@ -192,7 +185,7 @@ def new_status(
         "outage": state.outage,
         "recoveredOutage": recovered,
         "rootSecretVersion": last.get("rootSecretVersion", ""),
-        "reason": _sentences([problem, refusal, doubt]),
+        "reason": _sentences([problem, refusal]),
         "conditions": conditions.all,
     }
 
@@ -279,6 +272,8 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
                 yield finding.summary
             if finding.id == "database-full":
                 yield FULL_ADVICE
+        if any(alarm.kind == "CORRUPT" for alarm in health.alarms):
+            yield CORRUPT_ADVICE
 
 
 def _sentences(texts: Iterable[str]) -> str:

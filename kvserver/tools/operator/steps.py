@@ -98,13 +98,6 @@ class RetireVolume(Step):
 
 
 @dataclass(frozen=True, slots=True)
-class DeleteVolume(Step):
-    name: str
-
-    EVENT = "Deleted the volume of {name}, which the operator has removed from the cluster"
-
-
-@dataclass(frozen=True, slots=True)
 class DeleteUnboundClaim(Step):
     """An operator step that deletes a PersistentVolumeClaim which never got a volume."""
 

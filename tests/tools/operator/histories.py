@@ -40,6 +40,9 @@ def _help(world: World) -> None:
     corrupt = world.cluster.corrupt & {entry.id for entry in members.values()}
     if sum(members[name].id not in corrupt for name in intact) < quorum(len(voters)):
         world.cluster.corrupt -= corrupt
+    for name, entry in members.items():
+        if entry.id in world.cluster.corrupt and name in world.volumes:
+            world.volumes[name].is_retired = True
     if world.status.outage and len(intact) < quorum(len(voters)):
         world.request_recovery(world.random.choice(intact))
 

@@ -391,7 +391,7 @@ def test_backup_ends_with_its_container_and_stops_a_sidecar(code: int, phase: st
 
 def test_schedule_does_not_displace_backups_while_the_members_disagree() -> None:
     api = with_target()
-    split = {"type": "Split", "status": "True", "message": "The hashes differ"}
+    split = {"type": "Split", "status": "True", "message": "The leaders differ"}
     schedule = {"schedule": "0 0 29 2 *", "target": TARGET}
     api.add_cluster("c", {**HEALTHY, "conditions": [split]}, backup=schedule)
     api.reconcile_requests()

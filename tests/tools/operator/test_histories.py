@@ -118,7 +118,7 @@ class KeepsAlarmsOfRemovedMembers(World):
 
 BUGS = {
     KeepsFlagsOfFirstStart: "founded a second cluster|has forgotten its log",
-    TakesAbsenceForRemoval: "deleted a member's data|changed a stray cluster",
+    TakesAbsenceForRemoval: "changed a stray cluster",
     IgnoresWhoLeads: "clients see the past",
     KeepsAlarmsOfRemovedMembers: "does not converge",
     ObeysOldRequests: "recovery for another outage",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from copy import deepcopy
-from dataclasses import replace
 from itertools import count
 from typing import Any
 
@@ -70,34 +69,13 @@ def test_secret_is_read_only_if_it_has_the_label_of_the_cluster() -> None:
         assert api.objects.secret(spec, name) == ({"password": b"p"} if name == "yes" else {})
 
 
-def test_new_cluster_ignores_volumes_that_are_deleted_with_its_predecessor() -> None:
-    api = FakeApi()
-    old = api.add_cluster("shop", storage={"reclaim": "Delete"})
-    api.add_volume(old, "shop-a")
-    assert list(api.objects.volumes(old)) == ["shop-a"]
-    assert not api.objects.volumes(replace(old, uid="new"))
-
-
-@pytest.mark.parametrize("policies", [("Retain", "Delete"), ("Delete", "Retain")])
-def test_volumes_and_authority_follow_the_reclaim_policy(policies: tuple[str, str]) -> None:
+def test_volumes_and_authority_are_not_deleted_with_the_cluster() -> None:
     api = FakeApi()
     api.add_cluster("shop")
-    for policy in policies:
-        api.stored["EtcdCluster", "shop"]["spec"]["storage"] = {"reclaim": policy}
-        api.reconcile_cluster("shop")
-        (volume,) = api.names("PersistentVolumeClaim")
-        for key in (("PersistentVolumeClaim", volume), ("Secret", "shop-ca")):
-            assert bool(api.stored[key]["metadata"].get("ownerReferences")) == (policy == "Delete")
-
-
-@pytest.mark.parametrize("is_paused", [True, False])
-def test_volumes_are_retained_although_the_cluster_is_paused_or_fails(is_paused: bool) -> None:
-    api = FakeApi()
-    api.add_volume(api.add_cluster("shop", storage={"reclaim": "Delete"}), "shop-a")
-    api.add("Service", "shop")
-    api.stored["EtcdCluster", "shop"]["spec"] |= {"storage": {}, "paused": is_paused}
     api.reconcile_cluster("shop")
-    assert not api.stored["PersistentVolumeClaim", "shop-a"]["metadata"]["ownerReferences"]
+    (volume,) = api.names("PersistentVolumeClaim")
+    for key in (("PersistentVolumeClaim", volume), ("Secret", "shop-ca")):
+        assert not api.stored[key]["metadata"].get("ownerReferences")
 
 
 def test_key_of_a_member_without_pod_and_volume_is_deleted() -> None:
@@ -166,14 +144,6 @@ def test_retained_objects_lack_the_label_by_which_argo_cd_prunes() -> None:
         assert "app.kubernetes.io/instance" not in api.stored[key]["metadata"]["labels"]
 
 
-def test_authority_is_retained_although_the_claims_are_gone() -> None:
-    api = FakeApi()
-    spec = api.add_cluster("c", storage={"reclaim": "Delete"})
-    api.reconcile_cluster("c")
-    api.objects.follow_reclaim(replace(spec, deletes_volumes=False), volumes={})
-    assert not api.stored["Secret", "c-ca"]["metadata"]["ownerReferences"]
-
-
 def test_pod_keeps_the_application_name_of_its_template() -> None:
     api, labels = FakeApi(), {"app.kubernetes.io/name": "shop"}
     api.add_volume(api.add_cluster("c", podTemplate={"labels": labels}), "c-a")
@@ -198,7 +168,7 @@ def test_objects_that_are_orphaned_during_a_reconciliation_get_no_owner(
         return found
 
     api, reads, orphans = FakeApi(), count(1), []
-    api.add_cluster("c", storage={"reclaim": "Delete"})
+    api.add_cluster("c")
     api.reconcile_cluster("c")
     api.get = get_and_orphan
     while not orphans:

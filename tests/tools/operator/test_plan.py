@@ -136,7 +136,6 @@ def test_restored_cluster_gets_no_clients_before_authentication_is_on() -> None:
 
 def test_split_cluster_is_left_alone_until_the_user_retires_the_stray_volume() -> None:
     world = settled()
-    world.deletes_volumes = True
     cluster, (first, second, third) = world.cluster, world.pods
     world.roll_back_volume(first)
     assert not actions(world, 5)
@@ -151,7 +150,6 @@ def test_split_cluster_is_left_alone_until_the_user_retires_the_stray_volume() -
 
 
 def test_second_leader_is_a_split_although_the_member_list_is_unreadable() -> None:
-    """With authentication, each side of a split rejects the other's token."""
     state = settled().observe()
     first, second, third = (member.name for member in state.voters)
     state = replace(state, members=None, leaders=(first, second))
@@ -160,7 +158,6 @@ def test_second_leader_is_a_split_although_the_member_list_is_unreadable() -> No
 
 def test_member_that_the_user_has_removed_keeps_its_volume_and_the_others_their_clients() -> None:
     world = settled()
-    world.deletes_volumes = True
     *others, removed = world.pods
     del world.cluster.members[removed]
     assert not actions(world)
@@ -169,18 +166,21 @@ def test_member_that_the_user_has_removed_keeps_its_volume_and_the_others_their_
     settle(world)
 
 
-@pytest.mark.parametrize("deletes_volumes", [False, True])
-def test_volume_of_a_removed_member_follows_the_reclaim_policy(deletes_volumes: bool) -> None:
+def test_volumes_of_removed_members_are_kept() -> None:
     world = settled(5)
-    world.replicas, world.deletes_volumes = 1, deletes_volumes
+    world.replicas = 1
     settle(world)
-    assert (len(world.volumes) < 5) == deletes_volumes
+    assert sum(volume.is_retired for volume in world.volumes.values()) == 4
 
 
-def test_corrupt_member_is_replaced_and_its_alarm_disarmed() -> None:
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_member_that_an_alarm_names_stays_until_the_user_retires_it(replicas: int) -> None:
     world = settled()
     name, entry = next(iter(world.cluster.members.items()))
     world.cluster.corrupt.add(entry.id)
+    world.replicas = replicas
+    assert not actions(world)
+    world.volumes[name].is_retired = True
     settle(world)
     assert name not in world.cluster.members
 
@@ -482,7 +482,7 @@ def test_recovery_that_cannot_read_the_started_member_gives_the_cause() -> None:
     world, kept = without_quorum()
     world.request_recovery(kept)
     world.unreachable_until = inf
-    world.status.disagreement = "The hashes differ"
+    world.status.disagreement = "The members report different leaders"
     actions(world)
     state = world.observe()
     assert state.problem in str(plan(state)) and "retired" not in str(plan(state))
@@ -567,12 +567,6 @@ def test_member_that_is_gone_is_removed_before_a_lost_one_that_still_votes() -> 
     assert isinstance(step, steps.RemoveMember) and step.name == gone.name
 
 
-def test_alarm_alone_does_not_decide_between_two_members() -> None:
-    world = settled(2)
-    world.cluster.corrupt.add(max(entry.id for entry in world.cluster.members.values()))
-    assert not actions(world, 50) and "alarm disarm" in str(world.tick())
-
-
 def test_retired_volume_of_a_member_that_the_user_has_removed_stays_retired_for_good() -> None:
     world = settled()
     name = next(iter(world.cluster.members))
@@ -581,10 +575,11 @@ def test_retired_volume_of_a_member_that_the_user_has_removed_stays_retired_for_
     assert actions(world).count(steps.RetireVolume(name)) == 1
 
 
-def test_member_that_stops_for_a_diverged_log_is_a_split() -> None:
+@pytest.mark.parametrize("error", [DIVERGED, "8e9e found data inconsistency with peers"])
+def test_member_that_stops_for_different_data_is_a_split(error: str) -> None:
     state = settled().observe()
     first, *others = state.instances
-    first = replace(first, pod=Pod(state.revision, is_ready=False, problem=f"raft: {DIVERGED}"))
+    first = replace(first, pod=Pod(state.revision, is_ready=False, problem=error))
     state = replace(state, replicas=1, instances=(first, *others))
     assert first.name in disagreement(state) and not plan(state).is_action
 

@@ -28,7 +28,6 @@ from kvserver.tools.operator.manifests import (
 )
 from kvserver.tools.operator.members import Report
 from kvserver.tools.operator.observer import ClusterObserver
-from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.spec import ClusterSpec
 from kvserver.tools.operator.state import SEVERAL_IMAGES, Member
 from tests.tools.operator.fake_api import FakeApi
@@ -161,16 +160,13 @@ def test_no_step_is_taken_on_an_outdated_observation() -> None:
     api = with_outdated_pods()
     spec = api.stored["EtcdCluster", "c"]["spec"]
     assert not is_updated(api, lambda: spec.update(options={"log-level": "error"}))
-    assert not is_updated(api, has_compared=True)
     assert not is_updated(api, lambda: api.stored.pop(("Pod", "c-c")))
 
 
-def test_probe_alone_proves_neither_the_settings_nor_equal_data() -> None:
+def test_probe_alone_does_not_prove_the_settings() -> None:
     api = with_outdated_pods()
     api.reconcile_cluster("c")
     assert READY_REVISION not in str(api.stored["PersistentVolumeClaim", "c-a"])
-    labels = {"namespace": "n", "cluster": "c", "condition": "Split"}
-    assert REGISTRY.get_sample_value("keydeck_operator_condition", labels) == -1
 
 
 def test_volume_records_the_requested_image_although_webhooks_change_the_pod() -> None:
@@ -263,7 +259,6 @@ def test_image_of_3_7_is_judged_by_the_oldest_member_even_if_that_is_down(
     health = diagnose(replace(SILENT, members=members))
     diagnosis = health, Report(health, 1, has_auth=False), ""
     monkeypatch.setattr(ClusterObserver, "_diagnose", lambda *_: diagnosis)
-    monkeypatch.setattr(ClusterObserver, "_hashes", lambda *_: {})
     spec = ClusterSpec.parse(api.stored["EtcdCluster", "c"], "tools")
     image = ClusterObserver(api.objects, SystemClock()).observe(spec, {"version": last}).state.image
     assert problem in image.problem and image.is_usable == (not problem)
@@ -402,40 +397,6 @@ def test_learner_whose_pod_is_rejected_is_removed_when_the_cluster_is_made_small
     assert sent == [steps.RemoveMember("c-b", 2, "the cluster was made smaller")]
 
 
-@pytest.mark.parametrize(
-    ("before", "during", "is_replaced"),
-    [("777", "787", True), ("777", "877", False), ("777", "", False), ("787", "787", False)],
-    ids=["named-member-differs", "leader-differs", "comparison-fails", "split-was-known"],
-)
-def test_member_that_an_alarm_names_is_replaced_only_if_the_others_agree(
-    before: str, during: str, is_replaced: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    api = with_outdated_pods(replaceAfterSeconds=0)
-    spec = ClusterSpec.parse(api.stored["EtcdCluster", "c"], "tools")
-    observer = ClusterObserver(api.objects, SystemClock())
-    members = tuple(replace(member, status=LEADING) for member in SILENT.members)
-    healthy = diagnose(replace(SILENT, members=members))
-
-    def observe(health: Any, digits: str, last: Any) -> Any:
-        hashes = dict(zip(api.names("Pod"), map(int, digits), strict=False))
-        for name in api.names("Pod"):
-            ready = {"type": "Ready", "status": str(not health.alarms)}
-            api.stored["Pod", name]["status"] = {"conditions": [ready], "containerStatuses": []}
-        report = Report(health, 1, has_auth=False)
-        monkeypatch.setattr(observer, "_diagnose", lambda *_: (health, report, ""))
-        observer.members = SimpleNamespace(
-            hashes=lambda names: {name: hashes[name] for name in names if hashes},
-            lacks_write=lambda *_: False,
-        )
-        return observer.observe(spec, last).state
-
-    known = observe(healthy, before, {}).hashes
-    last = {"members": [{"name": name, "hash": found} for name, found in known.items()]}
-    alarmed = replace(healthy, alarms=(SimpleNamespace(kind="CORRUPT", member_id=2),))
-    step = plan(observe(alarmed, during, last))
-    assert type(step) is (steps.RemoveMember if is_replaced else steps.Wait)
-
-
 def test_password_is_set_once_for_each_version_of_its_secret(monkeypatch) -> None:
     api = with_outdated_pods(auth={"rootSecret": "root"})
     del api.stored["EtcdCluster", "c"]["spec"]["options"]
@@ -449,9 +410,6 @@ def test_password_is_set_once_for_each_version_of_its_secret(monkeypatch) -> Non
             self.members = SimpleNamespace(change_password=passwords.append)
             return health, Report(health, 1, has_auth=True), ""
 
-        def _hashes(self, *_: Any) -> Any:
-            return {}
-
     monkeypatch.setattr(reconciler, "ClusterObserver", Observer)
     for version, content in (("1", b"first"), ("2", b"from a file\n")):
         secret["metadata"]["resourceVersion"] = version
@@ -459,3 +417,12 @@ def test_password_is_set_once_for_each_version_of_its_secret(monkeypatch) -> Non
         for _ in range(3):
             api.reconcile_cluster("c")
     assert passwords == ["first", "from a file"]
+
+
+def test_feature_gates_of_the_spec_are_added_to_the_initial_corruption_check() -> None:
+    """The server refuses to start if it gets both the flag and its variable."""
+    api = with_outdated_pods(1, options={"feature-gates": "LeaseCheckpoint=true"})
+    (server,) = api.stored["Pod", "c-a"]["spec"]["containers"]
+    gates = "InitialCorruptCheck=true,LeaseCheckpoint=true"
+    assert {"name": "ETCD_FEATURE_GATES", "value": gates} in server["env"]
+    assert "feature-gates" not in str(server["command"])

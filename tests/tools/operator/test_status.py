@@ -18,7 +18,6 @@ from kvserver.tools.operator.plan import plan
 from kvserver.tools.operator.pods import has_no_node_for_volume, instances, is_ready, pod_state
 from kvserver.tools.operator.state import ClusterState, Image, Member, Recovery
 from kvserver.tools.operator.status import (
-    condition_message,
     failure_status,
     new_status,
     problem_text,
@@ -76,7 +75,6 @@ def status_with_third_pod(third: Pod, **fields: Any) -> dict[str, Any]:
     seen = tuple(replace(member, status=LEADING if runs else None) for member, runs in both)
     members = tuple(Member(member.id, member.name, is_healthy=runs) for member, runs in both)
     pods = [pod(READY), pod(READY), third]
-    fields.setdefault("equal_members", frozenset(NAMES))
     return status_of(Observation(seen, has_quorum=True), pods, members=members, **fields)
 
 
@@ -168,7 +166,6 @@ def test_cluster_that_rejects_the_operator_is_degraded_but_available() -> None:
     status = status_of(Observation(members, has_quorum=True), [pod(READY)] * 3)
     assert (status["Available"]["status"], status["ready"]) == ("True", "3/3")
     assert "can sign in only with TLS" in status["Degraded"]["message"]
-    assert status["Split"]["status"] == "Unknown"
 
 
 @pytest.mark.parametrize("other", [{"is_paused": True}, {"leaders": NAMES}], ids=str)
@@ -203,24 +200,13 @@ def test_split_cluster_keeps_its_last_member_list_and_says_what_to_do() -> None:
     assert "lacks c-b" in status["reason"] and "keydeck.dev/retired=true" in status["reason"]
 
 
-def test_split_is_unknown_but_stops_nothing_if_the_hashes_cannot_be_read() -> None:
-    status = status_with_third_pod(pod(READY), equal_members=frozenset(NAMES[:2]))
-    assert status["Split"]["status"] == "Unknown" and "not be compared" in status["reason"]
-    assert status["ready"] == "3/3" and not condition_message(status, "Split")
-
-
-def test_split_is_unknown_while_ready_members_refuse_the_operator() -> None:
-    status = status_of(SILENT, [pod(READY)] * 3, members=None)
-    assert status["Split"]["status"] == "Unknown"
-
-
 def test_paused_cluster_gives_the_pause_as_the_reason_for_a_missing_member() -> None:
     assert status_with_third_pod(pod(UNREADY), is_paused=True)["reason"].startswith("Paused")
 
 
 def test_availability_is_unknown_if_pods_are_ready_but_do_not_respond() -> None:
     status = status_of(SILENT, [pod(READY)] * 3)
-    assert {status[kind]["status"] for kind in ("Available", "QuorumLost", "Split")} == {"Unknown"}
+    assert {status[kind]["status"] for kind in ("Available", "QuorumLost")} == {"Unknown"}
     assert status["ready"] == "0/3"
 
 

@@ -2,7 +2,7 @@
 
 The operator's decisions come from the real `plan`, `Outage`, `judge` and `diagnose`.
 The model fails an assertion as soon as an acknowledged write is lost without a recovery request for
-that outage or is on no volume, two clusters serve clients, or a step is unsafe.
+that outage, two clusters serve clients, or a step is unsafe.
 """
 
 from __future__ import annotations
@@ -125,7 +125,6 @@ class World:
         self.image = KEYDECK
         self.password = "p1"
         self.recovery: Recovery | None = None
-        self.deletes_volumes = seed % 2 == 1
         # Kubernetes
         self.volumes: dict[str, Volume] = {}
         self.pods: dict[str, NodePod] = {}
@@ -321,14 +320,10 @@ class World:
             members=members,
             known_voters=frozenset(name for name, is_learner in known.items() if not is_learner),
             leader=self.observed.leader,
-            equal_members=frozenset(
-                m.name for m in members or () if m.is_healthy and not m.is_learner
-            ),
             problem="No response" if running else "No quorum",
             outage=status.outage,
             replace_after_seconds=REPLACE_AFTER_SECONDS,
             recovery=self.recovery,
-            deletes_volumes=self.deletes_volumes,
             last_disagreement=status.disagreement,
             stale_alarms=tuple(self.observed.corrupt - {member.id for member in members or ()}),
             wants_auth=not self.cluster.password,
@@ -432,8 +427,6 @@ class World:
                 self.pods[name].may_start_empty = False
             case steps.RetireVolume(name):
                 self.volumes[name].is_retired = self.volumes[name].is_former = True
-            case steps.DeleteVolume(name):
-                self._delete_volume(name)
             case steps.NoteFormed(name) | steps.NoteJoined(name):
                 self.volumes[name].has_joined, self.volumes[name].is_leaving = True, False
             case steps.BeginRecovery(name):
@@ -451,13 +444,6 @@ class World:
                     "changed a stray cluster"
                 )
                 self._call_members(step)
-
-    def _delete_volume(self, name: str) -> None:
-        assert self.deletes_volumes and name not in self.pods
-        assert name not in self.cluster.members, "deleted a member's data"
-        deleted = self.volumes.pop(name)
-        copies = [found.writes for found in self.volumes.values() if found.cluster is self.cluster]
-        assert max(copies, default=-1) >= deleted.writes, "acknowledged data is on no volume"
 
     def _remove_member(self, name: str) -> None:
         """The operator sometimes ends before or after the call that removes the member."""
