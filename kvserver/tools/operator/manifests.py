@@ -278,10 +278,13 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
         "initial-cluster-state": "$(INITIAL_STATE)",
         "initial-cluster-token": spec.uid,
     }
-    # etcd 3.5 has no feature gates. It ignores the variable, but would refuse the flag.
+    # These two flags are set by variables, which etcd 3.5 ignores. It would refuse the flags.
     gates = "InitialCorruptCheck=true"
     if more_gates := flags.pop("feature-gates", ""):
         gates += f",{more_gates}"
+    # Peers would reject a new pod until DNS has its address, so it couldn't join or compare its
+    # data. They still require a certificate of the peer CA, which only members have.
+    skips_lookup = flags.pop("peer-skip-client-san-verification", "true")
     mounts = []
     if spec.has_tls:
         for prefix, directory in (("", CERTIFICATES), ("peer-", PEER_CERTIFICATES)):
@@ -301,6 +304,7 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
             _from_annotation("INITIAL_CLUSTER", INITIAL_CLUSTER),
             _from_annotation("INITIAL_STATE", INITIAL_STATE),
             {"name": "ETCD_FEATURE_GATES", "value": gates},
+            {"name": "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION", "value": skips_lookup},
             *_client_environment(spec),
         ],
         "ports": [

@@ -105,7 +105,7 @@ def pod_state(pod: Any, now: float) -> Pod:
     if NO_DATA in problem and not may_start_empty:
         problem = EMPTY_VOLUME
     elif NO_DATA in problem:
-        # The others reject a new member until their DNS caches have its name.
+        # DNS caches can have outdated addresses of the members for a while.
         problem = CANNOT_JOIN if is_late else ""
     ready = _condition(pod, "Ready", "True") if is_ready(pod) else None
     ready_since = ready and ready.lastTransitionTime
