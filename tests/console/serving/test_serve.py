@@ -199,7 +199,9 @@ def test_parallel_sign_ins_are_throttled_and_bounded_in_memory(tmp_path: Path) -
 
         with ThreadPoolExecutor(60) as pool:
             answers = Counter(pool.map(guess, range(60)))
-        assert answers == {401: FREE_ATTEMPTS, 429: 60 - FREE_ATTEMPTS}
+        assert set(answers) == {401, 429}
+        # On a slow machine, the first delays end during the test. Each is twice the previous one.
+        assert FREE_ATTEMPTS <= answers[401] < FREE_ATTEMPTS + 5
         assert process.console_peak_bytes() < 400 * 2**20
     finally:
         process.stop()

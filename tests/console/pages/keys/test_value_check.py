@@ -14,8 +14,8 @@ from tests.console.support.store import Store
 @pytest.mark.parametrize(
     ("key", "before", "after", "expected"),
     [
-        (b"/a", b'{"a": 1}', '{"a": 1,}', ("JSON", 1, 9)),
-        (b"/a", b"text", '{"a": 1,}', None),
+        (b"/a", b'{"a": 1}', '{"a": 1,b}', ("JSON", 1, 9)),
+        (b"/a", b"text", '{"a": 1,b}', None),
         (b"/a.json", None, "{\n  nope\n}", ("JSON", 2, 3)),
         (b"/a.yaml", None, "a: 1\nb: [1\n", ("YAML", 3, 1)),
         (b"/a.yml", None, "a: 1\n", None),
@@ -62,7 +62,7 @@ def test_edit_that_breaks_json_shows_a_warning_before_saving(
 ) -> None:
     key = prefix + b"config"
     base = store.put(key, b'{"a": 1}')
-    fields = {"value": '{"a": 1,}', "base": str(base), "step": "review"}
+    fields = {"value": '{"a": 1,b}', "base": str(base), "step": "review"}
     page = post_to(as_editor, key, "edit_key", fields)
     assert (fact(page, "format"), counts(page)) == ("JSON", {"line": 1, "column": 9})
     assert select(page, "button.danger[value=put]")
