@@ -29,6 +29,8 @@ def names(cluster) -> list[bytes]:
 
 @pytest.fixture(autouse=True)
 def empty_prefix(cluster, store: Store) -> Iterator[None]:
+    for name in names(cluster):  # the test of the access rules also loads the sample data
+        store.delete(name)
     yield
     for name in names(cluster):
         store.delete(name)
