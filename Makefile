@@ -148,11 +148,12 @@ differential: $(STAMP) ## Compare etcd and Keydeck members under unusual request
 
 # SEED=n replays one run. HOURS=1, MINUTES=5 or RUNS=100 runs new seeds until one fails (GO_ON=1
 # continues), JOBS=2 on two cores. COMPILED=1 compiles the server's busiest modules and runs them.
+# PROFILE is basic, damage, shapes or full (the default).
 sim: $(STAMP) $(if $(COMPILED),compile) ## Run simulated clusters with random faults
 	KEYDECK_COMPILED=$(if $(COMPILED),1,0) $(PY) -m tests.support.sim $(if $(SEED),--seed $(SEED)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(HOURS),--minutes $$(($(HOURS) * 60))) $(if $(MINUTES),--minutes $(MINUTES)) \
 	  $(if $(RUNS),--runs $(RUNS)) $(if $(FIRST),--first $(FIRST)) $(if $(JOBS),--jobs $(JOBS)) \
-	  $(if $(GO_ON),--go-on) $(ARGS)
+	  $(if $(GO_ON),--go-on) $(if $(PROFILE),--profile $(PROFILE)) $(ARGS)
 
 # Options: MINUTES=5 SEED=… TARGET=peers,wal; INPUT=file replays
 # a failure. On platforms for which atheris has no wheel, inputs are random instead of guided by coverage.

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from tests.sim.mutants import MUTANTS
-from tests.support.sim.faults import SHAPES_SEED_MIN
+from tests.support.sim.faults import profile_of
 from tests.support.sim.runner import run_seed
 from tests.support.sim.scripted import Scripted
 
@@ -53,12 +53,13 @@ def test_simulator_finds_bugs_of_growing_and_repairing_clusters_with_consecutive
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     MUTANTS[name].plant(monkeypatch)
-    outcomes = map(run_seed, range(SHAPES_SEED_MIN, SHAPES_SEED_MIN + RUNS_MAX))
+    seeds = range(2_000_000, 2_000_000 + RUNS_MAX)
+    outcomes = (run_seed(seed, profile=profile_of(seed, "shapes")) for seed in seeds)
     found = next((outcome for outcome in outcomes if outcome.failure), None)
     assert found is not None
     print(f"{name}: seed {found.seed}: {found.failure.splitlines()[0]}")
     monkeypatch.undo()
-    assert not run_seed(found.seed).failure
+    assert not run_seed(found.seed, profile=profile_of(found.seed, "shapes")).failure
 
 
 @pytest.mark.parametrize("name", BY_SCHEDULE)

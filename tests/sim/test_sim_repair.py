@@ -30,7 +30,7 @@ from tests.support.damage import BIT, DELETION, NOISE, ZEROED_END
 from tests.support.sim.calls import CLIENT
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.damage import SIM_KINDS, damage, data_files
-from tests.support.sim.faults import DAMAGE_SEED_MIN, profile_of
+from tests.support.sim.faults import profile_of
 from tests.support.sim.machine import Machine
 from tests.support.sim.scripted import Scripted
 from tests.support.sim.world import Violation
@@ -84,10 +84,10 @@ def contents(machine: Machine) -> dict[str, bytes]:
 
 
 def test_random_damage_with_other_faults_violates_no_invariant() -> None:
-    seeds = (s for s in itertools.count(DAMAGE_SEED_MIN) if profile_of(s).settings.has_damage)
+    seeds = (s for s in itertools.count(1) if profile_of(s, "damage").settings.has_damage)
     repairs = 0
     for seed in itertools.islice(seeds, SEEDS):
-        cluster = Cluster(seed, seconds=35.0)
+        cluster = Cluster(seed, seconds=35.0, profile=profile_of(seed, "damage"))
         cluster.run()
         repairs += sum(machine.repairs for machine in cluster.machines.values())
     assert repairs >= SEEDS

@@ -19,7 +19,7 @@ from tests.support.sim import runner
 SECONDS_MAX = 60.0
 
 
-def run_for_ever(*arguments: object) -> None:
+def run_for_ever(*_: object) -> None:
     threading.Event().wait()
 
 
@@ -29,7 +29,14 @@ def test_simulator_command_abandons_a_run_when_its_time_is_up(
 ) -> None:
     monkeypatch.setattr(runner, "run_seed", run_for_ever)
     arguments = argparse.Namespace(
-        minutes=0.001, runs=0, first=1, seconds=1.0, jobs=jobs, go_on=False, failures=tmp_path / "f"
+        minutes=0.001,
+        runs=0,
+        first=1,
+        seconds=1.0,
+        jobs=jobs,
+        profile="basic",
+        go_on=False,
+        failures=tmp_path / "f",
     )
     assert runner.run_seeds(arguments) == 0
 

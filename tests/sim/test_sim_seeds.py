@@ -1,6 +1,6 @@
 """Clusters of the real code on simulated network, disks and clocks, with random faults.
 
-`make sim SEED=n SECONDS=s` replays a seed and prints its trace. Seeds that once found a bug stay
+`make sim PROFILE=basic SEED=n SECONDS=s` replays a seed. Seeds that once found a bug stay
 here; `make sim HOURS=1` runs many new ones.
 """
 
@@ -19,7 +19,6 @@ from kvserver.proto.lock_pb2 import LockResponse, UnlockResponse
 from kvserver.rpc.concurrency.lock_queue import LockQueue
 from kvserver.watch.deletion_sender import ResponseQueue
 from kvserver.watch.hub import WatchHub
-from tests.support.sim.clients import RANGE_STREAM_SEED_MIN
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
 from tests.support.sim.runner import explain, run_seed
@@ -30,11 +29,11 @@ GROUP = 6
 FOUND = {
     # A put was forwarded by a member that then received a database. It was applied by a fast path
     # that skipped the authentication enabled meanwhile.
-    400101: 60.0,
+    400101: "basic",
     # The simulator expected progress although only a damaged member knew of the third voter.
-    1798680943000: 60.0,
+    1798680943000: "full",
 }
-"""Seeds that once found a bug, with their simulated seconds."""
+"""Seeds that once found a bug, with their profiles."""
 
 REPLAYED = (13, 18, 54, 56)
 """Seeds without and with authentication, and with transfers of whole databases."""
@@ -42,14 +41,14 @@ REPLAYED = (13, 18, 54, 56)
 
 def test_simulation_notices_a_wrong_range_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.storage.mvcc.range_stream.range_kvs_parts", lambda _: [])
-    failure = run_seed(RANGE_STREAM_SEED_MIN, SECONDS).failure
+    failure = run_seed(1, SECONDS, profile_of(1, "full")).failure
     assert "a wrong answer" in failure
 
 
 def test_simulation_with_range_streams_violates_no_invariant() -> None:
-    seed = next(s for s in count(RANGE_STREAM_SEED_MIN) if profile_of(s).keys > 10)  # two chunks
-    outcome = run_seed(seed, SECONDS)
-    assert not outcome.failure, explain(seed, SECONDS, outcome.failure)
+    seed = next(s for s in count(1) if profile_of(s).keys > 10)  # two chunks
+    outcome = run_seed(seed, SECONDS, profile_of(seed, "full"))
+    assert not outcome.failure, explain(seed, SECONDS, outcome.failure, "full")
 
 
 @pytest.mark.parametrize("first", SEEDS[::GROUP])
@@ -110,8 +109,8 @@ def features_of(cluster: Cluster) -> set[str]:
 
 @pytest.mark.parametrize("seed", sorted(FOUND))
 def test_simulation_seed_that_once_found_a_bug_now_passes(seed: int) -> None:
-    outcome = run_seed(seed, FOUND[seed])
-    assert not outcome.failure, explain(seed, FOUND[seed], outcome.failure)
+    outcome = run_seed(seed, 60.0, profile_of(seed, FOUND[seed]))
+    assert not outcome.failure, explain(seed, 60.0, outcome.failure, FOUND[seed])
 
 
 def test_simulation_produces_enough_activity_to_be_meaningful() -> None:

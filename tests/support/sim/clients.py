@@ -26,8 +26,6 @@ CLUSTER = "/etcdserverpb.Cluster/"
 AUTH = "/etcdserverpb.Auth/"
 LOCK = "/v3lockpb.Lock/"
 ELECTION = "/v3electionpb.Election/"
-RANGE_STREAM_SEED_MIN = 3_000_000
-"""From this seed on, half of the lists use RangeStream. Earlier seeds keep their traces."""
 SHORT_TIMEOUT_SHARE = 0.2
 """The fraction of writes with a short deadline, which may pass while the entry is being
 replicated."""
@@ -92,6 +90,8 @@ class ClientContext:
     history: History
     targets: Callable[[], list[str]] | None = None
     """Returns the names of the machines that clients may use."""
+    has_range_streams: bool = False
+    """Whether half of the lists use RangeStream."""
 
 
 class Caller:
@@ -105,6 +105,7 @@ class Caller:
         self.name = name
         self.history = context.history
         self._targets = context.targets or list
+        self._has_range_streams = context.has_range_streams
         self._repeats = context.targets is not None
         self.rng = context.world.rng(name)
         self.is_stopped = False
@@ -241,7 +242,7 @@ class Client(Caller):
 
     def _streams(self, request: Any) -> bool:
         is_list = isinstance(request, rpc.RangeRequest) and bool(request.range_end)
-        return is_list and self.world.seed >= RANGE_STREAM_SEED_MIN and self.rng.random() < 0.5
+        return is_list and self._has_range_streams and self.rng.random() < 0.5
 
     def _next(self) -> Any:
         pick = self.rng.random()

@@ -75,7 +75,12 @@ class Cluster:
         self.start = Start() if self.profile.bump is None else self._restore(self.profile.bump)
         self.loop = SimLoop(self.world, SimClock(self.world), self._client_failed, self._raise)
         context = ClientContext(
-            self.world, self.fabric, self.loop, self.history, self.serving_names
+            self.world,
+            self.fabric,
+            self.loop,
+            self.history,
+            self.serving_names,
+            self.profile.has_range_streams,
         )
         self.clients = [
             Client(context, f"c{number}", self.profile.pause_seconds, self.profile.keys)

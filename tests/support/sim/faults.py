@@ -70,12 +70,16 @@ LOW_LIMITS_SHARE = 0.5
 CONTENDERS_SHARE = 0.35
 RESTORED_SHARE = 0.25
 DAMAGE_SHARE = 0.5
-DAMAGE_SEED_MIN = 1_000_000
-"""Files are damaged only from this seed on, because tests rely on what lower seeds do."""
-SHAPES_SEED_MIN = 2_000_000
-"""The same for the choices of `_with_shape`."""
 SHAPES_SHARE = 0.6
 SLOW_APPLY = "slow apply"
+PROFILES = {
+    "basic": (),
+    "damage": ("damage",),
+    "shapes": ("damage", "shapes"),
+    "full": ("damage", "shapes", "range streams"),
+}
+"""The optional features among which a seed chooses. A new feature changes every run of its
+profiles, so tests that rely on a seed use the smallest profile that they need."""
 
 
 @dataclass(frozen=True)
@@ -102,6 +106,7 @@ class Profile:
     goals: tuple[int, ...] = ()
     """The numbers of voters that the cluster is brought to, in turn (shapes.py)."""
     tears_repairs: bool = False
+    has_range_streams: bool = False
 
 
 def focused(seed: int, *faults: str, **changes: Any) -> Profile:
@@ -109,7 +114,9 @@ def focused(seed: int, *faults: str, **changes: Any) -> Profile:
     return replace(profile_of(seed), faults=faults, **changes)
 
 
-def profile_of(seed: int) -> Profile:
+def profile_of(seed: int, name: str = "basic") -> Profile:
+    """Return a seed's choices within one of the `PROFILES`."""
+    allowed = PROFILES[name]
     rng = random.Random(f"{seed}/profile")
     steady = [fault for fault in STEADY if rng.random() < 0.4]
     sudden = rng.sample(SUDDEN, rng.randint(3, 6))
@@ -138,7 +145,7 @@ def profile_of(seed: int) -> Profile:
         quota_bytes=extra.choice((0,) * 7 + (30_000,)),
         transfer_limits=LIMITS._replace(transfers_max=1) if tiny else LIMITS,
     )
-    if seed >= DAMAGE_SEED_MIN and random.Random(f"{seed}/damage share").random() < DAMAGE_SHARE:
+    if "damage" in allowed and random.Random(f"{seed}/damage share").random() < DAMAGE_SHARE:
         settings = replace(settings, has_damage=True)
         sudden = [fault for fault in sudden if fault != "bit rot"]
     features = random.Random(f"{seed}/features")
@@ -155,8 +162,9 @@ def profile_of(seed: int) -> Profile:
         work_limits=_low_limits(features) if features.random() < LOW_LIMITS_SHARE else WORK_LIMITS,
         contenders=3 if features.random() < CONTENDERS_SHARE else 0,
         bump=features.choice((0, 1, 1000)) if features.random() < RESTORED_SHARE else None,
+        has_range_streams="range streams" in allowed,
     )
-    if seed >= SHAPES_SEED_MIN:
+    if "shapes" in allowed:
         return _with_shape(profile, random.Random(f"{seed}/shape"))
     return profile
 

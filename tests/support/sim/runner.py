@@ -25,7 +25,7 @@ from pathlib import Path
 
 from kvserver.platform.compiled import is_compiled
 from tests.support.sim.cluster import SECONDS, Cluster
-from tests.support.sim.faults import Profile
+from tests.support.sim.faults import PROFILES, Profile, profile_of
 from tests.support.sim.world import Violation
 
 FAILURES = Path(".cache/sim-failures.txt")
@@ -66,9 +66,11 @@ def run_seed(seed: int, seconds: float = SECONDS, profile: Profile | None = None
     )
 
 
-def replay(seed: int, seconds: float = SECONDS) -> tuple[str, list[str], str]:
+def replay(
+    seed: int, seconds: float = SECONDS, profile: str = "basic"
+) -> tuple[str, list[str], str]:
     """Run a seed again; returns the failure or "", the trace and its hash."""
-    cluster = Cluster(seed, seconds=seconds, keeps_trace=True)
+    cluster = Cluster(seed, seconds=seconds, profile=profile_of(seed, profile), keeps_trace=True)
     failure = ""
     try:
         cluster.run()
@@ -77,17 +79,18 @@ def replay(seed: int, seconds: float = SECONDS) -> tuple[str, list[str], str]:
     return failure, cluster.world.lines or [], cluster.world.trace_hash
 
 
-def replay_command(seed: int, seconds: float) -> str:
+def replay_command(seed: int, seconds: float, profile: str) -> str:
     shown = "" if seconds == SECONDS else f" SECONDS={seconds:g}"
-    return f"make sim SEED={seed}{shown}{' COMPILED=1' if is_compiled() else ''}"
+    return f"make sim PROFILE={profile} SEED={seed}{shown}{' COMPILED=1' if is_compiled() else ''}"
 
 
-def explain(seed: int, seconds: float, failure: str) -> str:
+def explain(seed: int, seconds: float, failure: str, profile: str = "basic") -> str:
     """Format a failure: the violation, the end of the trace and the command that replays it."""
-    again, lines, _ = replay(seed, seconds)
+    again, lines, _ = replay(seed, seconds, profile)
     tail = "\n".join(lines[-TRACE_LINES:])
     doubt = "" if again else "\n(the replay did not fail: the run is not deterministic)"
-    return f"{tail}\n\nseed {seed}: {failure}{doubt}\nreplay: {replay_command(seed, seconds)}"
+    command = replay_command(seed, seconds, profile)
+    return f"{tail}\n\nseed {seed}: {failure}{doubt}\nreplay: {command}"
 
 
 def run_seeds(arguments: argparse.Namespace) -> int:
@@ -106,7 +109,8 @@ def run_seeds(arguments: argparse.Namespace) -> int:
     ):
         print(f"running from seed {first}", flush=True)
         # The pool reads seeds far ahead of the work, so the time is checked where results arrive.
-        outcomes = pool.imap_unordered(_run_task, ((seed, arguments.seconds) for seed in seeds))
+        tasks = ((seed, arguments.seconds, arguments.profile) for seed in seeds)
+        outcomes = pool.imap_unordered(_run_task, tasks)
         while True:
             left = None if end is None else max(end - time.monotonic(), 0)
             outcome = outcomes.next(left)
@@ -150,14 +154,16 @@ class EventCounts:
 
 def _report(outcome: Outcome, arguments: argparse.Namespace) -> None:
     """Append a failing seed to the file of failures, and print it."""
-    text = f"seed {outcome.seed} ({arguments.seconds:g} s): {outcome.failure}\n"
+    text = (
+        f"seed {outcome.seed} ({arguments.profile}, {arguments.seconds:g} s): {outcome.failure}\n"
+    )
     arguments.failures.parent.mkdir(parents=True, exist_ok=True)
     with arguments.failures.open("a") as file:
         file.write(text)
     if arguments.go_on:
-        print(text + f"replay: {replay_command(outcome.seed, arguments.seconds)}")
+        print(f"{text}replay:", replay_command(outcome.seed, arguments.seconds, arguments.profile))
     else:
-        print(explain(outcome.seed, arguments.seconds, outcome.failure))
+        print(explain(outcome.seed, arguments.seconds, outcome.failure, arguments.profile))
 
 
 def _workers(count: int) -> Pool:
@@ -170,13 +176,15 @@ def _workers(count: int) -> Pool:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
 
 
-def _run_task(task: tuple[int, float]) -> Outcome:
-    return run_seed(*task)
+def _run_task(task: tuple[int, float, str]) -> Outcome:
+    seed, seconds, profile = task
+    return run_seed(seed, seconds, profile_of(seed, profile))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="sim", description=__doc__.splitlines()[0])
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
+    parser.add_argument("--profile", choices=PROFILES, default="full", help="the features to use")
     parser.add_argument("--minutes", type=float, default=0.0, help="run seeds for this long")
     parser.add_argument("--runs", type=int, default=0, help="run this many seeds")
     parser.add_argument("--first", type=int, help="first seed of many; default: a random one")
@@ -186,7 +194,7 @@ def main() -> int:
     parser.add_argument("--failures", type=Path, default=FAILURES, help="file for failing seeds")
     arguments = parser.parse_args()
     if arguments.seed is not None:
-        failure, lines, digest = replay(arguments.seed, arguments.seconds)
+        failure, lines, digest = replay(arguments.seed, arguments.seconds, arguments.profile)
         print("\n".join(lines))
         print(f"\nseed {arguments.seed}: {failure or 'all is well'}\ntrace {digest}")
         return bool(failure)
