@@ -66,7 +66,7 @@ def history_id(member: MemberLoop) -> int:
     first = next((entry for entry in entries if entry.term > 1 and entry.data), None)
     if first is None or first.index > member.applied_index:
         return 0
-    return extend_crc(0, first.data)
+    return int(extend_crc(0, first.data))
 
 
 def check_repaired(

@@ -270,7 +270,15 @@ class MemberServer:
         config, storage = self._config, self._core.storage
         Scrubber(self._scheduler, storage, config.scrub_interval).start()
         if config.auto_defrag:
-            AutoDefrag(self._core.runtime, self._core.member, storage, self._layout.snap).start()
+            member = self._core.member
+            AutoDefrag(
+                self._core.runtime,
+                member.state,
+                member.quota,
+                member.defragmenter,
+                storage,
+                self._layout.snap,
+            ).start()
 
     async def _serve_failpoints(self) -> None:
         """Open the failpoint endpoint if `GOFAIL_HTTP=host:port` is set. For tests only."""

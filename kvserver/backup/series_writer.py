@@ -309,7 +309,7 @@ class SeriesWriter:
 
         The removed member may have had wrong data, and may have sent the backup's snapshot."""
         with suppress(*FAILURES):
-            if period and await in_thread(lineage.has_equal_hash, self._source, period):
+            if period is not None and await in_thread(lineage.has_equal_hash, self._source, period):
                 log.info("a member was removed, and the backup equals the cluster")
                 return
         self._recording.end("a member was removed")

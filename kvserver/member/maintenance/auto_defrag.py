@@ -6,11 +6,12 @@ import asyncio
 import math
 from typing import Final
 
-from kvserver.member.disk.defragmenter import database_sizes
+from kvserver.member.disk.defragmenter import Defragmenter, database_sizes
 from kvserver.member.disk.storage import MemberStorage
-from kvserver.member.loop import MemberLoop
+from kvserver.member.maintenance.quota_alarm import QuotaAlarm
 from kvserver.member.maintenance.space_policy import Remedy
 from kvserver.member.runtime import Runtime
+from kvserver.member.state_machines import StateMachines
 from kvserver.platform.scheduler import Job
 from kvserver.storage.filesystem import RealFileSystem
 
@@ -25,14 +26,22 @@ class AutoDefrag:
     """Checks the database's sizes every few seconds. Used only on the event loop."""
 
     def __init__(
-        self, runtime: Runtime, member: MemberLoop, storage: MemberStorage, directory: str
+        self,
+        runtime: Runtime,
+        state: StateMachines,
+        quota: QuotaAlarm,
+        defragmenter: Defragmenter,
+        storage: MemberStorage,
+        directory: str,
     ) -> None:
         """`directory` contains the database."""
         self._checks = Job(runtime.scheduler.maintenance, self._check)
         self._scheduler = runtime.scheduler
         self._limits = runtime.limits
         self._log = runtime.log
-        self._member = member
+        self._state = state
+        self._quota = quota
+        self._defragmenter = defragmenter
         self._storage = storage
         self._directory = directory
         self._free_since = math.inf
@@ -44,15 +53,14 @@ class AutoDefrag:
         self._checks.wake(self._limits.defrag_check_seconds)
 
     def _is_due(self) -> bool:
-        member = self._member
         now = self._scheduler.loop.time()
-        remedy = member.quota.remedy()
+        remedy = self._quota.remedy()
         if remedy is Remedy.DEFRAGMENT_IN_TURN:
             self._free_since = min(self._free_since, now)
         else:
             self._free_since = math.inf
-        is_busy = member.defragmenter.is_running or self._storage.is_installing
-        if is_busy or member.store.compactions.jobs or self._scheduler.is_stopped:
+        is_busy = self._defragmenter.is_running or self._storage.is_installing
+        if is_busy or self._state.store.compactions.jobs or self._scheduler.is_stopped:
             return False
         if remedy is Remedy.DEFRAGMENT_NOW:
             return now >= self._failed_at + RETRY_SECONDS
@@ -61,14 +69,16 @@ class AutoDefrag:
         )
         turn_seconds = max(self._limits.defrag_turn_seconds_min, copy_seconds)
         if remedy is Remedy.DEFRAGMENT_AFTER_COMPACTION:
-            is_compacted = member.store.compact_revision > self._copied_compaction
+            is_compacted = self._state.store.compact_revision > self._copied_compaction
             return is_compacted and now >= self._attempted_at + turn_seconds
-        earlier = sum(other.id < member.member_id for other in member.membership.members())
+        earlier = sum(
+            other.id < self._quota.member_id for other in self._state.membership.members()
+        )
         due_at = self._free_since + (earlier + 1) * turn_seconds
         return now >= max(due_at, self._attempted_at + REPEAT_SECONDS_MIN)
 
     def _check(self) -> bool:
-        self._member.quota.clear_if_resolved()
+        self._quota.clear_if_resolved()
         if self._is_due():
             measured = self._scheduler.loop.run_in_executor(None, free_disk_bytes, self._directory)
             measured.add_done_callback(self._begin)
@@ -86,8 +96,8 @@ class AutoDefrag:
             self._log.warn(failure, **database_sizes(backend), needed_disk_bytes=needed)
             self._ended(failure)
         else:
-            self._copied_compaction = self._member.store.compact_revision
-            self._member.defragmenter.run(self._ended)
+            self._copied_compaction = self._state.store.compact_revision
+            self._defragmenter.run(self._ended)
 
     def _ended(self, failure: str) -> None:
         self._attempted_at = self._scheduler.loop.time()
