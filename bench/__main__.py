@@ -10,7 +10,7 @@ from bench import operations, size, sizing, throughput
 from bench.clusters import WrongResult
 from bench.throughput import Setup
 from kvserver.platform.compiled import SWITCH, compiled_directory
-from tests.support.etcd_binaries import etcd_release
+from tests.support.programs.etcd_binaries import etcd_release
 
 TABLES: dict[str, tuple[str, Callable[[int, float], str]]] = {
     "tls": (

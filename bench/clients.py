@@ -10,7 +10,7 @@ from functools import partial
 from threading import Event
 
 from kvserver.client import Client, Put
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 CALL_SECONDS_MAX = 600.0
 TXN_KEYS = 100

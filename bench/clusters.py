@@ -12,9 +12,9 @@ from pathlib import Path
 
 from kvserver.client import CallFailed, Client, ClientError
 from kvserver.testing.process import form_cluster, start_together
-from tests.support.certificates import Authority
-from tests.support.etcd_binaries import source_tool
-from tests.support.servers import ServerProcess, program, wait_until
+from tests.support.access.certificates import Authority
+from tests.support.members.servers import ServerProcess, program, wait_until
+from tests.support.programs.etcd_binaries import source_tool
 
 SETTINGS = (
     "--quota-backend-bytes=8589934592",
@@ -46,7 +46,7 @@ class Report:
 
 @dataclass
 class Cluster:
-    """The members of one cluster. `kind` is `ETCD` or `KEYDECK` of `tests.support.servers`."""
+    """The members of one cluster. `kind` is `ETCD` or `KEYDECK`."""
 
     kind: str
     directory: Path

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from bench.clients import connect, fill, gets_and_puts, percentile, repeating
 from bench.clusters import Cluster
-from tests.support.servers import ETCD, KEYDECK, ServerProcess, running
+from tests.support.members.servers import ETCD, KEYDECK, ServerProcess, running
 
 GROUPS = Path("/sys/fs/cgroup")
 VALUE = b"v" * 10_000

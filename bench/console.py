@@ -21,7 +21,7 @@ from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_ope
 from bench.clients import connect, fill
 from bench.clusters import running_cluster
 from tests.console.support.serving import ServeProcess, console_for
-from tests.support.servers import ETCD, KEYDECK, cpu_seconds
+from tests.support.members.servers import ETCD, KEYDECK, cpu_seconds
 
 LIMIT_MS = 100
 VALUE = b'{"host": "db-1.internal", "port": 5432, "pool": {"min": 2, "max": 20}, "tls": true}'

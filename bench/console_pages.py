@@ -25,7 +25,7 @@ from kvserver.client import Client
 from tests.console.support import shapes
 from tests.console.support.browser import running_chromium, visit
 from tests.console.support.serving import ServeProcess, console_for
-from tests.support.servers import ETCD, KEYDECK
+from tests.support.members.servers import ETCD, KEYDECK
 
 LIMIT_MS = 100
 WRITERS = 32

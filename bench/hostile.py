@@ -20,8 +20,8 @@ from bench.clients import KEY, connect, fill, repeating
 from bench.clusters import Cluster, running_cluster
 from bench.hostile_clients import ATTACKS
 from kvserver.client import CallFailed
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import ETCD, KEYDECK
+from tests.support.members.servers import ETCD, KEYDECK
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 WAIT_SECONDS_MAX = 30.0
 """Timeout of one call of the ordinary client. If it expires, the attack counts as a freeze."""

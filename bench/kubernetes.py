@@ -20,9 +20,9 @@ from lightkube.resources.core_v1 import ConfigMap
 
 from bench.clients import percentile
 from bench.clusters import running_cluster
-from tests.support.kubernetes import api_server
-from tests.support.servers import ETCD, KEYDECK
-from tests.support.tools import kubernetes_programs
+from tests.support.kubernetes.apiserver import api_server
+from tests.support.members.servers import ETCD, KEYDECK
+from tests.support.programs.tools import kubernetes_programs
 
 CLIENTS = 8
 VALUE_BYTES = 1000

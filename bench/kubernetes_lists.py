@@ -24,10 +24,10 @@ from lightkube.resources.core_v1 import ConfigMap, Namespace
 
 from bench.clusters import RUN_SECONDS_MAX, Cluster, WrongResult
 from kvserver.testing.process import form_cluster
-from tests.support.cost import MEMORY_BYTES, Meter, closed_connections
-from tests.support.kubernetes import TOKEN, ControlPlane, api_server
-from tests.support.servers import ETCD, KEYDECK, ServerProcess, running, wait_until
-from tests.support.tools import kubernetes_programs
+from tests.support.kubernetes.apiserver import TOKEN, ControlPlane, api_server
+from tests.support.members.cost import MEMORY_BYTES, Meter, closed_connections
+from tests.support.members.servers import ETCD, KEYDECK, ServerProcess, running, wait_until
+from tests.support.programs.tools import kubernetes_programs
 
 NAMESPACES = 60
 OBJECTS_PER_NAMESPACE = 250

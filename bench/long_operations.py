@@ -16,7 +16,7 @@ from timeit import timeit
 
 from bench.clients import connect, fill, gets_and_puts
 from bench.clusters import WrongResult, running_cluster
-from tests.support.servers import ETCD, KEYDECK, ServerProcess
+from tests.support.members.servers import ETCD, KEYDECK, ServerProcess
 
 VALUE = b"v" * 256
 Times = tuple[float, float, float]

@@ -20,9 +20,9 @@ from bench.clusters import RUN_SECONDS_MAX, Cluster, WrongResult, running_cluste
 from bench.ratios import Rounds, in_turn, table
 from kvserver.client import CallFailed, Client, Code
 from kvserver.testing.process import form_cluster
-from tests.support.etcd_binaries import REPOSITORY, etcd_release
-from tests.support.servers import ETCD, KEYDECK, ServerProcess, wait_until
-from tests.support.snapshots import etcdutl
+from tests.support.members.servers import ETCD, KEYDECK, ServerProcess, wait_until
+from tests.support.programs.etcd_binaries import REPOSITORY, etcd_release
+from tests.support.storage.snapshots import etcdutl
 
 KEYS = 1_000_000
 KEYS_MIN = 1000

@@ -84,8 +84,10 @@ def main() -> None:
     options = parser.parse_args()
     if options.serve:
         return asyncio.run(serve(options.serve[0], int(options.serve[1])))
-    from tests.support.clusters import running_cluster  # the other clients' processes don't need it
-    from tests.support.servers import ETCD
+    from tests.support.members.clusters import (
+        running_cluster,  # the other clients' processes don't need it
+    )
+    from tests.support.members.servers import ETCD
 
     with (
         tempfile.TemporaryDirectory() as directory,

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from statistics import median
 
-from tests.support.servers import ETCD, KEYDECK
+from tests.support.members.servers import ETCD, KEYDECK
 
 
 def in_turn(round_number: int) -> tuple[str, str]:

@@ -30,10 +30,10 @@ from bench.cold_reads import evict
 from bench.ratios import Rounds, in_turn, table
 from kvserver.client import CallFailed, Client, ClientError, Compare, Put
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto.rpc_pb2_grpc import KVStub
 from kvserver.testing.process import form_cluster
-from tests.support.etcd_binaries import source_tool
-from tests.support.servers import ETCD, KEYDECK, ServerProcess, wait_until
+from tests.support.members.servers import ETCD, KEYDECK, ServerProcess, wait_until
+from tests.support.programs.etcd_binaries import source_tool
+from tests.support.stubs.rpc_pb2_grpc import KVStub
 
 GIGABYTES = (1, 4, 8)
 VALUE_BYTES = 15_000

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from bench.ratios import table
 from bench.throughput import LOADS, READ_KEY, Row, Setup, measure_rounds
-from tests.support.servers import ETCD, KEYDECK
+from tests.support.members.servers import ETCD, KEYDECK
 
 _, _, PUT, GET, TXN, PUT_8_KB, _ = LOADS
 SERIALIZABLE = replace(

@@ -18,8 +18,8 @@ from pathlib import Path
 
 from bench.clusters import RUN_SECONDS_MAX, Cluster, Report, WrongResult, running_cluster
 from bench.ratios import Rounds, in_turn, table
-from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import ETCD, KEYDECK, wait_until
+from tests.support.members.servers import ETCD, KEYDECK, wait_until
+from tests.support.programs.etcd_binaries import etcd_release
 
 READ_KEY = "read"
 VALUE_BYTES = 256

@@ -25,10 +25,10 @@ from console.config import VARIABLES
 from console.main import COMMANDS
 from kvserver.client import Client, KeyValue
 from kvserver.config import flags
+from kvserver.operator.__main__ import main as operator
 from kvserver.testing.ports import free_ports
 from kvserver.tools.kvctl.main import kvctl
 from kvserver.tools.kvutl.main import kvutl
-from kvserver.tools.operator.__main__ import main as operator
 
 PLACEHOLDER = "*`make docs` generates the rest of this page from the code.*"
 RESOURCES = Path(__file__).parent.parent / "deploy" / "chart" / "crds"
@@ -151,7 +151,7 @@ def metrics() -> Iterator[str]:
     yield "## Console\n"
     yield from metric_entries(probes.metrics().content.decode())
     yield "## Operator\n"
-    import_module("kvserver.tools.operator.controller")  # registers the metrics
+    import_module("kvserver.operator.controller")  # registers the metrics
     yield from metric_entries(generate_latest(REGISTRY).decode(), "keydeck_operator_")
 
 
@@ -186,7 +186,7 @@ def resources() -> Iterator[str]:
         for part in ("spec", "status"):
             yield f"### {names['kind']} {part}\n"
             yield from fields(schema["properties"][part], part)
-    yield from command(operator, "python -m kvserver.tools.operator")
+    yield from command(operator, "python -m kvserver.operator")
 
 
 def python_object(name: str, found: Any) -> str:

@@ -8,7 +8,7 @@ import pytest
 
 from docs.generate import PAGES, PLACEHOLDER, escaped, generated
 from kvserver.config.flags import REMOVED, option_names
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 
 def in_sources(pattern: str, *globs: str) -> set[str]:
@@ -40,7 +40,7 @@ def test_server_page_has_every_flag() -> None:
     [
         ("kvctl", "kvserver/tools/kvctl/*.py"),
         ("kvutl", "kvserver/tools/kvutl/*.py"),
-        ("custom-resources", "kvserver/tools/operator/__main__.py"),
+        ("custom-resources", "kvserver/operator/__main__.py"),
     ],
 )
 def test_page_of_a_command_has_every_visible_option(page: str, sources: str) -> None:
@@ -66,7 +66,7 @@ def test_resources_page_has_every_described_field() -> None:
 
 def test_metrics_page_has_every_metric(db) -> None:
     pattern = r'\(\s*"((?:etcd|grpc|keydeck|process)_[a-z_]+)",'
-    sources = "kvserver/http/metrics/*.py", "kvserver/tools/operator/*.py", "console/web/probes.py"
+    sources = "kvserver/http/metrics/*.py", "kvserver/operator/*.py", "console/web/probes.py"
     page = generated("metrics")  # some names in the sources are only the beginning of a metric's
     names = in_sources(pattern, *sources) | {"keydeck_console_jobs"}
     assert not [name for name in names if f"\n`{name}" not in page]

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import yaml
 
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.etcd_binaries import REPOSITORY
 from tests.support.tiers import PARTS
 
 SAMPLE = """
 import os, threading
 import pytest
 from django.conf import settings
-from tests.support.etcd_binaries import etcd_release
+from tests.support.programs.etcd_binaries import etcd_release
 
 def test_environment():
     assert not {"http_proxy", "ETCDCTL_ENDPOINTS"} & set(os.environ)

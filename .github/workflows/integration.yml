@@ -24,5 +24,5 @@ jobs:
           path: |
             ~/.cache/keydeck/etcd-*
             ~/.cache/keydeck/seaweedfs
-          key: integration-${{ hashFiles('tests/support/etcd_binaries.py', 'tests/support/tools.py') }}
+          key: integration-${{ hashFiles('tests/support/programs/etcd_binaries.py', 'tests/support/programs/tools.py') }}
       - run: make test-integration

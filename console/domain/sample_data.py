@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 
+from kvserver.admin.kubernetes_objects.objects import encode
 from kvserver.client.key_ranges import prefix_range
 from kvserver.client.txn import Compare, Delete, Put, Txn, unchanged
-from kvserver.kubernetes.objects import encode
 
 PREFIX = b"/keydeck-sample/"
 LEASE_SECONDS = (3600, 8 * 3600, 24 * 3600)

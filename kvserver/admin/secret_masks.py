@@ -11,10 +11,10 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
+from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.value_check import is_json
-from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.objects import MAGIC, decode
-from kvserver.kubernetes.yaml_text import to_yaml
 
 MASK = "••••••••".encode()
 _MASKED = re.compile(rb"%b(?:#\d+)?" % MASK)

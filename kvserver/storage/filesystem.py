@@ -1,7 +1,7 @@
 """The file system functions for the WAL, the snapshot files and the data directory.
 
 `FileSystem` is small on purpose: a simulated disk with a volatile cache implements it in tests
-(tests/support/sim_fs.py), so that every crash point can be enumerated. It guarantees what a
+(tests/support/storage/sim_fs.py), so that every crash point can be enumerated. It guarantees what a
 journalling filesystem guarantees and no more:
 
 - what was written is durable after `sync` of the file, or at once for the bytes of a `write` with

@@ -9,8 +9,8 @@ import pytest
 
 from kvserver.backup.users import NO_USERS, read_version
 from kvserver.errors import BackupError
-from tests.support.clusters import SECONDS_MAX, cluster_of
-from tests.support.servers import program, wait_until
+from tests.support.members.clusters import SECONDS_MAX, cluster_of
+from tests.support.members.servers import program, wait_until
 
 pytestmark = pytest.mark.system("old-etcd")
 

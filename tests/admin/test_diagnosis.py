@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.admin.diagnosis import DAY_SECONDS, Health, Severity, State, diagnose
 from kvserver.admin.observation import Cause, Member, Observation, Server
-from tests.support.observations import health_of, responding, silent
+from tests.support.members.observations import health_of, responding, silent
 
 M1, M2, M3 = (responding(number) for number in (1, 2, 3))
 LEADERLESS = responding(1, leader_id=0, errors=("etcdserver: no leader",))

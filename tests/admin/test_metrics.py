@@ -9,8 +9,8 @@ import pytest
 
 from kvserver.admin.metrics import LATENCIES, Metrics, read_metrics
 from kvserver.proto import rpc_pb2
-from tests.support.clusters import running_cluster
-from tests.support.servers import kinds
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import kinds
 
 FSYNC = LATENCIES["fsync"]
 

@@ -14,8 +14,8 @@ from kvserver.admin.observer import Observer
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
-from tests.support.clusters import running_cluster
-from tests.support.servers import ETCD, wait_until
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ETCD, wait_until
 
 pytestmark = pytest.mark.integration
 

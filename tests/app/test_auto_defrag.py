@@ -13,7 +13,7 @@ import pytest
 
 from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
 
 VALUE_BYTES = 100_000
 QUOTA_BYTES = 4_000_000

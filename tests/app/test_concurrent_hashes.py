@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.hash_job import BackendHash
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 REQUESTS = 300
 """More requests than LMDB's 126 reader slots."""

@@ -21,7 +21,7 @@ from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.wal.end_file import WalEnd, write_end
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 from tests.support.tiers import require_root
 
 SERVICE_USER = (4711, 4712)

@@ -14,9 +14,9 @@ import pytest
 from kvserver.errors import DamagedDatabase
 from kvserver.member.disk.flush_thread import LoopPause
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.database_files import flip_bit
-from tests.support.in_process import Member, running
-from tests.support.servers import wait_until
+from tests.support.members.in_process import Member, running
+from tests.support.members.servers import wait_until
+from tests.support.storage.database_files import flip_bit
 
 SECONDS_MAX = 60
 ALL = {"key": b"\0", "range_end": b"\0"}

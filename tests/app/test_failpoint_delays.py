@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 WAIT_SECONDS_MAX = 60
 """A timeout that only ends a test that hangs."""

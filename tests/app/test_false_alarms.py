@@ -18,7 +18,7 @@ from kvserver.storage.member_record import RECORD_NAMES
 from kvserver.storage.wal.end_file import END_NAME
 from kvserver.tools.kvutl import check
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.in_process import Lines, config, running
+from tests.support.members.in_process import Lines, config, running
 
 SECONDS_MAX = 60
 

@@ -11,7 +11,7 @@ from kvserver.membership import Member
 from kvserver.membership.codec import decode_conf_context, encode_conf_context
 from kvserver.raft.codec import decode_conf_change, encode_conf_change
 from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 OWN, SECOND, THIRD = 1, 2, 3
 ADD, ADD_LEARNER = ConfChangeType.ADD_NODE, ConfChangeType.ADD_LEARNER_NODE

@@ -14,7 +14,7 @@ from kvserver.platform import failpoints
 from kvserver.platform.compiled import is_compiled
 from kvserver.proto import rpc_pb2
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
 
 
 async def raise_alarm(member: Member, kind: "rpc_pb2.AlarmType") -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kvserver.proto import rpc_pb2
 from kvserver.transport.grpc.framing import MessageReader
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 from tests.transport.running import H2Client, message
 
 TTLS = {1: 600, 2**63 - 1: 700, -5: 800}

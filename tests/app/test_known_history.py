@@ -19,8 +19,8 @@ from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import MemberRecord, read_record
 from kvserver.storage.mvcc.revision import revision_key
-from tests.support.database_files import flip_bit, lose_record, zero_page
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
+from tests.support.storage.database_files import flip_bit, lose_record, zero_page
 
 PUBLISHED = Listed(1, ("http://m:2380",), "m", ("http://m:2379",))
 DAMAGE: dict[str, Callable[[Path], None]] = {

@@ -9,7 +9,7 @@ import pytest
 from kvserver.member.applying import apply_loop
 from kvserver.platform import scheduler
 from kvserver.proto import rpc_pb2
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 PUTS = 300
 UNKNOWN_LEASE = 4711

@@ -21,8 +21,8 @@ from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
 from kvserver.testing.ports import free_port
 from kvserver.transport import HttpRequest, HttpResponse, Server
-from tests.support.certificates import Authority
-from tests.support.in_process import Lines, config
+from tests.support.access.certificates import Authority
+from tests.support.members.in_process import Lines, config
 
 
 def listeners(found: Config, lines: Lines) -> Listeners:

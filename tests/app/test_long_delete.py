@@ -11,8 +11,8 @@ from kvserver.limits import WorkLimits
 from kvserver.member.disk.worker_thread import WorkerThread
 from kvserver.proto import rpc_pb2
 from kvserver.watch import hub
-from tests.support.fake_member import until
-from tests.support.in_process import Member, running
+from tests.support.members.fake_member import until
+from tests.support.members.in_process import Member, running
 
 KEYS = [b"k%04d" % number for number in range(2000)]
 ALL = {"key": b"k", "range_end": b"l"}

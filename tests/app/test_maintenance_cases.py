@@ -8,7 +8,7 @@ import grpc.aio
 import pytest
 
 from kvserver.proto import rpc_pb2
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 
 async def test_status_alarms_hashes_and_defragmentation_work_on_an_empty_member(

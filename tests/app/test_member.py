@@ -9,10 +9,11 @@ import pytest
 
 from kvserver.errors import FatalError
 from kvserver.observability.metrics import Registry
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.proto import rpc_pb2
 from kvserver.rafthttp.http_client import PeerUnreachable
 from kvserver.storage.datadir import DataDirLocked
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
+from tests.support.stubs import rpc_pb2_grpc
 
 
 async def refused(call: grpc.aio.UnaryUnaryCall) -> tuple[grpc.StatusCode, str]:

@@ -24,7 +24,7 @@ from kvserver.rafthttp.joining import (
     match_members,
     refuse_if_bootstrapped,
 )
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 URLS = {f"m{port}": (f"http://127.0.0.1:{port}",) for port in (12380, 22380, 32380)}
 

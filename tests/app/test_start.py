@@ -14,9 +14,10 @@ from kvserver.app.server import MemberServer
 from kvserver.errors import DamagedLog, FatalError
 from kvserver.observability.logs import Level, Logger
 from kvserver.platform.url_resolution import local_host, resolved_url
-from kvserver.proto import health_pb2, health_pb2_grpc, rpc_pb2, rpc_pb2_grpc
-from tests.support.certificates import Authority
-from tests.support.in_process import Lines, Member, config, running
+from kvserver.proto import health_pb2, rpc_pb2
+from tests.support.access.certificates import Authority
+from tests.support.members.in_process import Lines, Member, config, running
+from tests.support.stubs import health_pb2_grpc, rpc_pb2_grpc
 
 LIFECYCLE_MESSAGES = (
     "starting an etcd server",

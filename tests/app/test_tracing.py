@@ -13,7 +13,7 @@ from opentelemetry.proto.collector.trace.v1 import trace_service_pb2
 
 from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
 
 EXPORT = "opentelemetry.proto.collector.trace.v1.TraceService"
 TRACE_ID, PARENT_ID = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"

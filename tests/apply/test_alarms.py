@@ -1,7 +1,7 @@
 """Alarms (spec/maintenance.md §2)."""
 
 from kvserver.apply.alarms import CORRUPT, NONE, NOSPACE, Alarms
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 
 def test_activating_an_alarm_again_returns_the_same_response_as_the_first_time() -> None:

@@ -20,7 +20,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.store import Store
 from kvserver.wire.plain_requests import plain_put, plain_txn
 from tests.auth.fakes import AuthSetup, DictTables
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 PUT = rpc_pb2.PutRequest(key=b"key", value=b"x" * 10_000)
 TXN = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_put=PUT)])

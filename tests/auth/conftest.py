@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.auth import FAST_HASHES
-from tests.support.auth_session import AuthSession
-from tests.support.servers import ServerProcess, keydeck_server, running
+from tests.support.access.clusters import FAST_HASHES
+from tests.support.access.session import AuthSession
+from tests.support.members.servers import ServerProcess, keydeck_server, running
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from kvserver.lease.lessor import Lessor
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc.store import Store
 from tests.auth.fakes import AuthSetup, DictTables
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 QUOTA_BYTES = 1 << 40
 

@@ -15,8 +15,8 @@ import pytest
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.election_pb2 import LeaderRequest
-from tests.support.auth_session import SHORT, AuthSession, Caller, Refusal
-from tests.support.servers import ServerProcess, wait_until
+from tests.support.access.session import SHORT, AuthSession, Caller, Refusal
+from tests.support.members.servers import ServerProcess, wait_until
 
 READ, WRITE = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE
 EMPTY, DENIED = "user name is empty", "permission denied"

@@ -15,7 +15,7 @@ from kvserver.auth.identity import Identity
 from kvserver.auth.tokens import SimpleTokens
 from kvserver.proto import rpc_pb2
 from tests.auth.fakes import DictTables, FakeClock, make_store, permission
-from tests.support.auth_model import AuthModel, Refused
+from tests.support.access.model import AuthModel, Refused
 
 users = st.sampled_from(["root", "u", "v", ""])
 roles = st.sampled_from(["root", "r", "s", ""])

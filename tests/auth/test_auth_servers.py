@@ -12,10 +12,10 @@ import grpc
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.auth import FAST_HASHES
-from tests.support.auth_session import AuthSession, Caller
-from tests.support.certificates import Authority, Identity
-from tests.support.servers import ServerProcess, keydeck_server, running, wait_until
+from tests.support.access.certificates import Authority, Identity
+from tests.support.access.clusters import FAST_HASHES
+from tests.support.access.session import AuthSession, Caller
+from tests.support.members.servers import ServerProcess, keydeck_server, running, wait_until
 
 OLD, BAD_TOKEN = "revision of auth store is old", "invalid auth token"
 SECRET = b"0123456789abcdef" * 4

@@ -23,7 +23,7 @@ from kvserver.rpc.access import Access
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.services.auth import AuthService
 from tests.auth.fakes import AuthSetup, FakeClock, call_of
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 COST = 4
 

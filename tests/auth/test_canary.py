@@ -18,10 +18,10 @@ import pytest
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.auth import FAST_HASHES
-from tests.support.auth_session import AuthSession, Caller
-from tests.support.certificates import Authority
-from tests.support.servers import ServerProcess, keydeck_server, running, wait_until
+from tests.support.access.certificates import Authority
+from tests.support.access.clusters import FAST_HASHES
+from tests.support.access.session import AuthSession, Caller
+from tests.support.members.servers import ServerProcess, keydeck_server, running, wait_until
 
 SECONDS_MAX = 20.0
 SECRETS = ("canary-root-Xq7", "canary-user-Zr8", "canary-next-Lp9", "canary-wrong-Kd5")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvserver.auth.intervals import Intervals, is_valid_grant
 from kvserver.auth.user_permissions import UserPermissions
 from tests.auth.fakes import permission
-from tests.support.auth_model import AuthModel
+from tests.support.access.model import AuthModel
 
 KeyRange = tuple[bytes, bytes]
 POINT, OPEN = b"", b"\x00"

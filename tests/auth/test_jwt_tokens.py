@@ -280,7 +280,7 @@ def test_auth_token_flag_selects_the_kind_of_tokens(make: Make, warnings: list[s
 
 
 def test_jwt_public_key_can_be_read_from_a_certificate(make: Make, files: dict[str, bytes]) -> None:
-    from tests.support.certificates import Authority
+    from tests.support.access.certificates import Authority
 
     identity = Authority().issue("signer")
     files["cert"], files["cert.key"] = identity.certificate, identity.key

@@ -23,8 +23,8 @@ from tests.auth.permission_table import (
     TABLE,
     Row,
 )
-from tests.support.auth_session import METHODS, SHORT, AuthSession, Caller
-from tests.support.servers import ServerProcess
+from tests.support.access.session import METHODS, SHORT, AuthSession, Caller
+from tests.support.members.servers import ServerProcess
 
 AUTH_TEXTS = {EMPTY, DENIED, "invalid auth token", "revision of auth store is old"}
 SLOW_FOR_ROOT = {"Election/Observe"}

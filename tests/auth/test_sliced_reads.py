@@ -17,7 +17,7 @@ from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.services.kv import KVService
 from kvserver.transport.turns import Turns
 from tests.auth.fakes import AuthSetup, call_of, make_access
-from tests.support.manual_loop import ManualLoop
+from tests.support.members.manual_loop import ManualLoop
 
 
 class TwoSteps:

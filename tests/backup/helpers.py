@@ -34,7 +34,7 @@ from kvserver.storage.bbolt.digest import open_snapshot_file
 from kvserver.storage.bbolt.tables import BUCKETS
 from kvserver.storage.bbolt.writer import ImageWriter
 from kvserver.storage.mvcc.revision import revision_key
-from tests.support.servers import ServerProcess, wait_until
+from tests.support.members.servers import ServerProcess, wait_until
 
 SECONDS_MAX = 120.0
 QUICK = Policy(

@@ -28,10 +28,10 @@ from kvserver.client import Client
 from kvserver.testing.ports import free_port
 from kvserver.tools.kvutl.main import run as run_kvutl
 from tests.backup.helpers import SECONDS_MAX, backing_up, client_of, wait_restorable
-from tests.support.advice import without_advice
-from tests.support.clusters import cluster_of, running_cluster
-from tests.support.s3 import READER, WRITER, S3Server, running_s3, variables
-from tests.support.servers import KEYDECK, PROGRAMS, ServerProcess, program, wait_until
+from tests.support.members.clusters import cluster_of, running_cluster
+from tests.support.members.servers import KEYDECK, PROGRAMS, ServerProcess, program, wait_until
+from tests.support.programs.advice import without_advice
+from tests.support.programs.s3 import READER, WRITER, S3Server, running_s3, variables
 from tests.tools.cli.calling import Result, call
 
 

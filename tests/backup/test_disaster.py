@@ -16,15 +16,15 @@ import pytest
 
 from kvserver.backup import Target, open_target, read_catalog
 from kvserver.client import Client, Denied, Put, Unavailable
+from kvserver.operator import restores
 from kvserver.testing.ports import free_port
-from kvserver.tools.operator import restores
 from tests.backup.helpers import SECONDS_MAX, client_of
 from tests.docs.examples import read_examples
-from tests.support.etcd_binaries import REPOSITORY, etcd_release
-from tests.support.installation import installed_programs
-from tests.support.s3 import WRITER, running_s3, variables
-from tests.support.servers import ETCD, ServerProcess, program, wait_until
-from tests.support.snapshots import etcdutl
+from tests.support.members.servers import ETCD, ServerProcess, program, wait_until
+from tests.support.programs.etcd_binaries import REPOSITORY, etcd_release
+from tests.support.programs.installation import installed_programs
+from tests.support.programs.s3 import WRITER, running_s3, variables
+from tests.support.storage.snapshots import etcdutl
 
 pytestmark = pytest.mark.system("guides")
 

@@ -25,12 +25,13 @@ from kvserver.backup import Target, TargetError, bucket, open_target, source, ta
 from kvserver.client import Client
 from kvserver.client.config import ClientConfig
 from kvserver.errors import BackupError
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.proto import rpc_pb2
 from kvserver.storage.bbolt import restore
 from kvserver.tools.kvutl.main import run as kvutl
 from tests.backup.helpers import write_series
-from tests.support.certificates import Authority
-from tests.support.s3 import WRITER
+from tests.support.access.certificates import Authority
+from tests.support.programs.s3 import WRITER
+from tests.support.stubs import rpc_pb2_grpc
 from tests.tools.cli.calling import call
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from kvserver.backup import open_target, read_catalog
+from kvserver.operator import restores
 from kvserver.platform.clock import utc
-from kvserver.tools.operator import restores
 from tests.backup.helpers import write_series
 from tests.tools.cli.calling import call
 

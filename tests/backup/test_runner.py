@@ -54,10 +54,18 @@ from tests.backup.helpers import (
     run_briefly,
     wait_restorable,
 )
-from tests.support.clusters import cluster_of, running_cluster
-from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import ETCD, KEYDECK, ServerProcess, kinds, program, running, wait_until
-from tests.support.snapshots import etcdutl, run_tool
+from tests.support.members.clusters import cluster_of, running_cluster
+from tests.support.members.servers import (
+    ETCD,
+    KEYDECK,
+    ServerProcess,
+    kinds,
+    program,
+    running,
+    wait_until,
+)
+from tests.support.programs.etcd_binaries import etcd_release
+from tests.support.storage.snapshots import etcdutl, run_tool
 
 ALL = prefix_range(b"")
 

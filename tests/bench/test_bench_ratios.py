@@ -1,7 +1,7 @@
 """The arithmetic of the benchmark's tables."""
 
 from bench.ratios import Rounds, in_turn
-from tests.support.servers import ETCD, KEYDECK
+from tests.support.members.servers import ETCD, KEYDECK
 
 
 def test_ratio_is_the_median_of_the_rounds_ratios_with_their_spread() -> None:

@@ -20,9 +20,9 @@ from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.testing import running_member
-from tests.support.auth import enable_auth
-from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.access.clusters import enable_auth
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds
 
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""

@@ -22,7 +22,7 @@ from kvserver.client.stubs import Pool, Stubs
 from kvserver.errors import NoLeader
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.validation import txn_is_serializable
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 TIMEOUT = CallFailed(Code.DEADLINE_EXCEEDED, "", "", was_sent=True)
 REFUSED = CallFailed(Code.UNAVAILABLE, NO_CONNECTION, "", was_sent=True)

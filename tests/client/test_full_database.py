@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.client import CallFailed, Client, OutcomeUnknown
-from tests.support.servers import keydeck_server, running
+from tests.support.members.servers import keydeck_server, running
 
 
 def test_write_beyond_the_quota_has_an_unknown_outcome_and_a_lock_gives_up(tmp_path: Path) -> None:

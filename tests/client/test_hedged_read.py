@@ -18,8 +18,8 @@ from kvserver.client.hedged_read import HedgedRead
 from kvserver.client.resumable_watch import Events, Progress, ResumableWatch, Resuming
 from kvserver.client.watch_stream import WatchStream
 from kvserver.proto import rpc_pb2
-from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds
 
 GET = rpc_pb2.RangeRequest(key=b"k")
 A, B, C = (Endpoint("h", port) for port in (1, 2, 3))

@@ -36,8 +36,8 @@ from kvserver.client import (
 from kvserver.client.waiting import run
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
-from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds, wait_until
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds, wait_until
 
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""

@@ -13,7 +13,7 @@ import kvserver.client
 from kvserver.client import Client, Put
 from kvserver.client.sessions import Keeper
 from kvserver.testing import running_member
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""

@@ -15,9 +15,9 @@ from kvserver.client import Client, LockLost, OutcomeUnknown, Unavailable
 from kvserver.client.transport import Transport
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
-from tests.support.clusters import Cluster, cluster_of, retry_during_elections
-from tests.support.peer_proxy import PeerProxy, apart
-from tests.support.servers import kinds, program, wait_until
+from tests.support.members.clusters import Cluster, cluster_of, retry_during_elections
+from tests.support.members.peer_proxy import PeerProxy, apart
+from tests.support.members.servers import kinds, program, wait_until
 
 SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""

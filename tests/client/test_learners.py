@@ -10,8 +10,8 @@ from kvserver.client.errors import NOT_FOR_LEARNER
 from kvserver.client.resumable_watch import Events, ResumableWatch
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
-from tests.support.clusters import join, running_cluster
-from tests.support.servers import KEYDECK, ServerProcess, wait_until
+from tests.support.members.clusters import join, running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess, wait_until
 
 SECONDS_MAX = 60.0
 

@@ -35,7 +35,7 @@ from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Background, Inbox, in_thread, monotonic
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest
 from kvserver.testing import Member, running_member
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""

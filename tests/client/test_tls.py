@@ -20,9 +20,9 @@ from kvserver.client import Client, ClientConfig, Denied, TlsFailed
 from kvserver.client.tls import tls_problem
 from kvserver.proto import rpc_pb2
 from kvserver.tools.kvctl.connection import OPTIONS, CtlSettings, client_config
-from tests.support.certificates import Authority
-from tests.support.clusters import running_cluster
-from tests.support.servers import kinds
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import kinds
 
 
 @dataclass(frozen=True)

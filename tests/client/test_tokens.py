@@ -12,9 +12,9 @@ import pytest
 from kvserver.client import CallFailed, Client, Code, Denied
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.transport import Transport
-from tests.support.auth import enable_auth
-from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.access.clusters import enable_auth
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds
 
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""

@@ -19,9 +19,9 @@ from kvserver.client.transport import Transport
 from kvserver.client.watch_stream import WatchStream
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from tests.support.auth import enable_auth
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
+from tests.support.access.clusters import enable_auth
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 NUL = b"\x00"
 SECONDS_MAX = 120.0

@@ -15,8 +15,8 @@ from kvserver.client.resumable_watch import Events, ResumableWatch, _SharedStrea
 from kvserver.client.transport import Transport
 from kvserver.client.watch_stream import WatchStream
 from kvserver.proto import rpc_pb2
-from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds, wait_until
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds, wait_until
 
 SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""

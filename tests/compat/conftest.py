@@ -13,8 +13,8 @@ import pytest
 
 from tests.compat.etcdctl import KVCTL, Ctl, Kvctl, Twins
 from tests.compat.members import StartMember, quick_directory
-from tests.support.etcd_binaries import EtcdRelease, etcd_release, releases
-from tests.support.servers import ServerProcess, etcd_server, make_subject
+from tests.support.members.servers import ServerProcess, etcd_server, make_subject
+from tests.support.programs.etcd_binaries import EtcdRelease, etcd_release, releases
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tests.support.clusters import (
+from tests.support.members.clusters import (
     Cluster,
 )
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 StartMember = Callable[..., ServerProcess]
 MEMORY = Path("/dev/shm")

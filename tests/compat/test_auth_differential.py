@@ -19,9 +19,9 @@ import pytest
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat.members import StartMember
-from tests.support.auth_session import AuthSession, Caller, Refusal
-from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers import ServerProcess
+from tests.support.access.session import AuthSession, Caller, Refusal
+from tests.support.members.servers import ServerProcess
+from tests.support.programs.etcd_binaries import EtcdRelease
 
 SEEDS = (1, 2)
 OPERATIONS = int(os.environ.get("KEYDECK_AUTH_DIFFERENTIAL_OPERATIONS", "2500"))

@@ -21,8 +21,8 @@ from kvserver.app.server import MemberServer
 from kvserver.config import load
 from kvserver.errors import KeydeckError
 from kvserver.testing.ports import free_port
-from tests.support.certificates import Authority
-from tests.support.etcd_binaries import etcd_release
+from tests.support.access.certificates import Authority
+from tests.support.programs.etcd_binaries import etcd_release
 
 START_SECONDS_MAX = 90.0
 PEER = ("--listen-peer-urls", "http://127.0.0.1:{peer}")

@@ -8,15 +8,15 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.clusters import (
+from tests.support.members.clusters import (
     CALL_SECONDS_MAX,
     SECONDS_MAX,
     ClusterMember,
     cluster_of,
     retry_during_elections,
 )
-from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import KEYDECK_COMMAND, wait_until
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
+from tests.support.programs.etcd_binaries import etcd_release
 
 
 def wait_for_34(member: ClusterMember) -> None:

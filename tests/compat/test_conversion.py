@@ -11,9 +11,9 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.clusters import CALL_SECONDS_MAX, SECONDS_MAX, ClusterMember, cluster_of
-from tests.support.etcd_binaries import etcd_release, releases
-from tests.support.servers import KEYDECK_COMMAND, wait_until
+from tests.support.members.clusters import CALL_SECONDS_MAX, SECONDS_MAX, ClusterMember, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
+from tests.support.programs.etcd_binaries import etcd_release, releases
 
 SHORT_LOG = ("--snapshot-count=50",)
 PUTS = 230

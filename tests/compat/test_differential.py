@@ -13,7 +13,7 @@ import pytest
 
 from tests.compat.members import StartMember
 from tests.compat.runner import Comparison
-from tests.support.etcd_binaries import OLD_ETCD, EtcdRelease
+from tests.support.programs.etcd_binaries import OLD_ETCD, EtcdRelease
 
 RUNS = [pytest.param("3.4", 1, marks=OLD_ETCD), pytest.param("3.5", 2, marks=OLD_ETCD), ("3.7", 1)]
 """The etcd release and the seed of each run."""

@@ -16,9 +16,9 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.tools.kvutl.main import run
 from tests.compat.driver import MAINTENANCE, Driver
 from tests.compat.members import StartMember
-from tests.support.etcd_binaries import etcd_release, source_tool
-from tests.support.servers import ServerProcess, etcd_server, running
-from tests.support.snapshots import fill
+from tests.support.members.servers import ServerProcess, etcd_server, running
+from tests.support.programs.etcd_binaries import etcd_release, source_tool
+from tests.support.storage.snapshots import fill
 
 pytestmark = pytest.mark.system("old-etcd")
 

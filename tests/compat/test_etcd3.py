@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.compat.members import StartMember, run_etcd3_session
-from tests.support.etcd_binaries import EtcdRelease
+from tests.support.programs.etcd_binaries import EtcdRelease
 
 
 def test_python_etcd3_client_gets_the_same_results_as_with_etcd(

@@ -14,9 +14,15 @@ import pytest
 
 from kvserver.client import CallFailed, Client, Compare, Denied, Get, Put
 from tests.compat.members import quick_directory
-from tests.support.clusters import SECONDS_MAX, Cluster, cluster_of
-from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import KEYDECK_COMMAND, PROGRAMS, ServerProcess, running, wait_until
+from tests.support.members.clusters import SECONDS_MAX, Cluster, cluster_of
+from tests.support.members.servers import (
+    KEYDECK_COMMAND,
+    PROGRAMS,
+    ServerProcess,
+    running,
+    wait_until,
+)
+from tests.support.programs.etcd_binaries import etcd_release
 
 ONLY_GRPC_PROXY = pytest.mark.parametrize("proxy", ["grpc-proxy"], indirect=True)
 

@@ -16,8 +16,8 @@ import pytest
 from kvserver.proto import rpc_pb2 as rpc
 from tests.compat.driver import KV, MAINTENANCE, Driver
 from tests.compat.etcdctl import Ctl, Kvctl, Twins
-from tests.support.etcd_binaries import etcd_release, releases
-from tests.support.servers import etcd_server, running, wait_for_output, wait_until
+from tests.support.members.servers import etcd_server, running, wait_for_output, wait_until
+from tests.support.programs.etcd_binaries import etcd_release, releases
 
 SECONDS_MAX = 120
 """Timeout that only a hanging test reaches."""

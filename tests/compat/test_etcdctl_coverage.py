@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.etcd_binaries import etcd_release
+from tests.support.programs.etcd_binaries import etcd_release
 
 HERE = Path(__file__).parent
 SCRIPTS = sorted(HERE.glob("test_etcdctl*.py"))

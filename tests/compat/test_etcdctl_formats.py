@@ -13,10 +13,10 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc
 from tests.compat.driver import MAINTENANCE, Driver
 from tests.compat.etcdctl import KVCTL, Answer, Ctl, Kvctl, Twins
-from tests.support.servers import wait_for_output
+from tests.support.members.servers import wait_for_output
+from tests.support.stubs import rpc_pb2_grpc
 
 pytestmark = [
     pytest.mark.parametrize("twins", ["3.7", KVCTL], indirect=True, scope="module"),

@@ -13,8 +13,8 @@ import pytest
 from websockets.sync.client import connect
 
 from tests.compat.members import StartMember
-from tests.support.etcd_binaries import EtcdRelease
-from tests.support.gateway_client import SECONDS_MAX, Answer, GatewayClient, Refused, b64
+from tests.support.clients.gateway_client import SECONDS_MAX, Answer, GatewayClient, Refused, b64
+from tests.support.programs.etcd_binaries import EtcdRelease
 
 IDS = {"cluster_id", "member_id", "raft_term"}
 

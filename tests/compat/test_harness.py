@@ -11,7 +11,7 @@ from tests.compat.driver import KV, LEASE, Driver
 from tests.compat.members import StartMember
 from tests.compat.operations import SHORT_LEASE, Generator, World
 from tests.compat.runner import Comparison
-from tests.support.etcd_binaries import EtcdRelease
+from tests.support.programs.etcd_binaries import EtcdRelease
 
 OPERATIONS = 1500
 

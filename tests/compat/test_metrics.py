@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 import grpc
 import pytest
 
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.proto import rpc_pb2
 from tests.compat.members import StartMember
-from tests.support.etcd_binaries import EtcdRelease, releases
+from tests.support.programs.etcd_binaries import EtcdRelease, releases
+from tests.support.stubs import rpc_pb2_grpc
 
 LEFT_OUT = {
     "go_": "the Go runtime",

@@ -14,9 +14,8 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc
 from tests.compat.members import check_writes
-from tests.support.clusters import (
+from tests.support.members.clusters import (
     CALL_SECONDS_MAX,
     SECONDS_MAX,
     Cluster,
@@ -24,8 +23,9 @@ from tests.support.clusters import (
     cluster_of,
     retry_during_elections,
 )
-from tests.support.etcd_binaries import EtcdRelease, etcd_release, releases
-from tests.support.servers import KEYDECK_COMMAND, wait_until
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
+from tests.support.programs.etcd_binaries import EtcdRelease, etcd_release, releases
+from tests.support.stubs import rpc_pb2_grpc
 
 SHORT_LOG = ("--snapshot-count=50",)
 BOTH_SNAPSHOT_FORMS = pytest.mark.parametrize("release", releases("3.5", "3.7"), indirect=True)

@@ -18,13 +18,13 @@ from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.codec import encode_message
 from kvserver.raft.types import Entry, EntryType, Message, MessageType
 from kvserver.wire.internal_request import RequestHeaderEncoder
-from tests.support.auth_session import Refusal
-from tests.support.clusters import SECONDS_MAX, cluster_of
+from tests.support.access.session import Refusal
+from tests.support.clients.wire import OVERFLOWING, delimited, groups, nested_put
 from tests.support.differential.cluster import Member, mixed_cluster
 from tests.support.differential.run import run
-from tests.support.etcd_binaries import OLD_ETCD, etcd_release
-from tests.support.servers import KEYDECK_COMMAND, wait_until
-from tests.support.wire import OVERFLOWING, delimited, groups, nested_put
+from tests.support.members.clusters import SECONDS_MAX, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
+from tests.support.programs.etcd_binaries import OLD_ETCD, etcd_release
 
 PUT = b"\x0a\x01k\x12\x01v"
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))

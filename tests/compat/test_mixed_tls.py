@@ -8,10 +8,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvserver.tls.certificates import serial_text
 from tests.compat.members import check_writes
-from tests.support.certificates import Authority
-from tests.support.clusters import cluster_of
-from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers import KEYDECK_COMMAND, wait_until
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
+from tests.support.programs.etcd_binaries import EtcdRelease
 
 
 def test_mixed_cluster_uses_mutual_tls_and_rejects_revoked_certificates(

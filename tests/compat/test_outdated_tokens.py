@@ -14,10 +14,10 @@ from tests.auth.permission_table import (
     ROWS,
     watch,
 )
-from tests.support.auth import FAST_HASHES
-from tests.support.auth_session import AuthSession
-from tests.support.clusters import running_cluster
-from tests.support.servers import ETCD, KEYDECK
+from tests.support.access.clusters import FAST_HASHES
+from tests.support.access.session import AuthSession
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ETCD, KEYDECK
 
 EMPTY_LEASE = 7003
 URLS = ["http://127.0.0.1:1"]

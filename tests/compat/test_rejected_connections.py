@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from kvserver.testing.ports import free_port
-from tests.support.certificates import Authority, Identity
-from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers import ServerProcess, etcd_server, keydeck_server, wait_until
+from tests.support.access.certificates import Authority, Identity
+from tests.support.members.servers import ServerProcess, etcd_server, keydeck_server, wait_until
+from tests.support.programs.etcd_binaries import EtcdRelease
 
 SECONDS_MAX = 60.0
 Attempt = Callable[[int], None]

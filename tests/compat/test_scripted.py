@@ -18,8 +18,8 @@ from tests.compat import compare
 from tests.compat.driver import KV, LEASE, MAINTENANCE, Driver
 from tests.compat.members import StartMember
 from tests.compat.operations import World
-from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
+from tests.support.programs.etcd_binaries import EtcdRelease
 
 LOCK, ELECTION = "/v3lockpb.Lock/", "/v3electionpb.Election/"
 compare.REQUESTS |= {

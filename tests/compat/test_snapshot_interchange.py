@@ -13,7 +13,6 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.raft.codec import decode_conf_change
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.snap.snapshotter import Snapshotter
@@ -21,10 +20,16 @@ from kvserver.storage.wal.payload import decode_metadata
 from kvserver.storage.wal.wal import Wal
 from kvserver.testing.ports import free_port
 from tests.compat.members import StartMember
-from tests.support.advice import without_advice
-from tests.support.etcd_binaries import EtcdRelease, etcd_release, releases
-from tests.support.servers import ServerProcess, etcd_server, keydeck_server, running, wait_until
-from tests.support.snapshots import (
+from tests.support.members.servers import (
+    ServerProcess,
+    etcd_server,
+    keydeck_server,
+    running,
+    wait_until,
+)
+from tests.support.programs.advice import without_advice
+from tests.support.programs.etcd_binaries import EtcdRelease, etcd_release, releases
+from tests.support.storage.snapshots import (
     change,
     describe,
     etcdutl,
@@ -34,6 +39,7 @@ from tests.support.snapshots import (
     run_tool,
     save,
 )
+from tests.support.stubs import rpc_pb2_grpc as services
 
 EVERY_FORMAT = pytest.mark.parametrize("release", releases("3.4", "3.5", "3.7"), indirect=True)
 """Runs a test with each release whose backups have different tables."""

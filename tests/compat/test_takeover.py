@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.clusters import CALL_SECONDS_MAX, cluster_of
-from tests.support.servers import KEYDECK_COMMAND
+from tests.support.members.clusters import CALL_SECONDS_MAX, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND
 from tests.support.takeover.plan import plan_of
 from tests.support.takeover.run import command_of, take_over
 

@@ -25,8 +25,8 @@ from tests.console.support.hostile import KEYS
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.console.support.timeouts import TIMEOUTS
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, ServerProcess, kinds, program
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess, kinds, program
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -17,10 +17,10 @@ from kvserver.discovery.registry import Registry, client_config, register_and_wa
 from kvserver.errors import FatalError
 from kvserver.membership import member_id
 from kvserver.proto import rpc_pb2
-from tests.support.certificates import Authority
-from tests.support.clusters import running_cluster
-from tests.support.in_process import config
-from tests.support.servers import (
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import running_cluster
+from tests.support.members.in_process import config
+from tests.support.members.servers import (
     KEYDECK,
     KEYDECK_COMMAND,
     STOPPED,

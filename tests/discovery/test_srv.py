@@ -17,8 +17,8 @@ from kvserver.errors import FatalError
 from kvserver.observability.logs import Logger
 from kvserver.platform.clock import SystemClock
 from tests.discovery.dns_server import DnsServer
-from tests.support.certificates import Authority
-from tests.support.in_process import Lines, config
+from tests.support.access.certificates import Authority
+from tests.support.members.in_process import Lines, config
 
 ADDRESSES = {
     "a.example.com": "10.0.0.1",

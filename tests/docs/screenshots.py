@@ -16,7 +16,7 @@ from playwright.sync_api import Page, expect
 
 from tests.console.support.browser import running_chromium, visit
 from tests.docs.runner import run_page
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 SECTION = "## Open the console"
 NEW_PASSWORD = "chosen at the first sign-in"

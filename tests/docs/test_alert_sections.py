@@ -10,7 +10,7 @@ import yaml
 
 from console.domain.alerts import BACKUP_KINDS
 from kvserver.admin.diagnosis import LATENCY_LIMITS, SILENT_FINDINGS
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 
 def literal_kinds() -> Iterator[str]:

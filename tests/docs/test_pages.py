@@ -10,10 +10,10 @@ import pytest
 from tests.docs.examples import read_examples
 from tests.docs.runner import run_page
 from tests.docs.screenshots import take_screenshots
-from tests.support.etcd_binaries import REPOSITORY, etcd_release
-from tests.support.restricted import check_requirements
-from tests.support.servers import PROGRAMS
-from tests.support.tools import system_program
+from tests.support.members.servers import PROGRAMS
+from tests.support.programs.etcd_binaries import REPOSITORY, etcd_release
+from tests.support.programs.restricted import check_requirements
+from tests.support.programs.tools import system_program
 
 ON_A_NODE = "kubernetes.md"
 """`tests/kubernetes_node/test_guide.py` runs this guide."""

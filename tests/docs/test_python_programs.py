@@ -17,8 +17,8 @@ import pytest
 from kvserver.client import Client, OutcomeUnknown, Unavailable
 from kvserver.testing import Cluster, running_cluster
 from kvserver.testing.ports import free_port
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 pytestmark = pytest.mark.system("guides")
 

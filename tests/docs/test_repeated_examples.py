@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.examples import read_examples
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 STUBS = """
 EDITOR=false

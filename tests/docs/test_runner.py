@@ -8,8 +8,8 @@ import pytest
 
 from tests.docs.examples import PageError, read_examples
 from tests.docs.runner import run_page
-from tests.support.restricted import check_requirements
-from tests.support.servers import PROGRAMS
+from tests.support.members.servers import PROGRAMS
+from tests.support.programs.restricted import check_requirements
 
 WRONG = {
     "early command fails": ("```sh\nfalse\ntrue\n```", "Exit status 1"),

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.docs.runner import run_page
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.restricted import check_requirements
-from tests.support.servers import PROGRAMS
+from tests.support.members.servers import PROGRAMS
+from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.support.programs.restricted import check_requirements
 
 UNITS = REPOSITORY / "deploy/systemd"
 PAGE = """

@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.testing.ports import free_port
 from tests.e2e.ledger import MakeMember
-from tests.support.servers import ServerProcess, make_subject
+from tests.support.members.servers import ServerProcess, make_subject
 
 
 @pytest.fixture

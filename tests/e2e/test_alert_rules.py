@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters import CALM, Cluster, ClusterMember, cluster_of
-from tests.support.servers import KEYDECK_COMMAND, wait_until
+from tests.support.members.clusters import CALM, Cluster, ClusterMember, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
 
 SECONDS_MAX = 120.0
 SECONDS_BETWEEN = 60.0

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.tools import kubernetes_programs
+from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.support.programs.tools import kubernetes_programs
 
 pytestmark = pytest.mark.system("kubernetes")
 

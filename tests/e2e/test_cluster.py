@@ -18,9 +18,7 @@ import pytest
 
 from kvserver.proto import lock_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc as services
-from kvserver.proto.lock_pb2_grpc import LockStub
-from tests.support.clusters import (
+from tests.support.members.clusters import (
     CALM,
     CALM_ELECTION_SECONDS,
     Cluster,
@@ -28,7 +26,9 @@ from tests.support.clusters import (
     cluster_of,
     retry_during_elections,
 )
-from tests.support.servers import KEYDECK_COMMAND, STOPPED, wait_until
+from tests.support.members.servers import KEYDECK_COMMAND, STOPPED, wait_until
+from tests.support.stubs import rpc_pb2_grpc as services
+from tests.support.stubs.lock_pb2_grpc import LockStub
 
 STRICT = ("--heartbeat-interval=50", "--election-timeout=500", "--bcrypt-cost=4")
 QUICK = (*STRICT, "--strict-reconfig-check=false")

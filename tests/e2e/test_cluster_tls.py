@@ -8,9 +8,9 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvserver.tls.certificates import serial_text
-from tests.support.certificates import Authority
-from tests.support.clusters import ClusterMember, cluster_of
-from tests.support.servers import KEYDECK_COMMAND, STOPPED, wait_until
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import ClusterMember, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, STOPPED, wait_until
 
 SECONDS_MAX = 120.0
 """Timeout that only a hanging test reaches."""

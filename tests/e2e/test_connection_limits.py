@@ -11,12 +11,12 @@ from pathlib import Path
 
 from kvserver.platform.process_limits import RESERVED, raise_limit
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.testing.ports import free_port
 from kvserver.transport.http2.frames import PREFACE
-from tests.support.certificates import Authority
-from tests.support.clusters import cluster_of
-from tests.support.servers import KEYDECK_COMMAND, ServerProcess, running, wait_until
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, running, wait_until
+from tests.support.stubs import rpc_pb2_grpc as services
 
 SECONDS_MAX = 60
 FILES_MAX = 400

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.docs.examples import read_examples
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.image import Builder
-from tests.support.servers import PROGRAMS
-from tests.support.tools import compose_programs, system_program
+from tests.support.kubernetes.image import Builder
+from tests.support.members.servers import PROGRAMS
+from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.support.programs.tools import compose_programs, system_program
 
 pytestmark = pytest.mark.system("release")
 

@@ -12,9 +12,15 @@ import pytest
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.backend.file_reader import open_file
-from tests.support.clusters import CALM, Cluster, ClusterMember, cluster_of, retry_during_elections
-from tests.support.database_files import replace_record
-from tests.support.servers import KEYDECK_COMMAND, STOPPED, wait_until
+from tests.support.members.clusters import (
+    CALM,
+    Cluster,
+    ClusterMember,
+    cluster_of,
+    retry_during_elections,
+)
+from tests.support.members.servers import KEYDECK_COMMAND, STOPPED, wait_until
+from tests.support.storage.database_files import replace_record
 
 SECONDS_MAX = 120.0
 CORRUPT = (grpc.StatusCode.DATA_LOSS, "etcdserver: corrupt cluster")

@@ -9,9 +9,9 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.ledger import SECONDS_MAX, Housekeeping, Ledger, Load, audit
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
+from tests.support.stubs import rpc_pb2_grpc as services
 
 ROUNDS = 8
 

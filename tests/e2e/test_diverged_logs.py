@@ -7,8 +7,8 @@ from pathlib import Path
 
 from kvserver.raft.errors import DIVERGED
 from kvserver.testing.process import start_together
-from tests.support.clusters import cluster_of
-from tests.support.servers import program
+from tests.support.members.clusters import cluster_of
+from tests.support.members.servers import program
 
 
 def test_intact_member_stays_stopped_with_its_data_while_the_others_serve(tmp_path: Path) -> None:

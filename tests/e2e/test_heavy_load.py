@@ -14,10 +14,10 @@ import pytest
 
 from bench.clusters import Cluster
 from kvserver.testing.process import form_cluster, start_together
-from tests.support.clusters import CALM
-from tests.support.cost import MEMORY_BYTES, Meter, closed_connections
-from tests.support.etcd_binaries import go_load
-from tests.support.servers import KEYDECK, ServerProcess
+from tests.support.members.clusters import CALM
+from tests.support.members.cost import MEMORY_BYTES, Meter, closed_connections
+from tests.support.members.servers import KEYDECK, ServerProcess
+from tests.support.programs.etcd_binaries import go_load
 
 LISTS = "--keys=250 --value-bytes=20000"
 BURSTS = {

@@ -10,11 +10,11 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc as services
 from tests.e2e.ledger import MakeMember
 from tests.support.chaos.disks import mount_tmpfs, unmount
+from tests.support.programs.tools import system_program
+from tests.support.stubs import rpc_pb2_grpc as services
 from tests.support.tiers import missing
-from tests.support.tools import system_program
 
 pytestmark = pytest.mark.system("host")
 

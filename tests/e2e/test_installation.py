@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.console.support.serving import ServeProcess
-from tests.support.checkout import copy_checkout, run
-from tests.support.tools import system_program
+from tests.support.programs.checkout import copy_checkout, run
+from tests.support.programs.tools import system_program
 
 pytestmark = pytest.mark.system("release")
 

@@ -20,22 +20,21 @@ import click
 import pytest
 
 from console.main import COMMANDS
-from kvserver import __version__
+from kvserver import __version__, operator
+from kvserver.operator import backups, continuous_backup, manifests, restores, transfer
 from kvserver.platform.compiled import MODULES
 from kvserver.proto.rpc_pb2 import AlarmRequest
-from kvserver.proto.rpc_pb2_grpc import MaintenanceStub
 from kvserver.testing.ports import free_port, free_ports
-from kvserver.tools import operator
 from kvserver.tools.kvctl.check import PERF_SECONDS
 from kvserver.tools.kvctl.main import kvctl
 from kvserver.tools.kvutl.main import kvutl
-from kvserver.tools.operator import backups, continuous_backup, manifests, restores, transfer
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.installation import installed_programs
-from tests.support.kubernetes import api_server
-from tests.support.servers import wait_until
-from tests.support.shell import POLL_SECONDS, SECONDS_MAX, Shell
-from tests.support.tools import kubernetes_programs
+from tests.support.kubernetes.apiserver import api_server
+from tests.support.members.servers import wait_until
+from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.support.programs.installation import installed_programs
+from tests.support.programs.shell import POLL_SECONDS, SECONDS_MAX, Shell
+from tests.support.programs.tools import kubernetes_programs
+from tests.support.stubs.rpc_pb2_grpc import MaintenanceStub
 
 POD = "{apiVersion: v1, kind: Pod, metadata: {name: web, namespace: default}}"
 CLUSTER = """
@@ -362,7 +361,7 @@ def test_operator_creates_the_first_pod_of_a_cluster(shell: Shell) -> None:
         plane.kubectl("create", "-f", str(shell.directory / "cluster.yaml"))
         ports = f"--listen=127.0.0.1 --metrics-port={free_port()}"
         running = shell.start(
-            f"python -m kvserver.tools.operator --kubeconfig={plane.kubeconfig} {ports}",
+            f"python -m kvserver.operator --kubeconfig={plane.kubeconfig} {ports}",
             KEYDECK_IMAGE="keydeck",
         )
         running.wait_for("this operator is active")

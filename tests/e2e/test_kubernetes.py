@@ -14,11 +14,11 @@ from lightkube import ApiError, Client
 from lightkube.resources.core_v1 import ConfigMap
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support import restricted
-from tests.support.clusters import Cluster, cluster_of
-from tests.support.kubernetes import api_server
-from tests.support.servers import KEYDECK_COMMAND, wait_until
-from tests.support.tools import kubernetes_programs
+from tests.support.kubernetes.apiserver import api_server
+from tests.support.members.clusters import Cluster, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
+from tests.support.programs import restricted
+from tests.support.programs.tools import kubernetes_programs
 
 pytestmark = pytest.mark.system("kubernetes")
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.clusters import SECONDS_MAX, cluster_of
-from tests.support.servers import KEYDECK_COMMAND, PROGRAMS
+from tests.support.members.clusters import SECONDS_MAX, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, PROGRAMS
 
 
 def test_database_of_a_member_with_a_damaged_wal_can_be_restored(

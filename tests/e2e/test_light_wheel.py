@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from kvserver.testing import running_member
-from tests.support.checkout import copy_checkout, run
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.checkout import copy_checkout, run
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 pytestmark = pytest.mark.system("release")
 

@@ -11,9 +11,9 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.clusters import SECONDS_MAX, cluster_of
-from tests.support.database_files import PAGE_BYTES, zero_page
-from tests.support.servers import KEYDECK_COMMAND
+from tests.support.members.clusters import SECONDS_MAX, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND
+from tests.support.storage.database_files import PAGE_BYTES, zero_page
 
 DAMAGES: dict[str, Callable[[Path], None]] = {
     "SIGBUS": lambda path: os.truncate(path, 2 * PAGE_BYTES),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.restricted import Restriction, restricted
+from tests.support.programs.restricted import Restriction, restricted
 
 pytestmark = pytest.mark.system("host")
 

@@ -32,7 +32,7 @@ with running_cluster() as cluster:
 
 @pytest.fixture(autouse=True)
 def like_macos(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "support" / "like_macos"))
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "support/programs/like_macos"))
     monkeypatch.setenv("KEYDECK_COMPILED", "0")
 
 

@@ -8,7 +8,7 @@ import sys
 
 from kvserver.platform.system import ephemeral_ports
 from kvserver.testing.ports import free_ports, is_free, range_for_servers
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 COUNT = 150
 ASK = f"""

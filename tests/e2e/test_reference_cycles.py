@@ -16,12 +16,13 @@ import requests
 from websockets.sync.client import connect
 
 from kvserver.client import CallFailed
-from kvserver.proto import election_pb2, election_pb2_grpc, lock_pb2, lock_pb2_grpc
+from kvserver.proto import election_pb2, lock_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc as services
-from tests.support.clusters import CALM, SECONDS_MAX, Cluster, cluster_of
-from tests.support.garbage_member import MARK
-from tests.support.servers import ServerProcess, wait_until
+from tests.support.members.clusters import CALM, SECONDS_MAX, Cluster, cluster_of
+from tests.support.members.garbage_member import MARK
+from tests.support.members.servers import ServerProcess, wait_until
+from tests.support.stubs import election_pb2_grpc, lock_pb2_grpc
+from tests.support.stubs import rpc_pb2_grpc as services
 
 REPEATS, ATTEMPTS = 8, 4
 REQUIRE_LEADER = (("hasleader", "true"),)
@@ -30,7 +31,7 @@ WATCH = {"create_request": {"key": "aw=="}}
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    command = (sys.executable, "-m", "tests.support.garbage_member")
+    command = (sys.executable, "-m", "tests.support.members.garbage_member")
     with cluster_of(tmp_path_factory.mktemp("cycles"), *[command] * 3, flags=CALM) as running:
         yield running
 

@@ -23,13 +23,13 @@ from kvserver.platform.compiled import SHARED_LIBRARY, source_files
 from kvserver.testing.ports import free_port
 from tests.console.support.serving import ServeProcess
 from tests.docs.runner import run_page
-from tests.support.checkout import copy_checkout, run
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.image import Builder
-from tests.support.restricted import check_requirements
-from tests.support.servers import wait_until
+from tests.support.kubernetes.image import Builder
+from tests.support.members.servers import wait_until
+from tests.support.programs.checkout import copy_checkout, run
+from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.support.programs.restricted import check_requirements
+from tests.support.programs.tools import kubernetes_programs, newest_python, system_program
 from tests.support.tiers import missing
-from tests.support.tools import kubernetes_programs, newest_python, system_program
 
 pytestmark = pytest.mark.system("release")
 
@@ -160,7 +160,7 @@ def test_container_image_has_all_programs_and_serves_requests(
 
     assert "uid=0(root)" in inside("id")
     assert "uid=65532(keydeck) gid=65532(keydeck)" in inside("id", "keydeck")
-    assert "Run" in inside("python", "-m", "kvserver.tools.operator", "--help")
+    assert "Run" in inside("python", "-m", "kvserver.operator", "--help")
     assert "serve" in inside("keydeck", "--help")
     client, peer = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     flags = [
@@ -249,4 +249,4 @@ def test_every_lower_bound_can_be_installed(programs: Path) -> None:
             continue
         [lowest] = (bound.version for bound in requirement.specifier if bound.operator == ">=")
         assert installed[canonicalize_name(requirement.name)] == Version(lowest), requirement
-    assert "Run" in run(programs / "python", "-m", "kvserver.tools.operator", "--help")
+    assert "Run" in run(programs / "python", "-m", "kvserver.operator", "--help")

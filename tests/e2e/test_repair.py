@@ -16,12 +16,11 @@ import pytest
 from kvserver.admin.observation import Cause
 from kvserver.admin.observer import Observer
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record, write_record
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.certificates import Authority
-from tests.support.clusters import (
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import (
     CALM,
     SECONDS_MAX,
     Cluster,
@@ -30,9 +29,7 @@ from tests.support.clusters import (
     retry_during_elections,
     running_cluster,
 )
-from tests.support.damage import ZEROED_END, damage_file
-from tests.support.database_files import PAGE_BYTES, flip_bit, offsets_of, overwrite, zero_page
-from tests.support.servers import (
+from tests.support.members.servers import (
     KEYDECK_COMMAND,
     STOPPED,
     ServerProcess,
@@ -40,6 +37,15 @@ from tests.support.servers import (
     program,
     wait_until,
 )
+from tests.support.storage.damage import ZEROED_END, damage_file
+from tests.support.storage.database_files import (
+    PAGE_BYTES,
+    flip_bit,
+    offsets_of,
+    overwrite,
+    zero_page,
+)
+from tests.support.stubs import rpc_pb2_grpc as services
 
 KEY, VALUE = b"the-key", b"the-value"
 LOG_BYTES = 10_000_000

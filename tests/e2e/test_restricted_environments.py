@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from tests.support.restricted import Restriction, restricted
-from tests.support.servers import STOPPED
+from tests.support.members.servers import STOPPED
+from tests.support.programs.restricted import Restriction, restricted
 
 pytestmark = pytest.mark.system("host")
 

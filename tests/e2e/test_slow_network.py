@@ -10,10 +10,10 @@ from pathlib import Path
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_port
-from tests.support.certificates import Authority
-from tests.support.clusters import Cluster, cluster_of
-from tests.support.peer_proxy import PeerProxy
-from tests.support.servers import KEYDECK_COMMAND
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import Cluster, cluster_of
+from tests.support.members.peer_proxy import PeerProxy
+from tests.support.members.servers import KEYDECK_COMMAND
 
 DELAY_SECONDS = 0.3
 REQUEST_SECONDS_MAX = 5.0 + 2 * 2.5

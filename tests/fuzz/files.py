@@ -14,7 +14,7 @@ from kvserver.tools.kvutl.main import run
 from tests.fuzz.api import KNOWN
 from tests.fuzz.choices import Choices, field
 from tests.fuzz.member import OWN_URL
-from tests.support.bbolt_image import write_image
+from tests.support.storage.bbolt_image import write_image
 
 PAGE_BYTES = 1024
 Tables = dict[bytes, dict[bytes, bytes]]

@@ -19,7 +19,7 @@ from kvserver.storage.filesystem import RealFileSystem
 from tests.fuzz import targets
 from tests.fuzz.choices import Choices
 from tests.fuzz.loop import VirtualLoop
-from tests.support.cost import BUSY_SECONDS_MAX, GROWTH_BYTES_MAX
+from tests.support.members.cost import BUSY_SECONDS_MAX, GROWTH_BYTES_MAX
 
 TARGETS = tuple(module.name for module in pkgutil.iter_modules(targets.__path__))
 INPUT_BYTES = 4096

@@ -9,11 +9,12 @@ import pytest
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.proto import rpc_pb2
 from kvserver.transport.http1.websocket import CONTROL_FRAMES_BURST
 from kvserver.transport.limits import TransportLimits
-from tests.support.gateway_client import b64
-from tests.support.in_process import Member, running
+from tests.support.clients.gateway_client import b64
+from tests.support.members.in_process import Member, running
+from tests.support.stubs import rpc_pb2_grpc
 
 
 def socket(member: Member, path: str, **options: Any) -> connect:

@@ -12,8 +12,8 @@ from websockets.asyncio.client import connect
 
 from kvserver.app import services
 from kvserver.proto import rpc_pb2
-from tests.support.gateway_client import b64
-from tests.support.in_process import Member, running
+from tests.support.clients.gateway_client import b64
+from tests.support.members.in_process import Member, running
 
 VALUE = bytes(1_000_000)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.kubernetes_node.deployment import Kubernetes, running_operator
-from tests.support.kubernetes_node import Node, running_node
+from tests.support.kubernetes.node import Node, running_node
 
 
 @pytest.fixture(scope="session")

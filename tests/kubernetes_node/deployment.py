@@ -19,11 +19,11 @@ from lightkube.resources.policy_v1 import PodDisruptionBudget
 
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint
 from kvserver.client.errors import FAILOVER_CODES
+from kvserver.operator.manifests import CLUSTER
+from kvserver.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore
 from kvserver.proto import rpc_pb2
-from kvserver.tools.operator.manifests import CLUSTER
-from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore
-from tests.support.kubernetes_node import KEYDECK, Node
-from tests.support.servers import wait_until
+from tests.support.kubernetes.node import KEYDECK, Node
+from tests.support.members.servers import wait_until
 
 SECONDS_MAX = 400.0
 OPERATOR_NAMESPACE = "operator"

@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from textwrap import dedent
 
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.kubernetes_node import Node
+from tests.support.kubernetes.node import Node
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 SECONDS_MAX = 800
 BLOCK = re.compile(r"^( *)```sh\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)

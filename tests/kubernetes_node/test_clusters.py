@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from kvserver.operator.manifests import RETIRED
 from kvserver.proto import rpc_pb2
-from kvserver.tools.operator.manifests import RETIRED
 from tests.kubernetes_node.deployment import Kubernetes, cluster, member_ids
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.kubernetes_node import ETCD
+from tests.support.kubernetes.node import ETCD
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 
 def edit(kubernetes: Kubernetes, **spec: Any) -> None:

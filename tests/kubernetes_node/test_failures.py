@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from lightkube.resources.core_v1 import Pod
 
+from kvserver.operator.manifests import RETIRED
+from kvserver.operator.observer import SELECTED_NODE
+from kvserver.operator.pods import is_ready
 from kvserver.proto import rpc_pb2
-from kvserver.tools.operator.manifests import RETIRED
-from kvserver.tools.operator.observer import SELECTED_NODE
-from kvserver.tools.operator.pods import is_ready
 from tests.kubernetes_node.deployment import Kubernetes, cluster, object_of, secret
 from tests.kubernetes_node.guide import blocks
 

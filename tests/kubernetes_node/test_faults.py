@@ -14,7 +14,7 @@ import pytest
 from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
 from tests.kubernetes_node.deployment import Kubernetes, Writer, cluster, member_ids, secret
-from tests.support.kubernetes_node import ETCD, KEYDECK
+from tests.support.kubernetes.node import ETCD, KEYDECK
 
 NAME = "faults"
 TEMPORARY_MEBIBYTES_MAX = 50

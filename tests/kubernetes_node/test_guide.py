@@ -13,8 +13,8 @@ import requests
 
 from tests.kubernetes_node.deployment import Kubernetes
 from tests.kubernetes_node.guide import Shell, blocks
-from tests.support.kubernetes_node import KEYDECK, Node
-from tests.support.servers import wait_until
+from tests.support.kubernetes.node import KEYDECK, Node
+from tests.support.members.servers import wait_until
 
 SECONDS_MAX = 300
 NEW_PASSWORD = "chosen at the first sign-in"

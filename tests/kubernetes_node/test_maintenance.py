@@ -13,9 +13,9 @@ import pytest
 from cryptography import x509
 
 from kvserver.client import CallFailed
+from kvserver.operator.certificates import KeyPair, issue
+from kvserver.operator.tasks import FOR_BACKUPS
 from kvserver.proto import rpc_pb2
-from kvserver.tools.operator.certificates import KeyPair, issue
-from kvserver.tools.operator.tasks import FOR_BACKUPS
 from tests.kubernetes_node.deployment import (
     CERTIFICATE_DAYS,
     Kubernetes,
@@ -23,7 +23,7 @@ from tests.kubernetes_node.deployment import (
     object_of,
     secret,
 )
-from tests.support.tools import seaweedfs_programs
+from tests.support.programs.tools import seaweedfs_programs
 
 QUOTA_BYTES = 20_000_000
 SEAWEEDFS = "registry.example/seaweedfs:1"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from lightkube.resources.core_v1 import Pod
 
-from tests.support.kubernetes_node import ETCD, KEYDECK, Node
-from tests.support.servers import wait_until
+from tests.support.kubernetes.node import ETCD, KEYDECK, Node
+from tests.support.members.servers import wait_until
 
 
 @pytest.mark.parametrize("image", [KEYDECK, "keydeck:0.1.0", ETCD])

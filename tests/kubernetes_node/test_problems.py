@@ -11,9 +11,9 @@ import pytest
 from lightkube import ApiError
 from lightkube.codecs import from_dict
 
-from kvserver.tools.operator.tasks import FOR_BACKUPS
+from kvserver.operator.tasks import FOR_BACKUPS
 from tests.kubernetes_node.deployment import Kubernetes, cluster, object_of, secret
-from tests.support.kubernetes_node import ETCD, KEYDECK
+from tests.support.kubernetes.node import ETCD, KEYDECK
 
 NAME = "config"
 ETCD_NAMED_KEYDECK = "registry.example/keydeck/server:latest"

@@ -17,12 +17,12 @@ from lightkube.codecs import from_dict
 from lightkube.resources.core_v1 import Node
 from lightkube.types import PatchType
 
-from kvserver.kubernetes.quantity import to_integer
-from kvserver.tools.operator.manifests import REMOVED, RETIRED
-from kvserver.tools.operator.observer import SELECTED_NODE
-from kvserver.tools.operator.status import timestamp
+from kvserver.admin.kubernetes_objects.quantity import to_integer
+from kvserver.operator.manifests import REMOVED, RETIRED
+from kvserver.operator.observer import SELECTED_NODE
+from kvserver.operator.status import timestamp
 from tests.kubernetes_node.deployment import Kubernetes, cluster, object_of
-from tests.support.kubernetes_node import KEYDECK
+from tests.support.kubernetes.node import KEYDECK
 
 CLASS = "provisioned"
 STORAGE = {"size": "1Gi", "storageClassName": CLASS}

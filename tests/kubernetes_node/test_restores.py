@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from lightkube.resources.core_v1 import PersistentVolumeClaim, Secret, Service
 
-from kvserver.tools.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore
-from kvserver.tools.operator.restores import REPLACED_BY
+from kvserver.operator.objects import EtcdBackup, EtcdCluster, EtcdRestore
+from kvserver.operator.restores import REPLACED_BY
 from tests.kubernetes_node.guide import Shell, blocks
-from tests.support.kubernetes_node import ETCD, KEYDECK, Node
-from tests.support.servers import wait_until
+from tests.support.kubernetes.node import ETCD, KEYDECK, Node
+from tests.support.members.servers import wait_until
 
 SECONDS_MAX = 600
 TARGET = {"persistentVolumeClaim": "backups"}

@@ -9,8 +9,8 @@ import re
 from pathlib import Path
 
 from tests.kubernetes_node.guide import Shell
-from tests.support.etcd_binaries import etcd_release
-from tests.support.kubernetes_node import KEYDECK, Node
+from tests.support.kubernetes.node import KEYDECK, Node
+from tests.support.programs.etcd_binaries import etcd_release
 
 IMAGE = "registry.example/keydeck/etcd:3.7.5-keydeck"
 MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"

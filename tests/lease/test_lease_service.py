@@ -13,12 +13,13 @@ import pytest
 
 from kvserver import errors
 from kvserver.apply.command import Kind, encode_command
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.services.lease import Authorize, LeaderLeases, LeaseService
 from kvserver.transport.turns import TASK_SECONDS
-from tests.support.fake_member import WAIT_SECONDS, FakeMember, serving, until
+from tests.support.members.fake_member import WAIT_SECONDS, FakeMember, serving, until
+from tests.support.stubs import rpc_pb2_grpc
 
 NO_LEADER = (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
 

@@ -13,9 +13,9 @@ from typing import Any
 
 from kvserver import errors
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.linearizability import Operation
-from tests.support.linearizability.timeline import plain
-from tests.support.model import Model
+from tests.support.models.linearizability import Operation
+from tests.support.models.linearizability.timeline import plain
+from tests.support.models.store import Model
 
 
 def is_explained(operations: Sequence[Operation]) -> bool:

@@ -7,9 +7,9 @@ from typing import Any
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from tests.linearizability.brute_force import run
-from tests.support.linearizability import Operation
-from tests.support.linearizability.timeline import as_events
-from tests.support.model import Model, Record
+from tests.support.models.linearizability import Operation
+from tests.support.models.linearizability.timeline import as_events
+from tests.support.models.store import Model, Record
 
 
 def put(key: bytes, value: bytes, **fields: Any) -> rpc.PutRequest:

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from tests.linearizability.brute_force import is_explained, run
 from tests.linearizability.calls import delete, get, local, put, swap
-from tests.support.linearizability import Operation, check
-from tests.support.model import Model
+from tests.support.models.linearizability import Operation, check
+from tests.support.models.store import Model
 
 KEYS = st.sampled_from([b"a", b"b"])
 VALUES = st.sampled_from([b"1", b"2"])

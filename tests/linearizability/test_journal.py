@@ -13,8 +13,8 @@ from tests.support.chaos.load import Caller, CallHistory
 from tests.support.chaos.plan import plan_round
 from tests.support.chaos.rounds import RoundResult
 from tests.support.chaos.verdict import Evidence, check_round
-from tests.support.linearizability import Operation, Start, check
-from tests.support.watch_checks import Interest, WatcherLog
+from tests.support.models.linearizability import Operation, Start, check
+from tests.support.models.watch_checks import Interest, WatcherLog
 
 
 def evidence_of(recorder: Recorder) -> Evidence:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.outcomes import is_refusal
+from tests.support.clients.outcomes import is_refusal
 
 
 @pytest.mark.parametrize(

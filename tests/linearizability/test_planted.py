@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2 as rpc
 from tests.linearizability.calls import Recorder, delete, get, local, put, swap
-from tests.support.linearizability import Operation, Report, Start, check
+from tests.support.models.linearizability import Operation, Report, Start, check
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from kvserver.membership.membership import ADD_LEARNER, ADD_VOTER
 from kvserver.proto import membership_pb2, rpc_pb2
 from kvserver.raft.types import ConfChangeType
 from kvserver.rafthttp.version_monitor import previous_minor
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 ATTRIBUTES = membership_pb2.ClusterMemberAttrSetRequest(member_ID=1)
 VERSION = membership_pb2.ClusterVersionSetRequest(ver="3.4.0")

@@ -10,7 +10,7 @@ import pytest
 from kvserver.client import CallFailed, Client
 from kvserver.testing.cluster import Member, running_cluster, running_member
 from kvserver.tools.kvctl.main import run_kvctl
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 ACCESS = {
     "user add root:hunter2": "added a user",

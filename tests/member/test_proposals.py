@@ -12,7 +12,7 @@ from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2
 from kvserver.raft.types import Message, MessageType
 from tests.member.fakes import Parts, Recorder
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 LEADER = 2
 UNKNOWN = errors.TimeoutDueToLeaderFail.message

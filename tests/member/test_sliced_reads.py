@@ -7,7 +7,7 @@ from typing import Any
 
 from kvserver.member.sliced_reads import SlicedReads
 from kvserver.platform.scheduler import SLICE_SECONDS_MAX
-from tests.support.manual_loop import ManualLoop
+from tests.support.members.manual_loop import ManualLoop
 
 
 class Cursor:

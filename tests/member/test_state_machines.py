@@ -11,7 +11,7 @@ from kvserver.member.state_machines import StateMachines
 from kvserver.membership import Membership
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc.store import Store
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 LEASE = 7
 NO_AUTH: Any = None

@@ -12,7 +12,7 @@ from kvserver.membership.legacy_image import encode_legacy_image
 from kvserver.membership.member import Member
 from kvserver.membership.membership import ADD_LEARNER, ADD_VOTER, REMOVE, UPDATE, Membership
 from kvserver.raft.types import ConfChange, ConfChangeType
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 A = Member(0xA, ("http://a:2380",), "a", ("http://a:2379",))
 B = Member(0xB, ("http://b:2380",))

@@ -19,10 +19,10 @@ import requests
 from kvserver.client import Client
 from kvserver.testing.ports import free_port
 from kvserver.testing.watchdog import watchdog
-from tests.support.certificates import Authority
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import PROGRAMS
-from tests.support.tools import system_program
+from tests.support.access.certificates import Authority
+from tests.support.members.servers import PROGRAMS
+from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.support.programs.tools import system_program
 
 DEPLOY = REPOSITORY / "deploy"
 RULES = DEPLOY / "chart/files/alerts.yaml"

@@ -22,10 +22,10 @@ import requests
 from kvserver.client import CallFailed
 from kvserver.testing.process import polls
 from tests.on_call.deployment import DEPLOY, NAMES, QUOTA_BYTES, SECONDS_MAX, Deployment
-from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import PROGRAMS, wait_until
+from tests.support.members.servers import PROGRAMS, wait_until
+from tests.support.programs.etcd_binaries import etcd_release
+from tests.support.programs.tools import system_program
 from tests.support.tiers import require_root
-from tests.support.tools import system_program
 
 SET_UP = """set -e
 kvctl role add root

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from tests.on_call.deployment import RULES
-from tests.support.tools import system_program
+from tests.support.programs.tools import system_program
 
 ONE, ZERO, ABSENT = "1x60", "0x60", "_x60"
 """The values of a series in each minute of an hour."""

@@ -10,7 +10,7 @@ import pytest
 
 import kvserver
 from kvserver.platform.scheduler import SLICE_SECONDS_MAX, STEP_SECONDS, Job, Scheduler, WorkQueue
-from tests.support.manual_loop import ManualLoop
+from tests.support.members.manual_loop import ManualLoop
 
 
 class Work:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.tools import system_program
+from tests.support.programs.tools import system_program
 
 pytestmark = pytest.mark.system("planted-bugs")
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.raft_cluster import Cluster, Faults
+from tests.support.raft.cluster import Cluster, Faults
 
 PROFILES: dict[str, dict[str, object]] = {
     "three members": {"size": 3},

@@ -10,7 +10,7 @@ from kvserver.raft.errors import InvariantViolation
 from kvserver.raft.inflights import Inflights
 from kvserver.raft.tracker import ProgressTracker
 from kvserver.raft.types import ConfState
-from tests.support.raft_text import parse_change
+from tests.support.raft.text import parse_change
 
 
 def conf(

@@ -21,10 +21,10 @@ from kvserver.raft.read_only import PendingRead, ReadOnly
 from kvserver.raft.state import Raft
 from kvserver.raft.tracker import ProgressTracker
 from kvserver.raft.types import ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType
-from tests.support import raft_mutants
-from tests.support.raft_checker import SafetyViolation
-from tests.support.raft_cluster import Cluster, Faults
-from tests.support.raft_member import SimMember
+from tests.support.raft import mutants as raft_mutants
+from tests.support.raft.checker import SafetyViolation
+from tests.support.raft.cluster import Cluster, Faults
+from tests.support.raft.member import SimMember
 
 pytestmark = pytest.mark.system("planted-bugs")
 

@@ -13,7 +13,7 @@ from kvserver.raft.config import Config
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import ConfState, HardState, Message, MessageType
-from tests.support.raft_script import Script
+from tests.support.raft.script import Script
 
 THREE = "voters 1,2,3 log 1:1 commit 1 term 1"
 PLAIN = f"{THREE} prevote off quorum off"

@@ -23,7 +23,7 @@ from kvserver.raft.types import (
     Snapshot,
     SoftState,
 )
-from tests.support.raft_text import parse_change
+from tests.support.raft.text import parse_change
 
 FIRST = Entry(1, 1, EntryType.NORMAL, b"")
 

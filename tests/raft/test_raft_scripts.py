@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.raft_script import run_script
+from tests.support.raft.script import run_script
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 

@@ -6,7 +6,7 @@ import asyncio
 
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse
 from kvserver.rafthttp.identity import Identity
-from tests.support.in_process import Member
+from tests.support.members.in_process import Member
 
 UNKNOWN_ID = 0x1234
 

@@ -19,7 +19,7 @@ from kvserver.rafthttp.peer import MESSAGE, Peer, PeerContext
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.stream_reader import PeerStreamReader
-from tests.support.in_process import Lines
+from tests.support.members.in_process import Lines
 
 WAIT_SECONDS = 60.0
 

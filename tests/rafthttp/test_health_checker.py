@@ -14,7 +14,7 @@ from kvserver.rafthttp.health_checker import HealthChecker
 from kvserver.rafthttp.http_client import PeerResponse, PeerUnreachable
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
-from tests.support.in_process import Lines
+from tests.support.members.in_process import Lines
 
 WALL = 1_700_000_000.25
 

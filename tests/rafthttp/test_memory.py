@@ -18,7 +18,7 @@ from kvserver.rafthttp.frames import EntryCache, MessageWriter
 from kvserver.rafthttp.http_client import request_head
 from kvserver.rafthttp.stream_writer import PeerStreamWriter
 from tests.rafthttp.peer_port import UNKNOWN_ID, Port
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 PATHS = {
     "msgapp": f"/raft/stream/msgapp/{UNKNOWN_ID:x}",

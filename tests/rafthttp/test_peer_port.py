@@ -17,7 +17,7 @@ from kvserver.rafthttp.frames import LENGTH
 from kvserver.rafthttp.http_client import HttpConnection, request_head
 from kvserver.rafthttp.identity import Identity
 from tests.rafthttp.peer_port import UNKNOWN_ID, Port
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 
 @pytest.fixture

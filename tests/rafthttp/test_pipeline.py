@@ -17,7 +17,7 @@ from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.pipeline import Pipeline
 from kvserver.rafthttp.stats import PeerStats
-from tests.support.certificates import Authority
+from tests.support.access.certificates import Authority
 
 SECONDS_MAX = 60.0
 """A timeout that only ends a hanging test."""

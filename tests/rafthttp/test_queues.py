@@ -16,7 +16,7 @@ from kvserver.rafthttp.peer_urls import is_peer_url
 from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.stream_writer import CHUNK_BYTES_MAX, PeerStreamWriter
 from kvserver.rafthttp.version_monitor import is_downgraded, next_version
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 
 def heartbeat(term: int) -> Message:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvserver.proto import rpc_pb2
-from tests.support.in_process import Member
+from tests.support.members.in_process import Member
 
 
 async def put(member: Member, *keys: bytes) -> int:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.rpc.member import RpcClient
-from tests.support.servers import keydeck_server, running
+from tests.support.members.servers import keydeck_server, running
 
 
 @pytest.fixture(scope="module")

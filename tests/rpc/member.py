@@ -9,8 +9,9 @@ from typing import Any
 import grpc
 
 from kvserver.platform import failpoints
-from kvserver.proto import election_pb2_grpc, kv_pb2, lock_pb2_grpc, rpc_pb2, rpc_pb2_grpc
-from tests.support.servers import ServerProcess, wait_until
+from kvserver.proto import kv_pb2, rpc_pb2
+from tests.support.members.servers import ServerProcess, wait_until
+from tests.support.stubs import election_pb2_grpc, lock_pb2_grpc, rpc_pb2_grpc
 
 SECONDS_MAX = 60.0
 """The timeout for a test that hangs."""

@@ -9,11 +9,12 @@ from unittest.mock import Mock
 import grpc.aio
 import pytest
 
-from kvserver.proto import clients_pb2, clients_pb2_grpc, rpc_pb2, rpc_pb2_grpc
+from kvserver.proto import clients_pb2, rpc_pb2
 from kvserver.rpc.diagnostics.busy_keys import KEY_BYTES_MAX, KEYS_MAX, BusyKeys, KeyUse
 from kvserver.transport import Method
 from tests.rpc.member import slow_disk
-from tests.support.in_process import running
+from tests.support.members.in_process import running
+from tests.support.stubs import clients_pb2_grpc, rpc_pb2_grpc
 
 
 async def watched(member: Any, key: bytes) -> Any:

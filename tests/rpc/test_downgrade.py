@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.proto import rpc_pb2
 from kvserver.rafthttp import version_monitor
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
 
 VALIDATE = rpc_pb2.DowngradeRequest.VALIDATE
 ENABLE = rpc_pb2.DowngradeRequest.ENABLE

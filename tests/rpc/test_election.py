@@ -18,7 +18,7 @@ from kvserver.proto.election_pb2 import (
     ResignRequest,
 )
 from tests.rpc.member import SECONDS_MAX, RpcClient, refusal
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 UNKNOWN = grpc.StatusCode.UNKNOWN
 NO_LEADER = (UNKNOWN, "election: no leader")

@@ -11,10 +11,11 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.proto import rpc_pb2
 from kvserver.rpc.services import kv
 from tests.rpc.member import SECONDS_MAX
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
+from tests.support.stubs import rpc_pb2_grpc
 
 KEYS = (b"a", b"a", b"b", b"c") * 5 + (b"",)
 COUNTERS = ("etcd_mvcc_put_total", "etcd_mvcc_range_total", "etcd_mvcc_txn_total")

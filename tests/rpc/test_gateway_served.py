@@ -10,8 +10,8 @@ import pytest
 
 from kvserver.proto import rpc_pb2
 from tests.rpc.member import SECONDS_MAX, RpcClient
-from tests.support.gateway_client import GatewayClient, b64
-from tests.support.servers import keydeck_server, running, wait_until
+from tests.support.clients.gateway_client import GatewayClient, b64
+from tests.support.members.servers import keydeck_server, running, wait_until
 
 KEY = b64(b"foo")
 

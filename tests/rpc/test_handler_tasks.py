@@ -10,13 +10,13 @@ from kvserver.auth.identity import Identity
 from kvserver.auth.tokens import SimpleTokens, TokenAhead
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.election_pb2 import CampaignRequest
-from kvserver.proto.election_pb2_grpc import ElectionStub
-from kvserver.proto.rpc_pb2_grpc import AuthStub
 from kvserver.rpc.access import UNKNOWN_CALLER_BYTES_MAX
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.services.auth import AuthService
 from kvserver.rpc.services.downgrade import DowngradeService
-from tests.support.in_process import running
+from tests.support.members.in_process import running
+from tests.support.stubs.election_pb2_grpc import ElectionStub
+from tests.support.stubs.rpc_pb2_grpc import AuthStub
 
 SECONDS_MAX = 20
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvserver.proto import rpc_pb2
-from tests.support.gateway_client import GatewayClient, b64
-from tests.support.in_process import running
+from tests.support.clients.gateway_client import GatewayClient, b64
+from tests.support.members.in_process import running
 
 
 @pytest.mark.parametrize(("records", "value_bytes"), [(6, 200_000), (599, 1_000), (700, 1_000)])

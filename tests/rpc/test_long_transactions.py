@@ -21,7 +21,7 @@ from kvserver.storage.mvcc.txn_response import txn_response
 from kvserver.transport import StreamingCall
 from tests.rpc.async_calls import put, until, watch
 from tests.storage.mvcc.fakes import Compare, Delete, MemoryStore, Put, Range, txn
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
 
 KEYS = [b"k%04d" % number for number in range(3000)]
 ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}

@@ -11,13 +11,14 @@ from typing import Any
 
 import pytest
 
-from kvserver.proto import election_pb2, election_pb2_grpc
+from kvserver.proto import election_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.transport.memory_share import Share
 from tests.rpc.async_calls import watch
 from tests.storage.mvcc.fakes import Compare, Delete, Put, Range, txn
-from tests.support.gateway_client import b64
-from tests.support.in_process import Member, running
+from tests.support.clients.gateway_client import b64
+from tests.support.members.in_process import Member, running
+from tests.support.stubs import election_pb2_grpc
 
 KEYS = [b"k/%02d" % number for number in range(40)]
 VALUE = bytes(100_000)

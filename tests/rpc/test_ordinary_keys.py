@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kvserver.proto import rpc_pb2
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 
 async def test_key_under_keydeck_rules_is_stored_like_any_other_and_limits_nothing(

@@ -10,13 +10,14 @@ import grpc
 import pytest
 
 from kvserver.limits import WORK_LIMITS
-from kvserver.proto import election_pb2, election_pb2_grpc, rpc_pb2
+from kvserver.proto import election_pb2, rpc_pb2
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn_response import TxnResponse
 from kvserver.tools.kvutl.main import run
 from tests.rpc.async_calls import put, until, watch
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
+from tests.support.stubs import election_pb2_grpc
 
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 

@@ -12,7 +12,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.rpc.diagnostics.request_stats import LINES_PER_SECOND_MAX, RequestStats
 from kvserver.transport.slow_calls import CompletedCall
 from tests.rpc.member import slow_disk
-from tests.support.in_process import Lines, Member, running
+from tests.support.members.in_process import Lines, Member, running
 
 THRESHOLD_SECONDS = 0.05
 

@@ -17,7 +17,7 @@ from kvserver.rpc.local_call import LocalCall
 from kvserver.rpc.retries import REPEATED_TEXTS
 from kvserver.transport.remote import Remote
 from tests.rpc.member import SECONDS_MAX, RpcClient, refusal
-from tests.support.servers import keydeck_server, running, wait_until
+from tests.support.members.servers import keydeck_server, running, wait_until
 from tests.transport.running import H2Client, message
 
 

@@ -8,15 +8,15 @@ from typing import Any
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Message, MessageType
-from tests.support.damage import NOISE, ZEROED_END
-from tests.support.linearizability import check
+from tests.support.models.linearizability import check
+from tests.support.models.watch_checks import StreamLog
 from tests.support.sim.calls import StreamPipe
 from tests.support.sim.damage import damage, data_files
 from tests.support.sim.machine import Machine, Process, peer_url
 from tests.support.sim.scripted import Scripted
 from tests.support.sim.watching import WATCH
 from tests.support.sim.world import Violation
-from tests.support.watch_checks import StreamLog
+from tests.support.storage.damage import NOISE, ZEROED_END
 
 READ = rpc.RangeRequest(key=b"k")
 

@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from kvserver.platform.compiled import SWITCH, compiled_directory
-from tests.support.installation import installed_programs
+from tests.support.programs.installation import installed_programs
 
 pytestmark = pytest.mark.integration
 

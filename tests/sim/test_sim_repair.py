@@ -26,7 +26,6 @@ from kvserver.storage.member_record import read_record, write_record
 from kvserver.transport.http_message import HttpRequest
 from tests.sim import schedules
 from tests.sim.schedules import READ, add_member, begin_repair, put
-from tests.support.damage import BIT, DELETION, NOISE, ZEROED_END
 from tests.support.sim.calls import CLIENT
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.damage import SIM_KINDS, damage, data_files
@@ -34,7 +33,8 @@ from tests.support.sim.faults import profile_of
 from tests.support.sim.machine import Machine
 from tests.support.sim.scripted import Scripted
 from tests.support.sim.world import Violation
-from tests.support.sim_fs import Crash, SimFs
+from tests.support.storage.damage import BIT, DELETION, NOISE, ZEROED_END
+from tests.support.storage.sim_fs import Crash, SimFs
 
 SEEDS = 6
 

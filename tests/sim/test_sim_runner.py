@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import wait_for_output
+from tests.support.members.servers import wait_for_output
+from tests.support.programs.etcd_binaries import REPOSITORY
 from tests.support.sim import runner
 
 SECONDS_MAX = 60.0

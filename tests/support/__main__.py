@@ -7,8 +7,8 @@ import argparse
 import sys
 
 from kvserver.tools.compile import can_compile
-from tests.support import tools
-from tests.support.etcd_binaries import (
+from tests.support.programs import tools
+from tests.support.programs.etcd_binaries import (
     SOURCE_TOOLS,
     VERSIONS,
     etcd_release,
@@ -16,7 +16,7 @@ from tests.support.etcd_binaries import (
     robustness_suite,
     source_tool,
 )
-from tests.support.installation import installed_programs
+from tests.support.programs.installation import installed_programs
 from tests.support.tiers import Tier
 
 

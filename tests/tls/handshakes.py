@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvserver.tls import ServerTls, TlsSettings
-from tests.support.certificates import Authority, Identity
+from tests.support.access.certificates import Authority, Identity
 
 
 @dataclass

@@ -17,7 +17,7 @@ from kvserver.tls.certificates import is_for, presented_serials, revoked_serials
 from kvserver.tls.origin import check_origin
 from kvserver.tls.settings import TlsError
 from kvserver.transport.tls import TlsRefused
-from tests.support.certificates import Authority
+from tests.support.access.certificates import Authority
 from tests.tls.handshakes import Files, Warnings, admitted, handshake
 
 SAMPLE = Authority().issue("sample", "127.0.0.1", "a.example.com")

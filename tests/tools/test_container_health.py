@@ -11,8 +11,8 @@ import pytest
 from kvserver.testing.ports import free_ports
 from kvserver.tools import container_health
 from kvserver.tools.container_health import problem_of
-from tests.support.certificates import Authority
-from tests.support.servers import KEYDECK_COMMAND, wait_until
+from tests.support.access.certificates import Authority
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
 
 SECONDS_MAX = 120
 

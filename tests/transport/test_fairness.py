@@ -16,7 +16,7 @@ from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.remote import Remote
 from kvserver.transport.turns import Turns
-from tests.support.manual_loop import ManualLoop
+from tests.support.members.manual_loop import ManualLoop
 from tests.transport.raw import RawClient, block, replaced
 from tests.transport.running import message, running
 

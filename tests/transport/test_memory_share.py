@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.transport.memory_share import SMALL_BYTES, Account, Share
-from tests.support.manual_loop import ManualLoop
+from tests.support.members.manual_loop import ManualLoop
 
 MB = 1_000_000
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvserver.proto import rpc_pb2
 from kvserver.transport.outbox import Outbox
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 
 class Loop:

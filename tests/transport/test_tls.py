@@ -28,7 +28,7 @@ from kvserver.transport.limits import TransportLimits
 from kvserver.transport.server import ALPN_PROTOCOLS
 from kvserver.transport.tls import RECORD_BYTES, TlsLayer, TlsRefused, server_name_of
 from kvserver.transport.turns import Turns
-from tests.support.certificates import Authority
+from tests.support.access.certificates import Authority
 from tests.transport.raw import RawClient
 from tests.transport.running import WAIT_SECONDS, FixedTls, H2Client, Running, message, running
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.proto import kv_pb2, rpc_pb2
-from tests.support.watch_checks import Interest, StreamLog, WatcherLog, check_resumed
+from tests.support.models.watch_checks import Interest, StreamLog, WatcherLog, check_resumed
 from tests.watch.fakes import FakeHistory
 
 

@@ -14,7 +14,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.watch import deletion_sender as deletion_sender
 from kvserver.watch import history_batch, hub
 from kvserver.watch.stream import WatchStream
-from tests.support.watch_checks import StreamLog
+from tests.support.models.watch_checks import StreamLog
 from tests.watch.fakes import FakeHistory, FakeSink, new_hub
 
 KEYS = [b"a", b"ab", b"b", b"ba", b"c"]

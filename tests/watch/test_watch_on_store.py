@@ -9,7 +9,7 @@ from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.mvcc.store import Store
 from kvserver.watch.stream import WatchStream
 from tests.storage.mvcc.fakes import run_txn
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 from tests.watch.fakes import FakeSink, new_hub
 
 

@@ -11,12 +11,13 @@ import pytest
 
 from kvserver import errors
 from kvserver.observability.logs import Logger
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.services.watch import ProgressTicker, WatchService, progress_interval
-from tests.support.fake_member import WAIT_SECONDS, FakeMember, serving, until
-from tests.support.in_process import Lines
+from tests.support.members.fake_member import WAIT_SECONDS, FakeMember, serving, until
+from tests.support.members.in_process import Lines
+from tests.support.stubs import rpc_pb2_grpc
 from tests.watch.fakes import HubHarness
 
 

@@ -21,7 +21,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.tools.kvutl.message_text import message_text
 from kvserver.wire.decoding import decode_request, decode_trusted
 from kvserver.wire.internal_request import RequestHeaderEncoder
-from tests.support.wire import OVERFLOWING, delimited, groups, nested, nested_put
+from tests.support.clients.wire import OVERFLOWING, delimited, groups, nested, nested_put
 
 PUT = b"\x0a\x01k\x12\x01v"
 HEADER = RequestHeaderEncoder().encode(2**60)

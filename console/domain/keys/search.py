@@ -11,11 +11,11 @@ from dataclasses import dataclass, replace
 from console.domain.keys.view_options import bytes_of
 from console.domain.records import Key, ReadPart
 from console.domain.values.masking import masked
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
+from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.secret_masks import MASK
 from kvserver.client.key_ranges import KeyRange, after
-from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.objects import MAGIC, decode
-from kvserver.kubernetes.yaml_text import to_yaml
 
 KEYS_PER_CALL, CALLS_PER_STEP = 5000, 4
 """etcd counts all remaining keys in each call, so a few large calls cost it less than many."""

@@ -26,11 +26,11 @@ from console.domain.values import message_pack
 from console.domain.values.encodings import GZIP_MAGIC, INFLATED_BYTES_MAX, from_base64, from_gzip
 from console.domain.values.masking import masked
 from console.domain.values.protobuf_text import is_message, message_text
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.objects import MAGIC
+from kvserver.admin.kubernetes_objects.objects import decode as decode_object
+from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.value_check import YamlReader, is_json
-from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.objects import MAGIC
-from kvserver.kubernetes.objects import decode as decode_object
-from kvserver.kubernetes.yaml_text import to_yaml
 
 HIGHLIGHT_BYTES_MAX = 256 * 1024
 SHOWN_BYTES_MAX = 512 * 1024

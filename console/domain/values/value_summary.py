@@ -8,8 +8,8 @@ from typing import Any
 
 from console.domain.byte_text import show
 from console.domain.values.masking import masked_start
-from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.objects import MAGIC, decode
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
 
 PREVIEW_BYTES = 160
 SCANNED_BYTES = 512

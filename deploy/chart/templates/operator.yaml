@@ -107,7 +107,7 @@ spec:
         - name: operator
           image: {{ .Values.image }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
-          command: [python, -m, kvserver.tools.operator]
+          command: [python, -m, kvserver.operator]
           {{- if $scope }}
           args: [--namespace={{ $scope }}]
           {{- end }}

@@ -13,11 +13,16 @@ from typing import Protocol
 
 import click
 
-from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.json_text import Json, compact, pretty
-from kvserver.kubernetes.objects import MAGIC, decode, embedded, encode, type_of
-from kvserver.kubernetes.resources import DEFINITIONS, ETCD_PREFIX, find_resource, object_key
-from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.json_text import Json, compact, pretty
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode, embedded, encode, type_of
+from kvserver.admin.kubernetes_objects.resources import (
+    DEFINITIONS,
+    ETCD_PREFIX,
+    find_resource,
+    object_key,
+)
+from kvserver.admin.kubernetes_objects.yaml_text import from_yaml, to_yaml
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
     EXIT_BAD_INPUT,

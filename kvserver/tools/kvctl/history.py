@@ -10,13 +10,13 @@ from functools import cache, partial
 import click
 
 from kvserver.admin.batches import Leased
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
+from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.line_diff import hunks
 from kvserver.admin.secret_masks import labelled, masked_pair
 from kvserver.admin.value_diff import Difference, differences
 from kvserver.client.key_ranges import prefix_range
-from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.objects import MAGIC, decode
-from kvserver.kubernetes.yaml_text import to_yaml
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
     UNSIGNED,

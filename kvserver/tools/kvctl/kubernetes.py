@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from kvserver.kubernetes.resources import ETCD_PREFIX
+from kvserver.admin.kubernetes_objects.resources import ETCD_PREFIX
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import bad_arguments
 from kvserver.tools.cli.kubernetes import (

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from kvserver.kubernetes.resources import ETCD_PREFIX
+from kvserver.admin.kubernetes_objects.resources import ETCD_PREFIX
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.mvcc.revision import is_tombstone, main_of

@@ -20,7 +20,7 @@ from tests.console.support.browser import Visit, expect_job, visit
 from tests.console.support.routes import OBJECTS, REFUSED, ROUTES, SCRIPT, rule_of
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
-from tests.support.auth import AuthAdmin
+from tests.support.access.clusters import AuthAdmin
 
 pytestmark = pytest.mark.system("console")
 

@@ -12,7 +12,7 @@ from playwright.sync_api import expect
 
 from tests.console.support.browser import running_chromium, sign_in, visit
 from tests.console.support.serving import ServeProcess
-from tests.support.servers import KEYDECK, program
+from tests.support.members.servers import KEYDECK, program
 
 SHOTS = os.environ.get("KEYDECK_SHOTS", "")
 """Optional directory for screenshots of the charts."""

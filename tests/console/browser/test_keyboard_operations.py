@@ -19,8 +19,8 @@ from tests.console.support.keyboard import Keyboard, keyboard_visit
 from tests.console.support.leader import SECONDS_MAX, wait_until_in_sync
 from tests.console.support.serving import ServeProcess, console_for
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.clusters import join, running_cluster
-from tests.support.servers import KEYDECK, ServerProcess, wait_until
+from tests.support.members.clusters import join, running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess, wait_until
 
 pytestmark = pytest.mark.system("console")
 

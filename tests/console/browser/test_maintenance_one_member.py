@@ -12,7 +12,7 @@ from kvserver.client import Client, ClientConfig, Endpoint
 from tests.console.support.browser import Visit, expect_job, expect_state, sign_in, visit
 from tests.console.support.serving import ServeProcess
 from tests.console.support.store import Store
-from tests.support.servers import KEYDECK, program
+from tests.support.members.servers import KEYDECK, program
 
 
 @pytest.fixture(scope="module")

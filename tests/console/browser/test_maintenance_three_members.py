@@ -21,8 +21,8 @@ from tests.console.support.free_pages import fill_and_free, wait_until_free
 from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.serving import ServeProcess, console_for
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, ServerProcess, wait_until
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess, wait_until
 
 MAINTENANCE_URL = "/c/local/maintenance"
 

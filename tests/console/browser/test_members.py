@@ -17,8 +17,8 @@ from playwright.sync_api import Browser, Page, expect
 from kvserver.testing.ports import free_port
 from tests.console.support.browser import Visit, expect_facts, expect_state, visit
 from tests.console.support.serving import ServeProcess, console_for
-from tests.support.clusters import join, running_cluster
-from tests.support.servers import KEYDECK, ServerProcess
+from tests.support.members.clusters import join, running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess
 
 
 @pytest.fixture(scope="module")

@@ -15,9 +15,9 @@ from kvserver.proto import rpc_pb2
 from tests.console.support.browser import Visit, expect_facts, expect_state, visit
 from tests.console.support.serving import ServeProcess, console_for
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.auth import AuthAdmin
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, ServerProcess
+from tests.support.access.clusters import AuthAdmin
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess
 
 PASSWORD = "a password, typed"
 

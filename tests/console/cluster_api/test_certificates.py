@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from console.cluster_api import certificates
 from kvserver.admin.observation import Member
 from kvserver.client import ClientConfig, Endpoint
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 URL = "https://m1:2379"
 CONFIG = ClientConfig((Endpoint.parse(URL),))

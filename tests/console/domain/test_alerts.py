@@ -7,7 +7,7 @@ import pytest
 from console.domain.alerts import cluster_problems
 from kvserver.admin.diagnosis import diagnose
 from kvserver.admin.observation import Observation
-from tests.support.observations import responding, silent
+from tests.support.members.observations import responding, silent
 
 
 @pytest.mark.parametrize(("is_running", "kinds"), [(True, []), (False, ["member-down"])])

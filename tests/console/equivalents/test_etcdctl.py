@@ -10,7 +10,7 @@ from console.equivalents.etcdctl import NO_SHELL_WORD, Etcdctl, go_string, shell
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from kvserver.client.txn import Put
 from tests.console.support.shell import run
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 pytestmark = pytest.mark.also_on_etcd
 

@@ -12,8 +12,8 @@ from console.equivalents import users as commands
 from console.equivalents.etcdctl import NO_SHELL_WORD, Etcdctl
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.shell import run
-from tests.support.auth import AuthAdmin
-from tests.support.servers import ServerProcess
+from tests.support.access.clusters import AuthAdmin
+from tests.support.members.servers import ServerProcess
 
 pytestmark = [pytest.mark.integration, pytest.mark.also_on_etcd]
 

@@ -12,8 +12,8 @@ import pytest
 from console.equivalents.command import Command
 from console.equivalents.etcdctl import Etcdctl
 from tests.console.support.store import Store
-from tests.support.servers import ServerProcess
-from tests.support.tools import system_program
+from tests.support.members.servers import ServerProcess
+from tests.support.programs.tools import system_program
 
 pytestmark = pytest.mark.also_on_etcd
 

@@ -26,7 +26,7 @@ from kvserver.admin.diagnosis import Health
 from kvserver.admin.observation import Member, MemberStatus
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import numbers, states, toast
-from tests.support.observations import health_of
+from tests.support.members.observations import health_of
 
 MIB = 1024 * 1024
 

@@ -9,7 +9,7 @@ import pytest
 from console.cluster_api import Reader
 from console.models import Cluster
 from console.monitoring.sampler import Sampler
-from tests.support.observations import health_of, responding
+from tests.support.members.observations import health_of, responding
 
 GAP, LAG = {"revision": 48}, {"revision": 48, "applied_index": 98}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from console.cluster_api.log_progress import STUCK_SECONDS, LogProgress
-from tests.support.observations import responding
+from tests.support.members.observations import responding
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from console.monitoring.thinning import (
 )
 from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import select, states, texts
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 NOW = 1_700_000_000 // COARSE_SECONDS * COARSE_SECONDS
 

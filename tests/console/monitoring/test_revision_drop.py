@@ -10,7 +10,7 @@ from console.models import Cluster
 from console.monitoring.revision_drop import SHOWN_SECONDS, RevisionDrop
 from console.monitoring.sampler import Sampler
 from kvserver.admin.diagnosis import Health
-from tests.support.observations import health_of, responding, silent
+from tests.support.members.observations import health_of, responding, silent
 
 
 def at(revision: int) -> Health:

@@ -7,7 +7,7 @@ from console.models import Cluster
 from console.monitoring.sampler import Sampler
 from kvserver.admin.diagnosis import diagnose
 from kvserver.admin.observation import Observation
-from tests.support.observations import responding, silent
+from tests.support.members.observations import responding, silent
 
 
 def test_member_that_stops_responding_is_not_blamed_on_a_tunnel(monkeypatch) -> None:

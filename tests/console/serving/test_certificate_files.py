@@ -11,7 +11,7 @@ from console.encryption import decrypt
 from console.models import Cluster
 from console.serving.console import read_certificates
 from console.serving.first_start import register_connection
-from tests.support.certificates import Authority
+from tests.support.access.certificates import Authority
 
 pytestmark = pytest.mark.django_db
 

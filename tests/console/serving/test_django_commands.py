@@ -12,8 +12,8 @@ from django.core.management import call_command
 from console.serving.ports import accepts
 from tests.console.support.admin_session import AdminSession
 from tests.console.support.serving import SECONDS_MAX, ServeProcess
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 PASSWORD = "a long password"
 

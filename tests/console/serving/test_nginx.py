@@ -14,7 +14,7 @@ from tests.console.support.browser import Visit, expect_state, visit
 from tests.console.support.nginx import guide_block, guide_settings, running_nginx
 from tests.console.support.pages import states, text_of
 from tests.console.support.serving import ServeProcess
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 pytestmark = pytest.mark.system("host")
 

@@ -22,8 +22,8 @@ from tests.console.support.previews import effect, fields_of
 from tests.console.support.serving import SECONDS_MAX, ServeProcess
 from tests.console.support.store import Store
 from tests.console.support.webhook import running_webhook
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 pytestmark = pytest.mark.system("host")
 

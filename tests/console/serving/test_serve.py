@@ -23,11 +23,11 @@ import pytest
 from console.domain.accounts.throttle import FREE_ATTEMPTS
 from console.serving.ports import taken
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.proto import rpc_pb2_grpc as services
 from kvserver.testing.ports import free_ports
 from tests.console.support.serving import ServeProcess
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import ETCD, KEYDECK, PROGRAMS, kinds, program
+from tests.support.members.servers import ETCD, KEYDECK, PROGRAMS, kinds, program
+from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.support.stubs import rpc_pb2_grpc as services
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ from websockets.exceptions import ConnectionClosed
 from kvserver.client import Put
 from tests.console.support.admin_session import AdminSession
 from tests.console.support.serving import SECONDS_MAX, console_for
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 pytestmark = pytest.mark.integration
 

@@ -22,8 +22,8 @@ from playwright.sync_api import (
     sync_playwright,
 )
 
-from tests.support.servers import wait_until
-from tests.support.tools import system_program
+from tests.support.members.servers import wait_until
+from tests.support.programs.tools import system_program
 
 ARGUMENTS = [
     "--headless",

@@ -6,7 +6,7 @@ from kvserver.admin.fan_out import fan_out
 from kvserver.client import Client
 from kvserver.proto import rpc_pb2
 from tests.console.support.store import Store
-from tests.support.servers import ServerProcess, wait_until
+from tests.support.members.servers import ServerProcess, wait_until
 
 
 def fill_and_free(store: Store) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvserver.admin.diagnosis import Health
 from kvserver.admin.observation import Member, MemberStatus
-from tests.support.observations import health_of
+from tests.support.members.observations import health_of
 
 
 def clear_sampler_cache() -> None:

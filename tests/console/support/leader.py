@@ -9,7 +9,7 @@ from contextlib import suppress
 from kvserver.admin.fan_out import fan_out
 from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.proto import rpc_pb2
-from tests.support.servers import ServerProcess, wait_until
+from tests.support.members.servers import ServerProcess, wait_until
 
 SECONDS_MAX = 60.0
 CALL_SECONDS = 5.0

@@ -12,9 +12,9 @@ import trustme
 
 from console.serving.ports import taken
 from kvserver.testing.ports import free_ports
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.servers import wait_until
-from tests.support.tools import system_program
+from tests.support.members.servers import wait_until
+from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.support.programs.tools import system_program
 
 TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from kvserver.testing.ports import free_ports
-from tests.support.servers import PROGRAMS, ServerProcess, wait_until
+from tests.support.members.servers import PROGRAMS, ServerProcess, wait_until
 
 SECONDS_MAX = 120.0
 START_ATTEMPTS_MAX = 3

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from kvserver.kubernetes.objects import encode
+from kvserver.admin.kubernetes_objects.objects import encode
 
 
 def _one_line(content: object) -> bytes:

@@ -13,7 +13,7 @@ from console.domain.roles import Role
 from console.models import Account, Cluster
 from console.serving.application import create_application
 from tests.console.support.accounts import make_account
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 PATH = "/ws/c/one/overview"
 

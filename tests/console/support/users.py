@@ -13,7 +13,7 @@ from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from tests.console.support.pages import Page, select, states, text_of
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 
 def as_user(member: ServerProcess, name: str, password: str = "pw") -> Client:

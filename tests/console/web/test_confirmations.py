@@ -29,8 +29,8 @@ from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import errors, hidden
 from tests.console.support.routes import ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, ServerProcess
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,8 +22,8 @@ from tests.console.support.health import clear_sampler_cache
 from tests.console.support.hostile import KEYS
 from tests.console.support.routes import OBJECTS, REFUSED, ROUTES, rule_of
 from tests.console.support.store import CALL_SECONDS_MAX, Store
-from tests.support.clusters import running_cluster
-from tests.support.servers import kinds
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import kinds
 
 CALLS_MAX = 8
 TREE_CALLS_MAX = 64

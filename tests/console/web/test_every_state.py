@@ -33,10 +33,10 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.timeouts import TIMEOUTS
 from tests.console.support.users import as_user
-from tests.support.auth import FAST_HASHES, AuthAdmin
-from tests.support.clusters import CALM, SECONDS_MAX, cluster_of
-from tests.support.clusters import Cluster as Servers
-from tests.support.servers import kinds, program, wait_until
+from tests.support.access.clusters import FAST_HASHES, AuthAdmin
+from tests.support.members.clusters import CALM, SECONDS_MAX, cluster_of
+from tests.support.members.clusters import Cluster as Servers
+from tests.support.members.servers import kinds, program, wait_until
 
 pytestmark = pytest.mark.integration
 

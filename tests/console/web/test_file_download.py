@@ -14,7 +14,7 @@ from console.serving.ports import accepts
 from console.web import file_download as streaming
 from console.web.file_download import DISCONNECTED, FileDownload
 from kvserver.testing.ports import free_ports
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 SECONDS_MAX = 60
 

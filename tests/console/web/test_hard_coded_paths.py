@@ -7,7 +7,7 @@ import re
 import pytest
 from django.urls import get_resolver
 
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 IN_MARKUP = r"""(?:href|src|action|hx-(?:get|post)|ws-connect)=["']/|url\(["']?/"""
 IN_CALLS = r"""\b(?:fetch|redirect|WebSocket|URL)\(f?["'`]/|path=/;"""

@@ -21,8 +21,8 @@ from kvserver.proto import (
     reflection_pb2,
 )
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.clusters import SECONDS_MAX
-from tests.support.cost import (
+from tests.support.members.clusters import SECONDS_MAX
+from tests.support.members.cost import (
     BUDGET_BYTES,
     LARGE,
     LARGE_KEYS,

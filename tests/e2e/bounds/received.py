@@ -14,10 +14,10 @@ from kvserver.http.gateway.json_decoder import VALUES_PER_TXN_OP
 from kvserver.limits import TXN_OPS_MAX
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.transport.http2 import frames, hpack_encoder
-from tests.support.clusters import SECONDS_MAX
-from tests.support.cost import CEILING_BYTES, LARGE, PREFIX, Caller, Case
-from tests.support.servers import wait_until
-from tests.support.wire import delimited
+from tests.support.clients.wire import delimited
+from tests.support.members.clusters import SECONDS_MAX
+from tests.support.members.cost import CEILING_BYTES, LARGE, PREFIX, Caller, Case
+from tests.support.members.servers import wait_until
 
 KV, WATCH = "/etcdserverpb.KV/", "/etcdserverpb.Watch/Watch"
 STREAMS = (

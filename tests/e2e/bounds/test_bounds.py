@@ -14,7 +14,7 @@ from kvserver.auth.method_access import METHOD_ACCESS
 from kvserver.http.gateway.bindings import PATHS
 from kvserver.http.monitoring_app import MonitoringApp
 from tests.e2e.bounds import executed, received
-from tests.support.cost import Case, MeasuredCluster, measured_cluster
+from tests.support.members.cost import Case, MeasuredCluster, measured_cluster
 
 CASES = [*executed.CASES, *received.CASES]
 

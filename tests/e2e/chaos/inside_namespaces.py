@@ -29,7 +29,7 @@ from tests.support.chaos.faults import (
 )
 from tests.support.chaos.namespaces import Namespaces
 from tests.support.chaos.rounds import Rounds
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 from tests.support.tiers import missing
 
 PORT = 7000

@@ -33,10 +33,10 @@ from tests.support.chaos.load import CallHistory
 from tests.support.chaos.planted import planted
 from tests.support.chaos.replacement import Replace
 from tests.support.chaos.rounds import Rounds
-from tests.support.damage import BIT, ZEROED_END
-from tests.support.linearizability import Operation, check
-from tests.support.peer_proxy import apart
-from tests.support.servers import wait_until
+from tests.support.members.peer_proxy import apart
+from tests.support.members.servers import wait_until
+from tests.support.models.linearizability import Operation, check
+from tests.support.storage.damage import BIT, ZEROED_END
 from tests.support.tiers import missing
 
 ROUNDS_MAX = 10

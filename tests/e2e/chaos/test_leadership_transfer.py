@@ -14,9 +14,9 @@ from typing import Any
 
 from tests.support.chaos.cluster import ChaosCluster, ChaosMember, chaos_cluster
 from tests.support.chaos.load import CallHistory, start_clients
-from tests.support.clusters import CALM
-from tests.support.linearizability import Operation
-from tests.support.servers import wait_until
+from tests.support.members.clusters import CALM
+from tests.support.members.servers import wait_until
+from tests.support.models.linearizability import Operation
 
 WRITES = 100
 EXIT_SECONDS_MAX = 120.0

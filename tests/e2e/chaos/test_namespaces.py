@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from tests.support.chaos.namespaces import INSIDE, NamespacesUnavailable, prefix
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.etcd_binaries import REPOSITORY
 from tests.support.tiers import missing
 
 SECONDS_MAX = 400.0

@@ -15,9 +15,9 @@ from time import monotonic
 import pytest
 
 from tests.support.chaos.cluster import Ports
-from tests.support.peer_proxy import PeerProxy, apart, between
-from tests.support.servers import wait_until
-from tests.support.socket_owner import _inode_from_netlink, _inode_from_proc, socket_owner
+from tests.support.members.peer_proxy import PeerProxy, apart, between
+from tests.support.members.servers import wait_until
+from tests.support.members.socket_owner import _inode_from_netlink, _inode_from_proc, socket_owner
 
 ANSWER_SECONDS_MAX = 60.0
 SILENCE_SECONDS = 0.3

@@ -6,14 +6,14 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from kvserver.kubernetes import objects
-from kvserver.kubernetes.codecs import CODECS, Codec
-from kvserver.kubernetes.errors import ObjectError
-from kvserver.kubernetes.fields import Map
-from kvserver.kubernetes.json_text import pretty
-from kvserver.kubernetes.messages import Message
-from kvserver.kubernetes.table import table
-from kvserver.kubernetes.yaml_text import from_yaml, to_yaml
+from kvserver.admin.kubernetes_objects import objects
+from kvserver.admin.kubernetes_objects.codecs import CODECS, Codec
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.fields import Map
+from kvserver.admin.kubernetes_objects.json_text import pretty
+from kvserver.admin.kubernetes_objects.messages import Message
+from kvserver.admin.kubernetes_objects.table import table
+from kvserver.admin.kubernetes_objects.yaml_text import from_yaml, to_yaml
 from kvserver.wire.fields import BYTES, write_field
 from tests.fuzz.choices import YAML_TEXTS, Choices, field
 

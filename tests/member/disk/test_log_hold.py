@@ -12,7 +12,7 @@ from kvserver.member.disk.log_retention import may_hold
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import Entry, EntryType
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 
 @pytest.fixture

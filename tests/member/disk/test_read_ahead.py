@@ -13,7 +13,7 @@ from kvserver.member.disk import read_ahead
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Span
 from kvserver.storage.backend.read_ahead import ReadAheadJob
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
 
 KEYS = 1500
 ALL = {"key": b"\0", "range_end": b"\0"}

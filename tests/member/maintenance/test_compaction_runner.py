@@ -10,7 +10,7 @@ import pytest
 from kvserver.limits import COMPACTION_FLUSH_BYTES
 from kvserver.member.maintenance.compaction_runner import CompactionRunner
 from kvserver.storage.mvcc.compaction import CompactionStep
-from tests.support.manual_loop import ManualLoop
+from tests.support.members.manual_loop import ManualLoop
 
 
 @pytest.mark.parametrize(("written_bytes", "steps"), [(0, 4), (10 * COMPACTION_FLUSH_BYTES, 164)])

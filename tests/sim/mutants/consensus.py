@@ -8,7 +8,7 @@ from kvserver.member.reads import ReadIndexQueue, ReadRound
 from kvserver.raft.rawnode import RawNode
 from tests.sim import schedules
 from tests.sim.mutants.mutant import Mutant, by_name
-from tests.support import raft_mutants
+from tests.support.raft import mutants as raft_mutants
 
 
 def forgets_earlier_attempts_of_a_read(monkeypatch: pytest.MonkeyPatch) -> None:

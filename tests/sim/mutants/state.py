@@ -17,8 +17,8 @@ from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.watch.stream import BROADCAST_ID, WatchStream
 from tests.sim import schedules
 from tests.sim.mutants.mutant import Mutant, by_name
-from tests.support.memory_backend import MemoryBackend
 from tests.support.sim.machine import Settings
+from tests.support.storage.memory_backend import MemoryBackend
 
 
 def expires_leases_by_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:

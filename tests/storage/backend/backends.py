@@ -10,7 +10,7 @@ from typing import Protocol
 
 from kvserver.storage.backend.api import NO_PAUSE, Backend, Defragmented
 from kvserver.storage.backend.lmdb import LmdbBackend
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 MAP_SIZE_BYTES = 64 * 1024 * 1024
 

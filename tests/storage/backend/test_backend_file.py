@@ -29,7 +29,7 @@ from tests.storage.backend.backends import (
     flush,
     revision_key,
 )
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 Open = Callable[..., LmdbBackend]
 

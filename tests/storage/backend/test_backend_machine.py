@@ -25,7 +25,7 @@ from kvserver.storage.backend.api import NO_PAUSE, Backend, BackendSnapshot, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import SMALL_TABLES
 from tests.storage.backend.backends import MAP_SIZE_BYTES, revision_key
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 small_tables = st.sampled_from(["lease", "alarm", "authUsers", "meta"])
 small_keys = st.sampled_from([b"a", b"b", b"scheduledCompactRev", b"\0\0\0\0\0\0\0\1"])

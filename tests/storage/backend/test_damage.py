@@ -23,7 +23,7 @@ from tests.storage.backend.backends import (
     flush,
     revision_key,
 )
-from tests.support.database_files import (
+from tests.support.storage.database_files import (
     PAGE_BYTES,
     flip_bit,
     offsets_of,

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from kvserver.storage.bbolt.format import HEADER, Meta, decode_meta, encode_meta_page
 from kvserver.storage.bbolt.reader import Image, Pair
 from kvserver.storage.bbolt.tables import BUCKETS
-from tests.support.bbolt_image import write_image
+from tests.support.storage.bbolt_image import write_image
 
 EMPTY_STORE: dict[str, list[Pair]] = {
     "auth": [(b"authRevision", (1).to_bytes(8))],

@@ -24,7 +24,7 @@ from tests.storage.bbolt.images import (
     with_header,
     with_meta,
 )
-from tests.support.bbolt_image import write_image
+from tests.support.storage.bbolt_image import write_image
 
 RECORDS: list[Pair] = [(revision(main), b"z" * 300) for main in range(2, 2002)]
 TREE = write_image([(b"key", RECORDS)])

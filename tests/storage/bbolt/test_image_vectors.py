@@ -10,7 +10,7 @@ from kvserver.storage.bbolt.format import fnv1a
 from kvserver.storage.bbolt.reader import Pair
 from kvserver.storage.bbolt.status import Status, image_status
 from tests.storage.bbolt.images import contents, opened, revision, store_image
-from tests.support.bbolt_image import write_image
+from tests.support.storage.bbolt_image import write_image
 
 B = [(b"b", [(b"k1", b"v1"), (b"k2", b"value2")])]
 VECTORS: dict[str, tuple[list[tuple[bytes, list[Pair]]], str]] = {

@@ -17,7 +17,7 @@ from kvserver.storage.bbolt.format import BRANCH, KEY_BYTES_MAX
 from kvserver.storage.bbolt.reader import Image, Pair, branch_elements, leaf_elements
 from kvserver.storage.bbolt.writer import ImageWriter
 from tests.storage.bbolt.images import contents, opened, revision
-from tests.support.bbolt_image import write_image
+from tests.support.storage.bbolt_image import write_image
 
 Buckets = dict[bytes, list[Pair]]
 PAGE_SIZES = (1024, 4096, 16384)

@@ -12,7 +12,7 @@ from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.tools.kvutl.main import run
 from tests.storage.bbolt.images import opened, revision, store_image
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 
 @pytest.mark.parametrize(

@@ -29,9 +29,9 @@ from kvserver.storage.wal.wal import Wal
 from kvserver.tools.cli.printing import human_size, table
 from kvserver.tools.kvutl.main import run
 from tests.storage.bbolt.images import revision, store_image
-from tests.support.advice import without_advice
-from tests.support.bbolt_image import write_image
-from tests.support.snapshots import key_value
+from tests.support.programs.advice import without_advice
+from tests.support.storage.bbolt_image import write_image
+from tests.support.storage.snapshots import key_value
 
 URL = "http://localhost:2380"
 LOCAL = member_id((URL,), "etcd-cluster")

@@ -14,14 +14,15 @@ import pytest
 
 from kvserver import errors
 from kvserver.limits import SNAPSHOT_STREAMS_MAX
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
+from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.services.snapshot import SnapshotMessages, SnapshotService
 from kvserver.storage.bbolt.spool import ClosableView
 from kvserver.storage.filesystem import RealFileSystem
 from tests.storage.bbolt.images import contents, revision
-from tests.support.fake_member import FakeMember, serving, until
-from tests.support.memory_backend import MemoryBackend
+from tests.support.members.fake_member import FakeMember, serving, until
+from tests.support.storage.memory_backend import MemoryBackend
+from tests.support.stubs import rpc_pb2_grpc
 
 Stub = rpc_pb2_grpc.MaintenanceStub
 

@@ -23,7 +23,7 @@ from kvserver.storage.backend.write_buffer import (
 from kvserver.storage.bbolt.spool import STEP_RECORDS, ImageBuilder, SpoolFile
 from kvserver.storage.bbolt.tables import BUCKETS
 from tests.storage.bbolt.images import contents, revision
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
 
 MAP_BYTES = 512 * 1024 * 1024
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.in_process import running
+from tests.support.members.in_process import running
 
 KVUTL_COMMANDS = (
     "buckets DIR",

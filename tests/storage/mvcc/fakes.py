@@ -15,7 +15,7 @@ from kvserver.storage.mvcc.store import Result, Store
 from kvserver.storage.mvcc.txn import Choice, execute, run_plain_txn
 from kvserver.storage.mvcc.txn_response import TxnResponse, txn_response, write_response
 from kvserver.wire.plain_requests import PlainTxn
-from tests.support.memory_backend import MemoryBackend
+from tests.support.storage.memory_backend import MemoryBackend
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 

@@ -46,8 +46,8 @@ from tests.storage.mvcc.fakes import (
     run_write,
     txn,
 )
-from tests.support.memory_backend import MemoryBackend
-from tests.support.model import Model
+from tests.support.models.store import Model
+from tests.support.storage.memory_backend import MemoryBackend
 
 LEASES = (5, 7)
 KEYS = st.sampled_from([b"\0", b"a", b"a\0", b"ab", b"b", b"ba", b"c", b"\xff"])

@@ -24,7 +24,7 @@ from tests.storage.mvcc.fakes import (
     run_txn,
     txn,
 )
-from tests.support.wire import nested_put
+from tests.support.clients.wire import nested_put
 
 VERSION = Compare.VERSION
 

@@ -17,7 +17,7 @@ from kvserver.storage.snap.snapshotter import (
 from kvserver.storage.snap.starting_point import open_starting_point
 from kvserver.storage.wal.errors import WalCorrupt
 from tests.storage.wal.logs_for_tests import DIRECTORY, SEGMENT_BYTES, create, disk, entries, entry
-from tests.support.sim_fs import SimFs
+from tests.support.storage.sim_fs import SimFs
 
 SNAP = "/member/snap"
 CONF = ConfState(voters=(11,))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvserver.raft.types import Entry, EntryType, HardState
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.wal import Wal
-from tests.support.sim_fs import SimFs
+from tests.support.storage.sim_fs import SimFs
 
 DIRECTORY = "/member/wal"
 METADATA = encode_metadata(WalMetadata(11, 22))

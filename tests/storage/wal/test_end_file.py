@@ -11,7 +11,7 @@ from kvserver.raft.types import Entry, EntryType, HardState
 from kvserver.storage.wal.end_file import END_NAME, EndFile, read_end
 from kvserver.storage.wal.errors import WalDamaged
 from kvserver.storage.wal.wal import Wal
-from tests.support.sim_fs import Crash, SimFs
+from tests.support.storage.sim_fs import Crash, SimFs
 
 SEGMENT_BYTES = 2048
 

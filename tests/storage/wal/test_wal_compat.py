@@ -29,8 +29,8 @@ from kvserver.storage.wal.reader import SegmentReader
 from kvserver.storage.wal.wal import Wal
 from kvserver.wire.raftpb import encode_hard_state
 from kvserver.wire.wal_frame import RecordType, encode_entries, encode_record
-from tests.support.etcd_binaries import EtcdRelease, etcd_release, releases
-from tests.support.servers import ServerProcess, etcd_server
+from tests.support.members.servers import ServerProcess, etcd_server
+from tests.support.programs.etcd_binaries import EtcdRelease, etcd_release, releases
 
 FS = RealFileSystem()
 KEYS = 130

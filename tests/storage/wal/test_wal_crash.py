@@ -27,7 +27,7 @@ from tests.storage.wal.logs_for_tests import (
     entries,
     open_at,
 )
-from tests.support.sim_fs import Crash, SimFs
+from tests.support.storage.sim_fs import Crash, SimFs
 
 SNAP = "/member/snap"
 SEEDS = ("none", "all", *range(1, 11))

@@ -22,7 +22,7 @@ from tests.storage.wal.logs_for_tests import (
     segments,
     written,
 )
-from tests.support.sim_fs import SECTOR, Crash, SimFs
+from tests.support.storage.sim_fs import SECTOR, Crash, SimFs
 
 
 def frames(image: bytes) -> list[tuple[int, int]]:

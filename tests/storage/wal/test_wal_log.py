@@ -34,7 +34,7 @@ from tests.storage.wal.logs_for_tests import (
     segments,
     written,
 )
-from tests.support.sim_fs import SimFs
+from tests.support.storage.sim_fs import SimFs
 
 
 def test_new_wal_has_one_active_segment_and_one_preallocated_segment() -> None:

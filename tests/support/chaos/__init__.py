@@ -1,7 +1,7 @@
 """Chaos tests: a cluster of real processes under load while faults are injected.
 
     cluster.py       starts, ends and replaces members; their network breaks through the proxy
-                     (tests/support/peer_proxy.py) or through namespaces.py
+                     (tests/support/members/peer_proxy.py) or through namespaces.py
     disks.py         small file systems that fill up and lose unsynced writes in a power failure
     load.py          clients that read and write, and the history of their calls
     watching.py      watches that resume on another member

@@ -26,7 +26,7 @@ from tests.support.chaos.namespaces import Namespaces, NamespacesUnavailable
 from tests.support.chaos.plan import plan_round
 from tests.support.chaos.planted import planted
 from tests.support.chaos.rounds import RoundResult, Rounds
-from tests.support.etcd_binaries import etcd_release
+from tests.support.programs.etcd_binaries import etcd_release
 
 ROUNDS_PER_CLUSTER = 12
 VIOLATIONS_SHOWN = 5

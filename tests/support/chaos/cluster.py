@@ -18,9 +18,9 @@ from kvserver.testing.ports import free_port, is_free
 from kvserver.testing.process import form_cluster
 from tests.support.chaos.disks import Disk
 from tests.support.chaos.namespaces import Namespaces
-from tests.support.clusters import ClusterMember
-from tests.support.peer_proxy import PeerProxy
-from tests.support.servers import KEYDECK_COMMAND, ServerProcess
+from tests.support.members.clusters import ClusterMember
+from tests.support.members.peer_proxy import PeerProxy
+from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess
 
 HEARTBEAT_MS = 50
 ELECTION_MS = 500

@@ -8,7 +8,7 @@ from pathlib import Path
 from kvserver.app.repair import REPAIRS_MAX
 from tests.support.chaos.cluster import ChaosMember
 from tests.support.chaos.faults import FaultContext, Kill
-from tests.support.damage import KINDS, damage_file
+from tests.support.storage.damage import KINDS, damage_file
 
 
 class Damage(Kill):

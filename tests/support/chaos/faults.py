@@ -17,7 +17,7 @@ from kvserver.proto import rpc_pb2 as rpc
 from tests.support.chaos.cluster import ChaosCluster, ChaosMember
 from tests.support.chaos.load import CallHistory
 from tests.support.chaos.namespaces import Namespaces
-from tests.support.peer_proxy import apart, between
+from tests.support.members.peer_proxy import apart, between
 
 LONG_CALL_SECONDS_MAX = 10.0
 SLOW_WRITE_MILLISECONDS = 30

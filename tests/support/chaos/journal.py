@@ -13,7 +13,7 @@ from typing import Any
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.chaos.rounds import RoundResult
-from tests.support.linearizability import Operation, Start
+from tests.support.models.linearizability import Operation, Start
 
 
 def save(directory: Path, result: RoundResult) -> Path:

@@ -1,8 +1,8 @@
 """Members in separate network namespaces on one bridge, where single packets can be lost.
 
-The proxy (`tests/support/peer_proxy.py`) holds back data inside TCP connections. Here TCP itself is
-affected: acknowledgements are lost too, connections can neither be opened nor closed, and the
-kernel retransmits at its own pace once the network heals.
+The proxy (`tests/support/members/peer_proxy.py`) holds back data inside TCP connections. Here TCP
+itself is affected: acknowledgements are lost too, connections can neither be opened nor closed, and
+the kernel retransmits at its own pace once the network heals.
 
     a path is cut           the sender's ARP entry for the receiver names an unused address
     a member is unplugged   its interface is down, for its clients too
@@ -26,7 +26,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from tests.support.peer_proxy import Direction
+from tests.support.members.peer_proxy import Direction
 
 INSIDE = "KEYDECK_IN_NAMESPACES"
 NETWORK = "10.89.0"

@@ -25,8 +25,8 @@ from tests.support.chaos.plan import Planned
 from tests.support.chaos.slow_watches import overtake_slow_watches
 from tests.support.chaos.verdict import Evidence, Verdict, check_round
 from tests.support.chaos.watching import ResumingWatch, read_log, start_watches
-from tests.support.linearizability import Operation, Start
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
+from tests.support.models.linearizability import Operation, Start
 
 WARM_OPERATIONS = 60
 MORE_SUCCESSES = 3

@@ -9,9 +9,9 @@ from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.chaos.leases import PREFIX, LeaseClient, LeaseList, Renewal
 from tests.support.chaos.watching import ResumingWatch
-from tests.support.linearizability import Operation, Start, check
-from tests.support.linearizability.order import Bounds
-from tests.support.watch_checks import Truth, WatcherLog
+from tests.support.models.linearizability import Operation, Start, check
+from tests.support.models.linearizability.order import Bounds
+from tests.support.models.watch_checks import Truth, WatcherLog
 
 
 @dataclass(frozen=True, slots=True)

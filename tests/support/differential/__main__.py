@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from tests.support.differential.run import run
-from tests.support.etcd_binaries import etcd_release
+from tests.support.programs.etcd_binaries import etcd_release
 
 
 def main() -> int:

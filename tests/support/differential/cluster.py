@@ -14,11 +14,11 @@ from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.testing.ports import free_port
 from kvserver.wire.decoding import decode_trusted
-from tests.support.auth_session import METHODS, SHORT, Refusal
-from tests.support.certificates import Authority
-from tests.support.clusters import CALL_SECONDS_MAX, SECONDS_MAX, cluster_of
-from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers import KEYDECK_COMMAND, ServerProcess, wait_until
+from tests.support.access.certificates import Authority
+from tests.support.access.session import METHODS, SHORT, Refusal
+from tests.support.members.clusters import CALL_SECONDS_MAX, SECONDS_MAX, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, wait_until
+from tests.support.programs.etcd_binaries import EtcdRelease
 
 CERTIFICATES = {"root": ("root",), "u": ("u",), "v": ("root", "v"), "nobody": ()}
 """The common names in each user's certificate. The server takes the last one as the user name."""

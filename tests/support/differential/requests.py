@@ -12,8 +12,8 @@ from google.protobuf.message_factory import GetMessageClass
 from kvserver.limits import AUTH_NAME_BYTES_MAX
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.wire.decoding import decode_trusted
-from tests.support.auth_session import METHODS, SHORT
-from tests.support.wire import OVERFLOWING, delimited, groups, nested
+from tests.support.access.session import METHODS, SHORT
+from tests.support.clients.wire import OVERFLOWING, delimited, groups, nested
 
 USERS = ("u", "v")
 ROLES = ("r", "s", "t")

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.auth_session import Refusal
+from tests.support.access.session import Refusal
 from tests.support.differential.cluster import Member, mixed_cluster
 from tests.support.differential.requests import (
     ROLES,
@@ -20,8 +20,8 @@ from tests.support.differential.requests import (
     is_outdated,
     needs_newer_checks,
 )
-from tests.support.etcd_binaries import EtcdRelease
-from tests.support.servers import wait_until
+from tests.support.members.servers import wait_until
+from tests.support.programs.etcd_binaries import EtcdRelease
 
 REQUESTS_PER_COMPARISON = 100
 PROBES = 20

@@ -14,9 +14,9 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from tests.support.chaos.planted import planted
+from tests.support.members.servers import KEYDECK_COMMAND
 from tests.support.robustness.run import SCENARIOS, run_history
 from tests.support.robustness.verdict import History, Verdict
-from tests.support.servers import KEYDECK_COMMAND
 
 
 def main() -> int:

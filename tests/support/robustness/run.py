@@ -17,10 +17,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from kvserver.testing.ports import is_free
-from tests.support.certificates import Authority
-from tests.support.etcd_binaries import etcd_release, robustness_suite
+from tests.support.access.certificates import Authority
+from tests.support.members.servers import wait_until
+from tests.support.programs.etcd_binaries import etcd_release, robustness_suite
 from tests.support.robustness.verdict import History, Verdict, judge
-from tests.support.servers import wait_until
 
 SCENARIOS = (
     "EtcdHighTraffic",

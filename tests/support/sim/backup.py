@@ -12,10 +12,10 @@ from kvserver.storage.bbolt.importer import Bump
 from kvserver.storage.bbolt.restore import NewCluster, restore
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.mvcc.event import Event, event_of
-from tests.support.bbolt_image import write_image
-from tests.support.linearizability import Start
-from tests.support.model import Model
+from tests.support.models.linearizability import Start
+from tests.support.models.store import Model
 from tests.support.sim.machine import TOKEN, Machine, peer_url
+from tests.support.storage.bbolt_image import write_image
 
 
 class Backup:

@@ -12,9 +12,9 @@ from kvserver.errors import Code, RequestError
 from kvserver.proto import election_pb2 as election
 from kvserver.proto import lock_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.linearizability import Operation
-from tests.support.outcomes import NEVER_SENT
-from tests.support.retries import Attempts
+from tests.support.clients.outcomes import NEVER_SENT
+from tests.support.clients.retries import Attempts
+from tests.support.models.linearizability import Operation
 from tests.support.sim.calls import Refused, call, range_stream
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.network import Fabric

@@ -15,7 +15,7 @@ from kvserver.platform import failpoints
 from kvserver.proto import kv_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Role
-from tests.support.linearizability import Operation, Start, check
+from tests.support.models.linearizability import Operation, Start, check
 from tests.support.sim.admin import Admin
 from tests.support.sim.backup import Backup
 from tests.support.sim.clients import Client, ClientContext, History

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 from kvserver.app.repair import REPAIRS_MAX
 from kvserver.errors import DamagedDatabase
 from kvserver.storage.wal.end_file import END_NAME
-from tests.support.damage import DELETION, KINDS, TRUNCATION, change
 from tests.support.sim.disk import DAMAGED_NUMBER, Disk
 from tests.support.sim.machine import Machine, Process, name_of
 from tests.support.sim.world import Death
-from tests.support.sim_fs import SECTOR
+from tests.support.storage.damage import DELETION, KINDS, TRUNCATION, change
+from tests.support.storage.sim_fs import SECTOR
 
 if TYPE_CHECKING:
     from tests.support.sim.cluster import Cluster

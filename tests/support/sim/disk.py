@@ -13,10 +13,10 @@ from typing import Any
 from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.storage.backend.api import NO_PAUSE, Job, Pair
 from kvserver.storage.snap.snapshotter import snapshot_db_name
-from tests.support.memory_backend import Contents, MemoryBackend
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.world import Death, Violation
-from tests.support.sim_fs import Crash, Directory, SimFs
+from tests.support.storage.memory_backend import Contents, MemoryBackend
+from tests.support.storage.sim_fs import Crash, Directory, SimFs
 
 Latency = Callable[[], float]
 NUMBER_BYTES = 8

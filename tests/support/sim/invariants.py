@@ -25,7 +25,7 @@ from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import LEASE
 from kvserver.storage.mvcc.event import Event, event_of
 from kvserver.storage.mvcc.hash_job import HashJob
-from tests.support.raft_checker import Checker, SafetyViolation
+from tests.support.raft.checker import Checker, SafetyViolation
 from tests.support.sim.auth_invariants import AuthInvariants
 from tests.support.sim.transfer_invariants import TransferInvariants
 from tests.support.sim.world import Violation, World

@@ -10,12 +10,12 @@ from typing import Any
 from kvserver.proto import election_pb2 as election
 from kvserver.proto import kv_pb2, lock_pb2
 from kvserver.proto import rpc_pb2 as rpc
-from tests.support.linearizability import Operation, Start
-from tests.support.linearizability.timeline import Timeline, as_records
+from tests.support.models.linearizability import Operation, Start
+from tests.support.models.linearizability.timeline import Timeline, as_records
+from tests.support.models.watch_checks import Truth
 from tests.support.sim.calls import StreamPipe
 from tests.support.sim.clients import ELECTION, Caller, ClientContext, History
 from tests.support.sim.invariants import Invariants
-from tests.support.watch_checks import Truth
 
 LOCK_NAME, ELECTION_NAME = b"mutex", b"vote"
 

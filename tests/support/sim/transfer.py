@@ -35,7 +35,7 @@ from kvserver.transport.limits import TransportLimits
 from tests.support.sim.disk import Latency
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.world import Death, Violation
-from tests.support.sim_fs import Crash, SimFs
+from tests.support.storage.sim_fs import Crash, SimFs
 
 if TYPE_CHECKING:
     from tests.support.sim.machine import Process

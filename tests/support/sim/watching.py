@@ -6,11 +6,11 @@ import random
 from collections.abc import Callable
 
 from kvserver.proto import rpc_pb2 as rpc
+from tests.support.models.watch_checks import StreamLog, Truth
 from tests.support.sim.calls import StreamPipe
 from tests.support.sim.loop import SimLoop
 from tests.support.sim.network import Fabric
 from tests.support.sim.world import World
-from tests.support.watch_checks import StreamLog, Truth
 
 WATCH = "/etcdserverpb.Watch/Watch"
 

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.support.clusters import SECONDS_MAX
-from tests.support.servers import wait_until
+from tests.support.members.clusters import SECONDS_MAX
+from tests.support.members.servers import wait_until
 from tests.support.soak.deployment import Deployment
 from tests.support.soak.growth import COUNTS, RETAINED, TOLERANCES, Sample, growing
 from tests.support.soak.load import PARTS, Load

@@ -14,9 +14,9 @@ from kvserver.backup import open_target, read_catalog
 from kvserver.client import Client, ClientConfig
 from kvserver.testing.watchdog import watchdog
 from tests.console.support.serving import ServeProcess
-from tests.support.certificates import Authority
-from tests.support.clusters import SECONDS_MAX, cluster_of
-from tests.support.servers import KEYDECK_COMMAND, ServerProcess, cpu_seconds
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import SECONDS_MAX, cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, cpu_seconds
 from tests.support.soak.growth import Sample
 
 

@@ -15,7 +15,7 @@ from kvserver.client.txn import unchanged
 from kvserver.client.watch_stream import WatchStream
 from kvserver.proto.rpc_pb2 import WatchCreateRequest
 from tests.console.support.admin_session import AdminSession
-from tests.support.clusters import SECONDS_MAX
+from tests.support.members.clusters import SECONDS_MAX
 from tests.support.soak.deployment import Deployment
 
 OBJECTS_PER_WRITER = 200

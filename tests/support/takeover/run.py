@@ -21,7 +21,7 @@ from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_port
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.clusters import (
+from tests.support.members.clusters import (
     CALL_SECONDS_MAX,
     SECONDS_MAX,
     Cluster,
@@ -29,8 +29,8 @@ from tests.support.clusters import (
     cluster_of,
     retry_during_elections,
 )
-from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import KEYDECK_COMMAND, wait_until
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
+from tests.support.programs.etcd_binaries import etcd_release
 from tests.support.takeover.clients import Writers, is_transient, log_in
 from tests.support.takeover.plan import Plan
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, ServerProcess
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess
 from tests.tools.cli.calling import Result, call
 
 

@@ -15,8 +15,8 @@ import pytest
 
 from kvserver.client import AsyncClient, Client
 from kvserver.testing import running_member
-from tests.support.clusters import cluster_of, running_cluster
-from tests.support.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
+from tests.support.members.clusters import cluster_of, running_cluster
+from tests.support.members.servers import KEYDECK, KEYDECK_COMMAND, ServerProcess, wait_until
 from tests.tools.cli.calling import Result, call
 
 Run = Callable[..., Result]

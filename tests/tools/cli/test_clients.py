@@ -10,8 +10,9 @@ import grpc
 import pytest
 
 from kvserver.client import CallFailed, Client
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
-from tests.support.servers import ServerProcess
+from kvserver.proto import rpc_pb2
+from tests.support.members.servers import ServerProcess
+from tests.support.stubs import rpc_pb2_grpc
 from tests.tools.cli.calling import Result
 
 Run = Callable[..., Result]

@@ -20,8 +20,8 @@ from kvserver.admin.metrics import Metrics
 from kvserver.admin.observation import Member
 from kvserver.client import Client
 from kvserver.tools.kvctl import doctor
-from tests.support.certificates import Authority
-from tests.support.in_process import running
+from tests.support.access.certificates import Authority
+from tests.support.members.in_process import running
 
 
 def test_quota_is_read_from_the_metrics_if_the_status_lacks_it(server, monkeypatch) -> None:

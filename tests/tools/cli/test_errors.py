@@ -16,7 +16,7 @@ from kvserver.errors import Code
 from kvserver.tools.kvctl.advice import advice_for
 from kvserver.tools.kvctl.connection import failure_text
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.servers import ServerProcess, wait_for_output
+from tests.support.members.servers import ServerProcess, wait_for_output
 from tests.tools.cli.calling import Result, call
 
 CLOSED = "127.0.0.1:1"

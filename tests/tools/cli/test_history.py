@@ -7,8 +7,8 @@ import json
 import pytest
 
 from kvserver.admin import history
+from kvserver.admin.kubernetes_objects.objects import encode
 from kvserver.client.watch_stream import WatchStream
-from kvserver.kubernetes.objects import encode
 from tests.console.support import shapes
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.kubernetes.json_text import Json
-from kvserver.kubernetes.objects import encode
+from kvserver.admin.kubernetes_objects.json_text import Json
+from kvserver.admin.kubernetes_objects.objects import encode
 from kvserver.tools.kvutl.main import run as run_kvutl
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK
 from tests.tools.cli.calling import Result, call
 
 

@@ -25,8 +25,8 @@ from kvserver.tools.cli.private_files import atomic_write
 from kvserver.tools.kvctl.edit import edited
 from kvserver.tools.kvctl.mirror import Mirror
 from kvserver.tools.kvctl.watch import run_program
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, PROGRAMS, ServerProcess
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, PROGRAMS, ServerProcess
 from tests.tools.cli.calling import Result, call
 
 Run = Callable[..., Result]

@@ -30,9 +30,15 @@ from kvserver.storage.wal.end_file import WalEnd, write_end
 from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.wal import Wal
 from kvserver.tools.kvutl.main import run as kvutl
-from tests.support.damage import KINDS, damage_file
-from tests.support.database_files import PAGE_BYTES, flip_bit, offsets_of, overwrite, zero_page
-from tests.support.in_process import Member, running
+from tests.support.members.in_process import Member, running
+from tests.support.storage.damage import KINDS, damage_file
+from tests.support.storage.database_files import (
+    PAGE_BYTES,
+    flip_bit,
+    offsets_of,
+    overwrite,
+    zero_page,
+)
 
 DATABASE = "member/snap/db"
 FLUSHED = {b"k%02d" % number: b"value %02d" % number + bytes(500) for number in range(30)}

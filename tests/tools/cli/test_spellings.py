@@ -16,8 +16,8 @@ from kvserver.client import Endpoint
 from kvserver.tools.kvctl.main import kvctl, run_kvctl
 from kvserver.tools.kvutl.main import kvutl
 from kvserver.tools.kvutl.main import run as run_kvutl
-from tests.support.etcd_binaries import etcd_release
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
+from tests.support.programs.etcd_binaries import etcd_release
 from tests.tools.cli.calling import call
 
 NOT_OFFERED = {"etcdutl migrate --target-version", "etcdutl migrate --force"}

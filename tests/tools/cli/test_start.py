@@ -6,7 +6,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 LIST_IMPORTS = """
 import sys, click, grpc, kvserver.proto.rpc_pb2

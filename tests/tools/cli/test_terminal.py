@@ -14,9 +14,10 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvserver.proto import rpc_pb2, rpc_pb2_grpc
-from tests.support.bbolt_image import write_image
-from tests.support.servers import ServerProcess
+from kvserver.proto import rpc_pb2
+from tests.support.members.servers import ServerProcess
+from tests.support.storage.bbolt_image import write_image
+from tests.support.stubs import rpc_pb2_grpc
 
 HOSTILE = "\x1b]0;T\x07\x9b2J"
 ESCAPED = rb"\x1b]0;T\a\u009b2J"

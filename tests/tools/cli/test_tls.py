@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.in_process import running
-from tests.support.servers import PROGRAMS
+from tests.support.members.in_process import running
+from tests.support.members.servers import PROGRAMS
 from tests.tools.cli.calling import call
 
 CURVE = "ec -pkeyopt ec_paramgen_curve:"

@@ -7,7 +7,7 @@ import pytest
 from console.domain.cluster.verdict import verdict_for
 from kvserver.admin.diagnosis import Severity
 from kvserver.admin.observation import Member
-from tests.support.observations import health_of, responding, silent
+from tests.support.members.observations import health_of, responding, silent
 
 FULL = responding(1, errors=("memberID:1 alarm:NOSPACE ",))
 

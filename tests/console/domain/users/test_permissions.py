@@ -38,7 +38,7 @@ from console.domain.users.spans import (
     span_of,
     union,
 )
-from tests.support.auth_model import AuthModel
+from tests.support.access.model import AuthModel
 
 NO_DEADLINE = settings(
     deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]

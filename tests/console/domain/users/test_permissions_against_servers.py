@@ -25,8 +25,8 @@ from kvserver.client import CallFailed, Client, ClientConfig
 from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds
 
 pytestmark = pytest.mark.integration
 

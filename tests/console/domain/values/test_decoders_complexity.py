@@ -7,7 +7,7 @@ import resource
 import subprocess
 import sys
 
-from tests.support.etcd_binaries import REPOSITORY
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 CPU_SECONDS_MAX = 40
 """The CPU limit for all values. They need a tenth of it; with quadratic time, each needs a

@@ -11,8 +11,8 @@ import pytest
 from console.domain.values.diff import compare_bytes
 from console.domain.values.masking import masked, masked_pair
 from console.domain.values.value_summary import summary_of
+from kvserver.admin.kubernetes_objects.objects import encode
 from kvserver.admin.secret_masks import MASK, has_secrets, labelled
-from kvserver.kubernetes.objects import encode
 
 SECRETS = [
     b'{"host": "db", "password": "a\\"b hunter2"}',

@@ -12,7 +12,7 @@ from console.domain.values.protobuf_text import (
     is_message,
     message_text,
 )
-from kvserver.kubernetes.objects import encode
+from kvserver.admin.kubernetes_objects.objects import encode
 from kvserver.proto import kv_pb2, rpc_pb2
 
 

@@ -20,8 +20,8 @@ from console.models import Account, AuditRow, Cluster
 from console.pages.accounts.single_sign_on import NotAllowed, account_of
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors, states, text_of
-from tests.support.certificates import Authority
-from tests.support.oidc_provider import CLIENT, PASSWORD, running_provider
+from tests.support.access.certificates import Authority
+from tests.support.programs.oidc_provider import CLIENT, PASSWORD, running_provider
 
 pytestmark = pytest.mark.django_db
 PEOPLE = {"ada": ["platform"], "bob": ["shop", "other"], "eve": [], "bob ": ["shop"]}

@@ -42,10 +42,10 @@ from kvserver.admin.diagnosis import Health
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors, select, states, texts
 from tests.console.support.webhook import HANG, Webhook, running_webhook
-from tests.support.clusters import running_cluster
-from tests.support.etcd_binaries import REPOSITORY
-from tests.support.observations import health_of, responding, silent
-from tests.support.servers import kinds, wait_until
+from tests.support.members.clusters import running_cluster
+from tests.support.members.observations import health_of, responding, silent
+from tests.support.members.servers import kinds, wait_until
+from tests.support.programs.etcd_binaries import REPOSITORY
 
 HEALTHY = health_of([responding(1), responding(2), responding(3)])
 DOWN = health_of([responding(1), responding(2), silent(3)])

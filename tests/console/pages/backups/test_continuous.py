@@ -24,8 +24,8 @@ from console.monitoring.continuous_backup import backup_state
 from kvserver.backup import format, open_target, read_catalog
 from tests.console.support.pages import cell, counts, errors, fact, states, text_of
 from tests.console.support.previews import apply, effect, problem, values
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, wait_until
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, wait_until
 
 SECONDS_MAX = 120
 PAGE, SETTINGS, RESTORE = (

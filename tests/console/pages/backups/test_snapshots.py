@@ -42,7 +42,7 @@ from tests.backup.helpers import write_series
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import cell, errors, numbers, states
-from tests.support.observations import health_of
+from tests.support.members.observations import health_of
 
 
 @pytest.fixture(autouse=True)

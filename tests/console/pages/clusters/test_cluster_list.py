@@ -20,7 +20,7 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import plain, select, states
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.observations import health_of, silent
+from tests.support.members.observations import health_of, silent
 
 
 @pytest.fixture(autouse=True)

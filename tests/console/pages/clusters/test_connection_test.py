@@ -15,9 +15,9 @@ from console.pages.clusters import views
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import counts, errors, fact, plain, select, states, texts
-from tests.support.certificates import Authority
-from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, kinds, wait_until
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, kinds, wait_until
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from console.domain.byte_text import show
 from console.domain.history.versions import window
 from console.models import AuditRow, Cluster
 from console.web.key_urls import key_url
-from kvserver.kubernetes.objects import encode
+from kvserver.admin.kubernetes_objects.objects import encode
 from kvserver.proto import rpc_pb2
 from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import (

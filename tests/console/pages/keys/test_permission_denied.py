@@ -16,9 +16,9 @@ from kvserver.client.key_ranges import prefix_range
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import states, text_of, texts
 from tests.console.support.store import Store
-from tests.support.auth import enable_auth
-from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.access.clusters import enable_auth
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds
 
 
 @pytest.fixture(scope="module", params=kinds())

@@ -29,8 +29,8 @@ from tests.console.support.health import clear_sampler_cache, member
 from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import errors, hidden, select, states, text_of, texts
 from tests.console.support.store import Store
-from tests.support.clusters import CALM, running_cluster
-from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
+from tests.support.members.clusters import CALM, running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 QUOTA = [f"--quota-backend-bytes={4 * 1024 * 1024}"]
 VALUE = bytes(20_000)

@@ -36,9 +36,9 @@ from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import cell, numbers, select, states, text_of
 from tests.console.support.store import Store
-from tests.support.clusters import running_cluster
-from tests.support.observations import health_of, responding
-from tests.support.servers import ServerProcess, kinds
+from tests.support.members.clusters import running_cluster
+from tests.support.members.observations import health_of, responding
+from tests.support.members.servers import ServerProcess, kinds
 
 
 def member_answer(revision: int, value: bytes | None, mod: int = 5) -> MemberAnswer:

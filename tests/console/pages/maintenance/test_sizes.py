@@ -27,7 +27,7 @@ from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.events import history
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import cell, counts, fact, numbers, plain, states
-from tests.support.observations import health_of
+from tests.support.members.observations import health_of
 
 MIB = 1024 * 1024
 

@@ -14,7 +14,7 @@ from kvserver.client.resumable_watch import Progress, ResumableWatch
 from kvserver.proto import rpc_pb2
 from tests.console.support.pages import states
 from tests.console.support.store import Store
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 pytestmark = [pytest.mark.django_db, pytest.mark.also_on_etcd]
 PAGE = reverse("clients", args=["one"])

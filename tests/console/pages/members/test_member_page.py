@@ -13,8 +13,8 @@ from console.domain.alerts import cluster_problems
 from console.monitoring.recorder import record
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import select, states, text_of, texts
-from tests.support.clusters import cluster_of
-from tests.support.servers import KEYDECK_COMMAND
+from tests.support.members.clusters import cluster_of
+from tests.support.members.servers import KEYDECK_COMMAND
 
 
 @pytest.fixture(autouse=True)

@@ -22,8 +22,8 @@ from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import wait_until_in_sync
 from tests.console.support.pages import Page, errors, fact, plain, select, states, text_of, texts
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.clusters import join, running_cluster
-from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
+from tests.support.members.clusters import join, running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 SECONDS_MAX = 60
 

@@ -16,7 +16,7 @@ from kvserver.admin.diagnosis import diagnose
 from kvserver.admin.observation import Cause, Observation, Server
 from kvserver.errors import DISK_STALLED
 from tests.console.support.pages import select, states, text_of, texts
-from tests.support.observations import health_of, responding, silent
+from tests.support.members.observations import health_of, responding, silent
 
 OLD, NEW = responding(1, leader_id=0), responding(2, leader_id=0, raft_index=101)
 LOST = [silent(number) for number in (3, 4, 5)]

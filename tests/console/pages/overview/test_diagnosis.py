@@ -29,18 +29,18 @@ from console.models import Cluster
 from console.monitoring.recorder import record
 from console.monitoring.sampler import sampler
 from kvserver.client import Client, ClientConfig
+from kvserver.operator.members import Members, diagnose_pods
+from kvserver.operator.status import known_members
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port
 from kvserver.tools.kvctl.main import run_kvctl
-from kvserver.tools.operator.members import Members, diagnose_pods
-from kvserver.tools.operator.status import known_members
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import fact, select, states
-from tests.support.certificates import Authority
-from tests.support.clusters import CALM, cluster_of, running_cluster
-from tests.support.clusters import Cluster as Servers
-from tests.support.servers import KEYDECK_COMMAND, ServerProcess, kinds, program, wait_until
+from tests.support.access.certificates import Authority
+from tests.support.members.clusters import CALM, cluster_of, running_cluster
+from tests.support.members.clusters import Cluster as Servers
+from tests.support.members.servers import KEYDECK_COMMAND, ServerProcess, kinds, program, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.parametrize("kind", kinds())]
 
@@ -172,7 +172,7 @@ class Tools:
 @pytest.fixture
 def connect(db: None, tmp_path: Path, monkeypatch: Any) -> Iterator[Callable[..., Tools]]:
     monkeypatch.setattr("console.cluster_api.reader.STATUS_SECONDS", TIMEOUT_SECONDS)
-    monkeypatch.setattr("kvserver.tools.operator.members.CALL_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr("kvserver.operator.members.CALL_SECONDS", TIMEOUT_SECONDS)
     opened: list[Tools] = []
 
     def open_tools(*arguments: Any, **options: Any) -> Tools:

@@ -33,9 +33,9 @@ from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import make_leader, wait_until_in_sync
 from tests.console.support.pages import cell, plain, select, text_of, texts
 from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.clusters import ClusterMember, running_cluster
-from tests.support.observations import health_of, responding
-from tests.support.servers import ServerProcess, kinds, wait_until
+from tests.support.members.clusters import ClusterMember, running_cluster
+from tests.support.members.observations import health_of, responding
+from tests.support.members.servers import ServerProcess, kinds, wait_until
 
 pytestmark = pytest.mark.also_on_etcd
 

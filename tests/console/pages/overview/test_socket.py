@@ -17,7 +17,7 @@ from console.web import live
 from tests.console.support.accounts import make_account
 from tests.console.support.pages import cell
 from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
-from tests.support.servers import ServerProcess
+from tests.support.members.servers import ServerProcess
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

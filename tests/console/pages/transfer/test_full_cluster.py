@@ -16,8 +16,8 @@ from kvserver.admin import batches
 from tests.console.support.pages import select, states
 from tests.console.support.previews import apply, ask, effect, follow, values
 from tests.console.support.store import Store
-from tests.support.clusters import running_cluster
-from tests.support.servers import ServerProcess, kinds
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import ServerProcess, kinds
 
 
 @pytest.fixture(params=kinds("3.4"))

@@ -13,9 +13,9 @@ from console.domain.roles import Role
 from console.models import Cluster
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.users import try_to_disable_auth
-from tests.support.auth import AuthAdmin
-from tests.support.clusters import running_cluster
-from tests.support.servers import KEYDECK, ServerProcess, kinds, wait_until
+from tests.support.access.clusters import AuthAdmin
+from tests.support.members.clusters import running_cluster
+from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 
 @pytest.fixture(scope="module", params=kinds())

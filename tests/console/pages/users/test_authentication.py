@@ -34,8 +34,8 @@ from tests.console.support.pages import (
 )
 from tests.console.support.store import CALL_SECONDS_MAX
 from tests.console.support.users import access_of, as_user, last_row, put, url
-from tests.support.auth import AuthAdmin
-from tests.support.servers import ServerProcess
+from tests.support.access.clusters import AuthAdmin
+from tests.support.members.servers import ServerProcess
 
 REASON = {"reason": "the auditors come on Monday"}
 

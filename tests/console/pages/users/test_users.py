@@ -38,8 +38,8 @@ from tests.console.support.users import (
     put,
     url,
 )
-from tests.support.auth import AuthAdmin
-from tests.support.servers import KEYDECK, ServerProcess
+from tests.support.access.clusters import AuthAdmin
+from tests.support.members.servers import KEYDECK, ServerProcess
 
 HOSTILE = "<script>\u202e'\"&/x"
 

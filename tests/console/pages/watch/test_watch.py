@@ -32,7 +32,7 @@ from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import counts, revisions, states, texts, words
 from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
 from tests.console.support.store import Store
-from tests.support.servers import ServerProcess, wait_until
+from tests.support.members.servers import ServerProcess, wait_until
 
 CLOSE = "websocket.close"
 pytestmark = pytest.mark.django_db(transaction=True)

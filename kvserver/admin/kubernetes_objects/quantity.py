@@ -1,0 +1,83 @@
+"""Quantities such as `500m`, `1536Mi` and `12e6`, in the canonical form in which they are stored.
+
+The canonical form has no fraction and the largest suffix that needs none. Amounts below a
+billionth are rounded up to one billionth.
+https://kubernetes.io/docs/reference/kubernetes-api/common-definitions/quantity/
+"""
+
+from __future__ import annotations
+
+import re
+from decimal import ROUND_UP, Context, Decimal
+from typing import Final
+
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+
+FORM: Final = re.compile(
+    r"([+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+))(?:([KMGTPE]i)|([numkMGTPE]?)|[eE]([+-]?[0-9]{1,4}))"
+)
+BINARY: Final = {"": 0, "Ki": 1, "Mi": 2, "Gi": 3, "Ti": 4, "Pi": 5, "Ei": 6}
+DECIMAL: Final = {
+    "n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18
+}  # fmt: skip
+BINARY_MAX: Final = Decimal(2**63 - 1)
+LEAST: Final = Decimal("1e-9")
+DIGITS_MAX: Final = 4000
+"""The longest accepted quantity. Python converts at most 4300 digits between int and str."""
+EXACT: Final = Context(prec=10_000, rounding=ROUND_UP)
+_TOO_LONG: Final = f"a quantity has at most {DIGITS_MAX} digits"
+
+
+def canonical(text: str) -> str:
+    """Convert a Kubernetes quantity to the form that an apiserver stores: `0.5` becomes `500m`."""
+    amount, binary, exponent = _parsed(text)
+    amount = amount.quantize(LEAST, context=EXACT)
+    if not amount:
+        return "0"
+    if binary and abs(amount) >= 1024 and amount == amount.to_integral_value():
+        return _with_suffix(int(amount), 1024, list(BINARY))
+    billionths = int(amount.scaleb(9, EXACT))
+    if exponent is None:
+        return _with_suffix(billionths, 1000, list(DECIMAL))
+    mantissa, power = _factored(billionths, 1000, 2**31)
+    return f"{mantissa}e{3 * power - 9}" if power != 3 else str(mantissa)
+
+
+def to_integer(text: str) -> int:
+    """Convert a Kubernetes quantity such as `4Gi` to an integer, dropping any fraction."""
+    return int(_parsed(text)[0])
+
+
+def _parsed(text: str) -> tuple[Decimal, str | None, str | None]:
+    """Parse a Kubernetes quantity into (amount, binary suffix, exponent). The last two are None if
+    the text doesn't have them."""
+    if len(text) > DIGITS_MAX:
+        raise ObjectError(_TOO_LONG)
+    match = FORM.fullmatch(text)
+    if match is None:
+        raise ObjectError(f"{text!r} is no quantity")
+    digits, binary, suffix, exponent = match.groups()
+    amount = Decimal(digits)
+    if binary:
+        amount = EXACT.multiply(amount, Decimal(1024 ** BINARY[binary]))
+        amount = max(-BINARY_MAX, min(BINARY_MAX, amount))
+    else:
+        amount = amount.scaleb(int(exponent) if exponent else DECIMAL[suffix], EXACT)
+    if amount.adjusted() >= DIGITS_MAX:
+        raise ObjectError(_TOO_LONG)
+    return amount, binary, exponent
+
+
+def _with_suffix(number: int, base: int, suffixes: list[str]) -> str:
+    mantissa, power = _factored(number, base, len(suffixes) - 1)
+    return f"{mantissa}{suffixes[power]}"
+
+
+def _factored(number: int, base: int, power_max: int) -> tuple[int, int]:
+    """Return (mantissa, power) with `number == mantissa * base**power` and the largest power up to
+    `power_max`."""
+    power = 0
+    while number % base == 0 and power < power_max:
+        number //= base
+        power += 1
+    return number, power

@@ -1,0 +1,53 @@
+"""Maps the resource names that `kubectl` accepts to the keys that an apiserver uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.json_text import Json
+from kvserver.admin.kubernetes_objects.table import Resource, table
+
+ETCD_PREFIX: Final = "/registry"
+"""The default of an apiserver's option `--etcd-prefix`."""
+DEFINITIONS: Final = "apiextensions.k8s.io/customresourcedefinitions"
+"""The key path under which an apiserver stores CustomResourceDefinitions."""
+
+
+def find_resource(word: str, definitions: Callable[[], Iterable[Mapping[str, Json]]]) -> Resource:
+    """The resource that `word` names: `pods`, `pod`, `po`, `Pod`, `deployments.apps`.
+
+    `definitions` reads the CustomResourceDefinitions of the cluster, which are needed only if no
+    built-in resource has the name. Raises ObjectError.
+    """
+    name, _, group = word.lower().partition(".")
+    for resources in (lambda: table().resources, lambda: map(custom_resource, definitions())):
+        for resource in resources():
+            names = (resource.plural, resource.kind.lower(), *resource.short_names)
+            if name in names and group in ("", resource.group):
+                return resource
+    raise ObjectError(f'there is no resource type "{word}"')
+
+
+def custom_resource(definition: Mapping[str, Json]) -> Resource:
+    spec = definition["spec"]
+    names = spec["names"]
+    return Resource(
+        spec["group"],
+        names["plural"],
+        names["kind"],
+        spec["scope"] == "Namespaced",
+        f"{spec['group']}/{names['plural']}",
+        tuple(names.get("shortNames") or ()),
+    )
+
+
+def object_key(resource: Resource, prefix: str, namespace: str, name: str) -> str:
+    """Return the etcd key of a Kubernetes object. If `name` is empty, return the key prefix of all
+    such objects in `namespace`. If `namespace` is empty too, return the prefix for all
+    namespaces."""
+    folder = f"{prefix}/{resource.folder}/"
+    if resource.is_namespaced and namespace:
+        folder += f"{namespace}/"
+    return folder + name

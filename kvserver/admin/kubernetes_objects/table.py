@@ -1,0 +1,131 @@
+"""The types of all built-in kinds and the names of their resources, from `table.txt`.
+
+`python -m kvserver.admin.kubernetes_objects.generate` writes the file from the definitions of one
+Kubernetes release. Each line is one of these:
+
+    release 1.37.3
+    group apps/v1 apps.v1                       a version, and the package of its types
+    resource core services Service namespaced services/specs svc
+    type core.v1.Secret TypeMeta metadata:1:meta.v1.ObjectMeta? immutable:5:*bool? data:2:{}bytes? …
+
+After the scope of a resource come its folder below `/registry` and its short names.
+
+A field is `name:number:type`, in Go's order; without a name it is an embedded struct. The type
+begins with `*` for a pointer, `[]` for a list and `{}` for a map. Then comes a name of `codecs.py`
+or a struct, of the same package unless it names another one. `?` stands for `omitempty`, `!` for
+`omitzero`. `TypeMeta` makes a struct an object.
+
+Reading the file takes a millisecond; the fields of a struct are parsed when it is first used.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from importlib.resources import files
+from typing import Final
+
+from kvserver.admin.kubernetes_objects.codecs import CODECS, Codec, Scalar
+from kvserver.admin.kubernetes_objects.fields import Bytes, Field, List, Map, Pointer, Struct
+from kvserver.admin.kubernetes_objects.messages import Message
+from kvserver.admin.kubernetes_objects.schemas import SchemaOrBool, SchemaOrList
+
+FILE_NAME: Final = "table.txt"
+FIELD: Final = re.compile(r"([^\s:]*):(\d+):(\*|\[\]|\{\})?([\w.|]+)(\??)(!?)")
+SHAPES: Final[dict[str, type[Field]]] = {"*": Pointer, "[]": List, "{}": Map}
+OBJECT: Final = "TypeMeta "
+UNKNOWN_KIND: Final = OBJECT + "metadata:1:meta.v1.ObjectMeta?"
+"""The protobuf fields that are assumed for an unknown Kubernetes kind: only the metadata."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resource:
+    """A Kubernetes resource: a kind, its names and the location of its objects."""
+
+    group: str
+    """The API group; empty for the core group."""
+    plural: str
+    kind: str
+    is_namespaced: bool
+    folder: str
+    """The key path below `/registry/` under which the resource's objects are stored."""
+    short_names: tuple[str, ...] = ()
+
+
+class Table:
+    """The definitions of the built-in object types and resources of one Kubernetes release."""
+
+    def __init__(self, text: str) -> None:
+        lines: defaultdict[str, list[str]] = defaultdict(list)
+        for line in text.splitlines():
+            word, _, rest = line.partition(" ")
+            lines[word].append(rest)
+        [self.release] = lines["release"]
+        self._packages = dict(line.split(" ") for line in lines["group"])
+        self._types = {
+            name: fields for name, _, fields in (line.partition(" ") for line in lines["type"])
+        }
+        self._messages: dict[str, Message] = {}
+        self.resources = tuple(map(_resource, lines["resource"]))
+
+    def kind(self, api_version: str, kind: str) -> Message:
+        """Return the protobuf codec of a Kubernetes kind. The codec of an unknown kind recognizes
+        only the object's metadata."""
+        name = f"{self._packages.get(api_version)}.{kind}"
+        if self._types.get(name, "").startswith(OBJECT):
+            return self._message(name)
+        return self._make(UNKNOWN_KIND, "", {"kind": kind, "apiVersion": api_version})
+
+    def has_kind(self, api_version: str, kind: str) -> bool:
+        name = f"{self._packages.get(api_version)}.{kind}"
+        return self._types.get(name, "").startswith(OBJECT)
+
+    def _message(self, name: str) -> Message:
+        if name not in self._messages:
+            package, _, kind = name.rpartition(".")
+            text = self._types[name]
+            type_meta = {}
+            for version, version_package in self._packages.items():
+                if version_package == package and text.startswith(OBJECT):
+                    type_meta = {"kind": kind, "apiVersion": version}
+            self._messages[name] = self._make(text, package, type_meta)
+        return self._messages[name]
+
+    def _make(self, text: str, package: str, type_meta: dict[str, str]) -> Message:
+        return Message(lambda: self._fields(text, package), type_meta)
+
+    def _fields(self, text: str, package: str) -> Iterator[Field]:
+        for name, number, shape, type_name, omits_empty, omits_zero in FIELD.findall(text):
+            codec = self._codec(type_name, package)
+            plain = Bytes if type_name == "bytes" else Field if type(codec) is Scalar else Struct
+            make = SHAPES.get(shape, plain)
+            yield make(name, int(number), codec, bool(omits_empty), bool(omits_zero))
+
+    def _codec(self, name: str, package: str) -> Codec:
+        if name in CODECS:
+            return CODECS[name]
+        name, _, other = name.partition("|")
+        message = self._message(name if "." in name else f"{package}.{name}")
+        if not other:
+            return message
+        return SchemaOrBool(message) if other == "bool" else SchemaOrList(message, other == "names")
+
+
+def _resource(line: str) -> Resource:
+    group, plural, kind, scope, folder, *short_names = line.split(" ")
+    return Resource(
+        "" if group == "core" else group,
+        plural,
+        kind,
+        scope == "namespaced",
+        folder,
+        tuple(short_names),
+    )
+
+
+@cache
+def table() -> Table:
+    return Table(files(__package__).joinpath(FILE_NAME).read_text())

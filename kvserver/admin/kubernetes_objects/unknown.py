@@ -1,0 +1,92 @@
+"""Protobuf fields missing from `table.txt`: those of newer releases and of unknown kinds.
+
+Such a field is shown as `field<number>`, in a form that is a guess about its type but can always
+be written back: a number, a text, an object with fields of the same kind, or one of
+
+    {"base64": "…"}    bytes that are neither text nor a message
+    {"fixed32": 1}, {"fixed64": 1}
+
+Several values of one field are a list. A field of a struct that JSON shows inline, such as the
+source of a volume, is `field<number of the struct>.<number>`.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from kvserver.admin.kubernetes_objects.codecs import write_base64
+from kvserver.admin.kubernetes_objects.errors import ObjectError
+from kvserver.admin.kubernetes_objects.json_text import Json
+from kvserver.admin.kubernetes_objects.read_fields import read_fields
+from kvserver.wire.fields import BYTES, FIXED32, FIXED64, VARINT, WireField, signed, write_field
+
+NAME: Final = re.compile(r"field([1-9][0-9]{0,8})(?:\.(.+))?")
+CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
+DEPTH_MAX: Final = 32
+"""Unknown protobuf messages that are nested deeper than this aren't decoded. The limit is low
+because each level re-encodes everything below it."""
+
+
+def read_unknown(fields: Iterable[WireField], depth: int = 0) -> dict[str, Json]:
+    found: dict[str, list[Json]] = {}
+    for number, wire_type, value in sorted(fields, key=lambda field: field[0]):
+        if isinstance(value, bytes):
+            shown = _read_bytes(value, depth)
+        elif wire_type == VARINT:
+            shown = signed(value)
+        else:
+            shown = {"fixed32" if wire_type == FIXED32 else "fixed64": value}
+        found.setdefault(f"field{number}", []).append(shown)
+    return {name: values if len(values) > 1 else values[0] for name, values in found.items()}
+
+
+def _read_bytes(value: bytes, depth: int) -> Json:
+    try:
+        text = value.decode()
+    except UnicodeDecodeError:
+        text = None
+    is_text = text is not None and not CONTROL.search(text)
+    if is_text and not value.startswith(b"\n"):  # a message often begins with its field 1: 0x0a
+        return text
+    try:
+        message = read_unknown(read_fields(value), depth + 1) if depth < DEPTH_MAX else {}
+    except ObjectError:
+        message = {}
+    if message and b"".join(write_unknown(name, message[name]) for name in message) == value:
+        return message
+    return text if is_text else {"base64": base64.b64encode(value).decode()}
+
+
+def write_unknown(name: str, value: Json) -> bytes:
+    match = NAME.fullmatch(name)
+    if match is None or match[2]:
+        raise ObjectError("unknown field", name)
+    number = int(match[1])
+    values = value if isinstance(value, list) else [value]
+    try:
+        return b"".join(_write(number, item) for item in values)
+    except ObjectError as error:
+        raise error.within(name) from None
+
+
+def _write(number: int, value: Json) -> bytes:
+    match value:
+        case bool() | None | float():
+            raise ObjectError("expected a number, a string or an object")
+        case int():
+            return write_field(number, VARINT, value)
+        case str():
+            return write_field(number, BYTES, value.encode())
+        case {"base64": str(text), **rest} if not rest:
+            return write_field(number, BYTES, write_base64(text))
+        case {"fixed32": int(bits), **rest} if not rest and 0 <= bits < 2**32:
+            return write_field(number, FIXED32, bits)
+        case {"fixed64": int(bits), **rest} if not rest and 0 <= bits < 2**64:
+            return write_field(number, FIXED64, bits)
+        case dict():
+            inner = b"".join(write_unknown(name, value[name]) for name in value)
+            return write_field(number, BYTES, inner)
+    raise ObjectError("expected a number, a string or an object")

@@ -1,0 +1,105 @@
+"""YAML as `kubectl get -o yaml` prints it and `kubectl apply -f` reads it."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+import yaml
+
+from kvserver.admin.kubernetes_objects.errors import ObjectError, limited_nesting
+from kvserver.admin.kubernetes_objects.json_text import Json, compact, parse, valid_text
+from kvserver.platform.yaml_values import YamlLoader
+
+VALUES_MAX: Final = 2_000_000
+"""The maximum number of values in a YAML document, because aliases can expand to billions."""
+GO_BOOLEAN_OR_NUMBER: Final = re.compile(
+    r"[yn]|[-+]?(0x[\da-f]+|0o[0-7]+|0b[-+]?[01]+|(\.\d+|\d+(\.\d*)?)(e[-+]?\d+)?)", re.IGNORECASE
+)
+"""Plain scalars, less their underscores, that aren't strings for kubectl. PyYAML knows fewer."""
+
+
+class _Dumper(yaml.SafeDumper):
+    """A YAML writer that double-quotes strings which would otherwise be read as another type."""
+
+
+def _text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
+    text = valid_text(text)
+    is_plain = dumper.resolve(yaml.ScalarNode, text, (True, False)) == TEXT  # type: ignore[no-untyped-call]
+    style = "|" if "\n" in text else None if is_plain else '"'
+    # Readers take an unescaped U+0085 for a line break.
+    if "\x85" in text or GO_BOOLEAN_OR_NUMBER.fullmatch(text.replace("_", "")):
+        style = '"'
+    return dumper.represent_scalar(TEXT, text, style)
+
+
+TEXT: Final = "tag:yaml.org,2002:str"
+_Dumper.add_representer(str, _text)
+_Dumper.add_multi_representer(dict, yaml.SafeDumper.represent_dict)
+
+
+class _Loader(YamlLoader):
+    """A YAML reader for which `=`, `<<`, `22:22` and `1e999` are strings, as for kubectl."""
+
+
+def _string(loader: _Loader, node: yaml.ScalarNode) -> str:
+    return str(loader.construct_scalar(node))
+
+
+def _number(loader: _Loader, node: yaml.ScalarNode) -> object:
+    text = _string(loader, node)
+    if ":" in text or re.fullmatch(r"[-+]?0[bx]_+", text):
+        return text
+    number = YamlLoader.yaml_constructors[node.tag](loader, node)
+    return text if abs(number) == math.inf and text[-1].isdigit() else number
+
+
+_Loader.add_constructor("tag:yaml.org,2002:int", _number)
+_Loader.add_constructor("tag:yaml.org,2002:float", _number)
+_Loader.add_constructor("tag:yaml.org,2002:value", _string)
+_Loader.add_constructor("tag:yaml.org,2002:merge", _string)
+
+
+@limited_nesting()
+def to_yaml(value: Json) -> str:
+    text: str = yaml.dump(value, Dumper=_Dumper, allow_unicode=True, width=2**31)
+    return text
+
+
+@limited_nesting()
+def from_yaml(text: str) -> Json:
+    """Parse YAML or JSON into a JSON value. Raises ObjectError."""
+    with suppress(ObjectError):  # PyYAML misreads JSON's tabs, surrogate pairs and U+0085
+        return _as_json(parse(text), iter(range(VALUES_MAX)))
+    try:
+        value = yaml.load(text, _Loader)
+    except yaml.YAMLError as error:
+        mark = getattr(error, "problem_mark", None)
+        where = f", line {mark.line + 1}" if mark is not None else ""
+        raise ObjectError(
+            f"invalid YAML{where}: {getattr(error, 'problem', None) or error}"
+        ) from None
+    except (ValueError, KeyError, IndexError, AttributeError) as error:
+        # PyYAML doesn't check that a scalar fits its tag, as in `!!bool x`.
+        raise ObjectError(f"invalid YAML: {error}") from None
+    return _as_json(value, iter(range(VALUES_MAX)))
+
+
+def _as_json(value: object, budget: Iterator[int]) -> Json:
+    """Convert parsed YAML to JSON types with string keys. `budget` limits the number of values."""
+    if next(budget, None) is None:
+        raise ObjectError(f"the YAML has more than {VALUES_MAX} values")
+    if isinstance(value, dict):
+        keys = [_as_json(key, budget) for key in value]
+        names = [key if isinstance(key, str) else compact(key) for key in keys]
+        return dict(zip(names, _as_json(list(value.values()), budget), strict=True))
+    if isinstance(value, list):
+        return [_as_json(item, budget) for item in value]
+    if isinstance(value, str):
+        return valid_text(value)
+    if isinstance(value, float | None) or (isinstance(value, int) and abs(value) < 1e308):
+        return value
+    raise ObjectError(f"JSON has no such {type(value).__name__} value")

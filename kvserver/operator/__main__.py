@@ -1,0 +1,86 @@
+"""`python -m kvserver.operator` runs the operator."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+
+import click
+
+from kvserver.observability.logs import LEVELS, Logger, StreamSink
+from kvserver.platform.clock import SystemClock
+
+STANDARD_ERROR = 2
+SECONDS_PER_DAY = 24 * 3600.0
+
+
+@click.command(help="Runs clusters of Keydeck or etcd members on Kubernetes.")
+@click.option("--kubeconfig", help="Path; otherwise $KUBECONFIG or the pod's service account.")
+@click.option("--namespace", "namespaces", multiple=True, help="To look after; default: all.")
+@click.option(
+    "--lease-namespace", envvar="POD_NAMESPACE", default="default", help="Of the leader's Lease."
+)
+@click.option(
+    "--image",
+    envvar="KEYDECK_IMAGE",
+    required=True,
+    help="Keydeck's image, for backups, restores and conversions.",
+)
+@click.option("--listen", default="", help="Address for /metrics; default: all.")
+@click.option("--metrics-port", default=8080, show_default=True)
+@click.option(
+    "--lease-seconds",
+    default=15,
+    show_default=True,
+    help="After this time without a sign of the active operator, another one takes over.",
+)
+@click.option("--certificate-days", default=90.0, show_default=True, help="Lifetime.")
+@click.option("--log-level", type=click.Choice(list(LEVELS)), default="info", show_default=True)
+def main(
+    kubeconfig: str | None,
+    namespaces: tuple[str, ...],
+    lease_namespace: str,
+    image: str,
+    listen: str,
+    metrics_port: int,
+    lease_seconds: int,
+    certificate_days: float,
+    log_level: str,
+) -> None:
+    stopped = threading.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: stopped.set())
+    # These imports take seconds, and PID 1 discards signals until it has handlers.
+    from lightkube import Client, KubeConfig
+    from prometheus_client import start_http_server
+
+    from kvserver.operator.controller import Controller
+    from kvserver.operator.lease import LeaderLease
+    from kvserver.operator.objects import FIELD_MANAGER
+    from kvserver.operator.reconciler import Settings
+
+    clock = SystemClock()
+    log = Logger((StreamSink(STANDARD_ERROR),), LEVELS[log_level])
+    config = KubeConfig.from_file(kubeconfig) if kubeconfig else None
+    client = Client(config, field_manager=FIELD_MANAGER)
+    controller = Controller(client, Settings(image, certificate_days * SECONDS_PER_DAY), clock, log)
+    identity = f"{socket.gethostname()}-{os.getpid()}"
+    lease = LeaderLease(client, lease_namespace, identity, lease_seconds, clock, log)
+    is_ipv6 = ":" in os.environ.get("KUBERNETES_SERVICE_HOST", "")
+    start_http_server(metrics_port, listen or ("::" if is_ipv6 else "0.0.0.0"))
+
+    def lost() -> None:
+        log.error("the lease is lost; another operator may be active")
+        stopped.set()
+
+    if lease.wait(stopped):
+        log.info("this operator is active", holder=identity)
+        threading.Thread(target=lease.keep_renewing, args=(stopped, lost), daemon=True).start()
+        controller.run(namespaces or ("*",), stopped)
+    lease.release()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,48 @@
+"""Compares a member's PersistentVolumeClaim with the spec. Pure functions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvserver.admin.kubernetes_objects.quantity import to_integer
+from kvserver.operator.manifests import JOINED, LAST_SETTINGS, NAMED_CLASS, PEER_URL
+from kvserver.operator.spec import ClusterSpec
+from kvserver.operator.state import Claim
+
+PLACEMENT_FIELDS = ("affinity", "nodeSelector", "tolerations", "topologySpreadConstraints")
+
+
+def claim_state(spec: ClusterSpec, claim: Any) -> Claim:
+    """Return the facts about a PersistentVolumeClaim that the plan and the status need."""
+    size, storage_class = claim.spec.resources.requests["storage"], claim.spec.storageClassName
+    if storage_class:
+        request = f'{size} of the storage class "{storage_class}"'
+    else:
+        request = f"{size} without a storage class"
+    capacity = (claim.status and claim.status.capacity) or {}
+    return Claim(
+        request=request,
+        is_bound=bool(claim.spec.volumeName),
+        is_outdated=_has_other_storage(spec, claim) or _was_made_for_other_pod(spec, claim),
+        is_too_small=to_integer(capacity.get("storage", size)) < to_integer(spec.storage_size),
+    )
+
+
+def _has_other_storage(spec: ClusterSpec, claim: Any) -> bool:
+    if to_integer(claim.spec.resources.requests["storage"]) != to_integer(spec.storage_size):
+        return True
+    if spec.storage_class is None:
+        return NAMED_CLASS in (claim.metadata.annotations or {})
+    return bool(claim.spec.storageClassName != spec.storage_class)
+
+
+def _was_made_for_other_pod(spec: ClusterSpec, claim: Any) -> bool:
+    """Whether a member that hasn't joined yet now needs another peer URL or node. Its volume may
+    already be tied to the earlier ones."""
+    if JOINED in claim.metadata.labels:
+        return False
+    annotations = claim.metadata.annotations or {}
+    if annotations.get(PEER_URL) not in (None, spec.peer_url(claim.metadata.name)):
+        return True
+    earlier = spec.with_settings(annotations.get(LAST_SETTINGS, "")).pod_template
+    return any(earlier.get(name) != spec.pod_template.get(name) for name in PLACEMENT_FIELDS)

@@ -1,0 +1,122 @@
+"""Runs `kvctl backup run` in a pod for each cluster that has `spec.continuousBackup`."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from lightkube.resources.core_v1 import Pod, Secret
+
+from kvserver.operator import tasks
+from kvserver.operator.backups import client_task
+from kvserver.operator.manifests import (
+    CLIENT_PORT,
+    MANAGED,
+    TASK,
+    Manifest,
+    operator_certificate_name,
+)
+from kvserver.operator.objects import Objects, Refused
+from kvserver.operator.pods import is_ready, pod_problem
+from kvserver.operator.spec import ClusterSpec, ContinuousBackup
+
+SETTINGS = "keydeck.dev/settings"
+"""The pod's annotation with a digest of its settings and of the versions of its Secrets."""
+METRICS_PORT = 2382
+LAG_SECONDS_MAX = 60
+
+SCRIPT = f"""
+case "${{KUBERNETES_SERVICE_HOST-}}" in *:*) host='[::]' ;; *) host=0.0.0.0 ;; esac
+exec kvctl backup run "$URL" --keep="$KEEP" --listen-metrics="$host:{METRICS_PORT}"
+"""
+READINESS_SCRIPT = f"""
+from urllib.request import urlopen
+lines = urlopen("http://127.0.0.1:{METRICS_PORT}/metrics").read().decode().splitlines()
+found = dict(line.split() for line in lines if line.startswith("keydeck_backup_"))
+assert float(found["keydeck_backup_snapshot_timestamp_seconds"]), "no snapshot is stored yet"
+assert float(found["keydeck_backup_lag_seconds"]) < {LAG_SECONDS_MAX}, "the backup is behind"
+"""
+
+
+def follow_continuous_backup(
+    objects: Objects, cluster: Mapping[str, Any], tools_image: str
+) -> None:
+    """Create, replace or delete the cluster's backup pod. Raises `Refused`, and leaves a running
+    pod alone, if the new settings are unusable."""
+    spec, name = ClusterSpec.parse(cluster, tools_image), tasks.pod_name(cluster)
+    if spec.is_paused or cluster["metadata"].get("deletionTimestamp"):
+        return
+    found = objects.find(Pod, name)
+    if spec.continuous_backup is None or spec.replicas == 0:
+        if found is not None:
+            objects.delete(Pod, name)
+        return
+    wanted = _pod(objects, cluster, spec, spec.continuous_backup)
+    if found is None:
+        if (cluster.get("status") or {}).get("readyReplicas"):
+            _delete_orphans(objects, spec)
+            objects.create(wanted)
+        return
+    is_current = found.metadata.annotations[SETTINGS] == wanted["metadata"]["annotations"][SETTINGS]
+    if not is_current or found.status.phase in ("Succeeded", "Failed"):
+        objects.delete(Pod, name)
+
+
+def _delete_orphans(objects: Objects, spec: ClusterSpec) -> None:
+    """Delete the pod that an earlier EtcdCluster of this name has left. It holds the directory."""
+    for pod in objects.list(Pod, {**MANAGED, TASK: "continuous-backup"}):
+        values = [variable.value for each in pod.spec.containers for variable in each.env or ()]
+        if not pod.metadata.ownerReferences and _endpoint(spec) in values:
+            objects.delete(Pod, pod.metadata.name)
+
+
+def _endpoint(spec: ClusterSpec) -> str:
+    return f"{spec.scheme}://{spec.client_host}:{CLIENT_PORT}"
+
+
+def continuous_problem(objects: Objects, cluster: Mapping[str, Any], now: float) -> str:
+    """Explain why the cluster's continuous backup isn't up to date; "" if it is, or has none."""
+    spec, name = ClusterSpec.parse(cluster), tasks.pod_name(cluster)
+    if spec.continuous_backup is None:
+        return ""
+    try:
+        tasks.check_target(objects, spec.continuous_backup.target)
+    except Refused as error:
+        return str(error)
+    pod = objects.find(Pod, name)
+    if pod is None:
+        return "The continuous backup isn't running. If its pod is rejected, the operator logs why"
+    if is_ready(pod):
+        return ""
+    text = f"The continuous backup is starting or behind; see `kubectl logs {name}`"
+    return ". ".join(filter(None, (text, pod_problem(pod, now))))
+
+
+def _pod(
+    objects: Objects, cluster: Mapping[str, Any], spec: ClusterSpec, backup: ContinuousBackup
+) -> Manifest:
+    tasks.check_target(objects, backup.target)
+    variables = {
+        "ETCDCTL_ENDPOINTS": _endpoint(spec),
+        "URL": tasks.url_of(backup.target, backup.directory),
+        "KEEP": f"{backup.keep_hours}h",
+    }
+    task = client_task(spec, "continuous-backup", SCRIPT, backup.target, variables)
+    pod = tasks.task_pod(cluster, spec, task)
+    pod["spec"]["restartPolicy"] = "Always"
+    pod["spec"]["containers"][0] |= {
+        "ports": [{"name": "metrics", "containerPort": METRICS_PORT}],
+        "readinessProbe": {
+            "exec": {"command": ["python", "-c", READINESS_SCRIPT]},
+            "timeoutSeconds": 10,
+        },
+    }
+    # kvctl reads certificates and credentials only when it starts.
+    names = (operator_certificate_name(spec), backup.target.get("s3", {}).get("secret"))
+    secrets = [objects.find(Secret, name) for name in names if name]
+    versions = [secret.metadata.resourceVersion for secret in secrets if secret is not None]
+    digest = hashlib.sha256(json.dumps([pod, versions], sort_keys=True).encode()).hexdigest()
+    pod["metadata"]["annotations"] = {**pod["metadata"]["annotations"], SETTINGS: digest[:16]}
+    return pod

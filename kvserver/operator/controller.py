@@ -1,0 +1,302 @@
+"""The operator's threads: one for each EtcdCluster, one for backups and restores.
+
+Watches say which objects have changed; the threads then read everything
+themselves, so a missed change only causes a delay of some seconds.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import httpx2
+from lightkube import Client
+from lightkube.resources.core_v1 import Pod
+from prometheus_client import Gauge
+
+from kvserver.client import CallFailed
+from kvserver.observability.logs import Logger
+from kvserver.operator.backups import follow_schedule, take_backup
+from kvserver.operator.continuous_backup import follow_continuous_backup
+from kvserver.operator.manifests import CLUSTER, MANAGED, Manifest
+from kvserver.operator.objects import (
+    EtcdBackup,
+    EtcdCluster,
+    EtcdRestore,
+    Objects,
+    Refused,
+    labels_of,
+)
+from kvserver.operator.reconciler import FAILURES, Reconciler, Settings, export_conditions
+from kvserver.operator.restores import restore_cluster
+from kvserver.operator.status import failure_status, timestamp
+from kvserver.operator.tasks import COMPLETED, FAILED, Unfinished, phase_of, pod_name
+from kvserver.platform.clock import Clock
+
+RETRY_SECONDS = 3.0
+BACKUP_SECONDS = 5.0
+LIST_SECONDS = 30.0
+"""How often the EtcdClusters are listed, in case their watch has missed a change."""
+CLUSTERS = Gauge("keydeck_operator_clusters", "EtcdClusters that the operator looks after")
+
+Key = tuple[str, str]
+"""The namespace and name of an EtcdCluster."""
+
+
+class Controller:
+    """Starts and stops the threads that reconcile clusters and backups."""
+
+    def __init__(self, client: Client, settings: Settings, clock: Clock, log: Logger) -> None:
+        self._client = client
+        self._settings = settings
+        self._clock = clock
+        self._log = log
+        self._lock = threading.Lock()
+        self._loops: dict[Key, ClusterLoop] = {}
+        self._namespaces: dict[str, NamespaceLoop] = {}
+
+    def run(self, namespaces: Sequence[str], stopped: threading.Event) -> None:
+        """Reconcile the objects in `namespaces` ("*" for all) until `stopped` is set."""
+        for namespace in namespaces:
+            for kind in (EtcdCluster, EtcdBackup, EtcdRestore, Pod):
+                arguments = (kind, namespace, stopped)
+                threading.Thread(target=self._watch, args=arguments, daemon=True).start()
+        while not stopped.wait(LIST_SECONDS):
+            try:
+                self._list(namespaces)
+            except httpx2.HTTPError as error:
+                self._log.warn("the clusters can't be listed", error=str(error))
+        self.stop()
+
+    def _watch(self, kind: Any, namespace: str, stopped: threading.Event) -> None:
+        """Follow the objects of one kind, beginning with those that exist. The API server selects
+        the operator's own pods, so other pods cost it nothing."""
+        labels: Any = MANAGED if kind is Pod else None
+        while not stopped.is_set():
+            try:
+                for event, found in self._client.watch(kind, namespace=namespace, labels=labels):
+                    self._handle(kind, event, found)
+            except Exception as error:
+                self._log.warn("watching again", kind=kind.__name__, error=str(error))
+            stopped.wait(RETRY_SECONDS)
+
+    def _handle(self, kind: Any, event: str, found: Any) -> None:
+        namespace, name = found.metadata.namespace, found.metadata.name
+        if kind is EtcdCluster:
+            (self.deleted if event == "DELETED" else self.changed)(namespace, name)
+        elif kind is Pod and CLUSTER in labels_of(found):
+            self.pod_changed(namespace, labels_of(found)[CLUSTER])
+        else:
+            self.backups_changed(namespace)
+
+    def _list(self, namespaces: Sequence[str]) -> None:
+        """Start and stop the threads of clusters whose creation or deletion was missed."""
+        with self._lock:
+            known = set(self._loops)
+        found: list[Any] = [
+            cluster
+            for each in namespaces
+            for cluster in self._client.list(EtcdCluster, namespace=each)
+        ]
+        existing = {(cluster.metadata.namespace, cluster.metadata.name) for cluster in found}
+        for key in existing - known:
+            self.changed(*key)
+        for key in known - existing:
+            self.deleted(*key)
+
+    def changed(self, namespace: str, name: str) -> None:
+        """Handle a new or changed EtcdCluster."""
+        with self._lock:
+            loop = self._loops.get((namespace, name))
+            if loop is None:
+                loop = self._loops[namespace, name] = ClusterLoop(
+                    self._client, namespace, name, self._settings, self._clock, self._log
+                )
+                CLUSTERS.set(len(self._loops))
+                loop.start()
+        loop.wake()
+        self.backups_changed(namespace)
+
+    def pod_changed(self, namespace: str, cluster: str) -> None:
+        """Handle a change to a member's pod, which may outlive its EtcdCluster."""
+        with self._lock:
+            loop = self._loops.get((namespace, cluster))
+        if loop is not None:
+            loop.wake()
+
+    def deleted(self, namespace: str, name: str) -> None:
+        with self._lock:
+            loop = self._loops.pop((namespace, name), None)
+            CLUSTERS.set(len(self._loops))
+        if loop is not None:
+            loop.stop()
+
+    def backups_changed(self, namespace: str) -> None:
+        with self._lock:
+            loop = self._namespaces.get(namespace)
+            if loop is None:
+                loop = self._namespaces[namespace] = NamespaceLoop(
+                    self._client, namespace, self._settings, self._clock, self._log
+                )
+                loop.start()
+        loop.wake()
+
+    def stop(self) -> None:
+        with self._lock:
+            loops = [*self._loops.values(), *self._namespaces.values()]
+        for loop in loops:
+            loop.stop()
+        for loop in loops:
+            loop.join()
+
+
+class Loop:
+    """A thread that calls `work` periodically and whenever it is woken."""
+
+    def __init__(self, name: str, log: Logger) -> None:
+        self._log = log
+        self._changed = threading.Event()
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def wake(self) -> None:
+        self._changed.set()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self._changed.set()
+
+    def join(self) -> None:
+        if self._thread.is_alive():
+            self._thread.join(timeout=10)
+
+    def _run(self) -> None:
+        while not self._stopped.is_set():
+            self._changed.clear()
+            self._changed.wait(self.run_once())
+        self.close()
+
+    def run_once(self) -> float:
+        """Call `work` and handle its errors; return the seconds until the next run."""
+        try:
+            return self.work()
+        except Exception as error:
+            self.failed(error)
+            return RETRY_SECONDS
+
+    def work(self) -> float:
+        """Reconcile once; return the seconds until the next run, unless the thread is woken
+        earlier."""
+        raise NotImplementedError
+
+    def describe(self, error: Exception) -> str:
+        """Log an error and return its text for a status."""
+        if isinstance(error, Refused | CallFailed | httpx2.HTTPError):  # ApiError is an HTTPError
+            self._log.warn("trying again", loop=self._thread.name, error=str(error))
+            return str(error)
+        self._log.error("unexpected error", loop=self._thread.name, exc=error)
+        return f"Unexpected {type(error).__name__}; see the operator's log"  # it may hold a secret
+
+    def failed(self, error: Exception) -> None:
+        """Handle an exception raised by `work`."""
+        self.describe(error)
+
+    def close(self) -> None:
+        """Release resources when the thread ends. A hook for subclasses."""
+
+
+class ClusterLoop(Loop):
+    def __init__(
+        self,
+        client: Client,
+        namespace: str,
+        name: str,
+        settings: Settings,
+        clock: Clock,
+        log: Logger,
+    ) -> None:
+        super().__init__(f"{namespace}/{name}", log)
+        self._objects = Objects(client, namespace, clock)
+        self._namespace, self._name = namespace, name
+        self._clock = clock
+        self._reconciler = Reconciler(client, namespace, settings, clock, log)
+
+    def work(self) -> float:
+        cluster: Mapping[str, Any] | None = self._objects.find(EtcdCluster, self._name)
+        if cluster is None or cluster["metadata"].get("deletionTimestamp"):
+            return BACKUP_SECONDS
+        return self._reconciler.reconcile(cluster)
+
+    def failed(self, error: Exception) -> None:
+        FAILURES.labels(self._namespace, self._name).inc()
+        text = self.describe(error)
+        with suppress(httpx2.HTTPError):
+            if (cluster := self._objects.find(EtcdCluster, self._name)) is not None:
+                status = failure_status(cluster.status or {}, text, self._clock.wall())
+                export_conditions(self._namespace, self._name, status["conditions"])
+                self._objects.set_status(EtcdCluster, self._name, status)
+
+    def close(self) -> None:
+        self._reconciler.close()
+        export_conditions(self._namespace, self._name, ())
+
+
+class NamespaceLoop(Loop):
+    """The thread that reconciles the backups and restores of one namespace."""
+
+    def __init__(
+        self, client: Client, namespace: str, settings: Settings, clock: Clock, log: Logger
+    ) -> None:
+        super().__init__(f"{namespace}/backups", log)
+        self._objects = Objects(client, namespace, clock)
+        self._namespace = namespace
+        self._tools_image = settings.tools_image
+        self._clock = clock
+
+    def work(self) -> float:
+        for cluster in self._objects.list(EtcdCluster):
+            with self._isolated(cluster, cluster.metadata.name):
+                follow_schedule(self._objects, cluster, self._clock.wall())
+            with self._isolated(cluster, cluster.metadata.name):
+                follow_continuous_backup(self._objects, cluster, self._tools_image)
+        for backup in self._objects.list(EtcdBackup):
+            with self._isolated(backup, backup.spec["cluster"]):
+                self._advance(backup, take_backup)
+        for restore in self._objects.list(EtcdRestore):
+            with self._isolated(restore, restore.spec["name"]):
+                self._advance(restore, restore_cluster)
+        return BACKUP_SECONDS
+
+    @contextmanager
+    def _isolated(self, found: Any, cluster: str) -> Iterator[None]:
+        """Keep an error from affecting other objects, and show it in a request's status. The
+        condition BackupFresh reports a schedule that doesn't work."""
+        try:
+            yield
+        except Exception as error:
+            FAILURES.labels(self._namespace, cluster).inc()
+            status = {"phase": phase_of(found), "message": self.describe(error)}
+            if not isinstance(found, EtcdCluster):
+                with suppress(httpx2.HTTPError):
+                    self._objects.set_status(type(found), found.metadata.name, status)
+
+    def _advance(self, request: Any, step: Callable[[Objects, Any, str], Manifest]) -> None:
+        """Take the next step of a backup or restore and update its status. The pod of a failed
+        request is kept for its log."""
+        if phase_of(request) in (COMPLETED, FAILED) or request.metadata.deletionTimestamp:
+            return
+        try:
+            status = {**step(self._objects, request, self._tools_image), "phase": COMPLETED}
+        except Unfinished as unfinished:
+            status = {"phase": unfinished.phase, "message": str(unfinished)}
+        if status["phase"] in (COMPLETED, FAILED):
+            status["completed"] = timestamp(self._clock.wall())
+        if not status.items() <= (request.status or {}).items():
+            self._objects.set_status(type(request), request.metadata.name, status)
+        if status["phase"] == COMPLETED:
+            self._objects.delete(Pod, pod_name(request))

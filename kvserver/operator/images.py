@@ -1,0 +1,94 @@
+"""Finds out which server an image contains, and whether a cluster can change to it
+(spec/operator.md R8). The image's name says nothing, so a pod runs `etcd --version`."""
+
+from __future__ import annotations
+
+import re
+
+from lightkube import ApiError
+from lightkube.resources.core_v1 import Pod
+
+from kvserver.operator import manifests
+from kvserver.operator.objects import FORBIDDEN, INVALID, Objects, Refused
+from kvserver.operator.pods import pod_problem, termination
+from kvserver.operator.spec import ClusterSpec
+from kvserver.operator.state import Image
+from kvserver.platform.clock import Clock
+
+_VERSION = re.compile(r"^etcd Version: 3\.(\d+)\.", re.MULTILINE)
+MINOR_MIN = 5
+RESOURCES = {
+    "limits": {"cpu": "1", "memory": "256Mi"},
+    "requests": {"cpu": "10m", "memory": "64Mi"},
+}
+"""Small, because nodes and quotas may have no room for another pod of a member's size."""
+
+
+def judge(name: str, output: str, cluster_version: str) -> Image:
+    """Describe the image `name`, whose `etcd --version` printed `output`. `cluster_version` is the
+    lowest version of the members, or ""."""
+    found = _VERSION.search(output)
+    if found is None or int(found[1]) < MINOR_MIN:
+        return Image(name, problem=f"it contains neither Keydeck nor etcd 3.{MINOR_MIN} or later")
+    if "Keydeck Version:" in output:  # it can take over a member of any version
+        return Image(name, program="keydeck")
+    target = int(found[1])
+    current = int(cluster_version.split(".")[1]) if cluster_version else target
+    problem = ""
+    if target < current:
+        problem = (
+            f"the operator doesn't downgrade 3.{current} to 3.{target}. Instead, restore a backup"
+            f' of version 3.{target}; see "Change a cluster" in the Kubernetes guide'
+        )
+    elif target > current + 1:
+        problem = f"3.{current} can't change to 3.{target} directly. Use etcd 3.{current + 1} first"
+    return Image(name, program="etcd", problem=problem)
+
+
+class ImageCheck:
+    """Runs `etcd --version` in one cluster's new image, and remembers the output."""
+
+    def __init__(self, objects: Objects, clock: Clock) -> None:
+        self._objects = objects
+        self._clock = clock
+        self._outputs: dict[str, str] = {}
+
+    def check(self, spec: ClusterSpec, cluster_version: str) -> Image:
+        """Advance the check of `spec.image`, and return what is known so far."""
+        try:
+            problem = "" if spec.image in self._outputs else self._advance(spec)
+        except (ApiError, Refused) as error:
+            problem = str(error)
+        if spec.image not in self._outputs:
+            return Image(spec.image, problem=problem)
+        return judge(spec.image, self._outputs[spec.image], cluster_version)
+
+    def cancel(self, spec: ClusterSpec) -> None:
+        """Delete the pod of an unfinished check."""
+        self._outputs.clear()
+        if pod := self._objects.version_pod(spec):
+            self._objects.delete(Pod, pod.metadata.name)
+
+    def _advance(self, spec: ClusterSpec) -> str:
+        """Create, read or delete the pod. Return why it doesn't run, or ""."""
+        pod = self._objects.version_pod(spec)
+        if pod is None:
+            self._start(spec)
+            return ""
+        is_current = pod.metadata.annotations.get(manifests.REVISION) == manifests.revision(spec)
+        ended = termination(pod, manifests.SERVER)
+        if is_current and ended and ended.exitCode == 0:
+            self._outputs = {spec.image: self._objects.log(pod.metadata.name, manifests.SERVER)}
+        elif is_current and pod.status.phase not in ("Succeeded", "Failed"):
+            return pod_problem(pod, self._clock.wall())
+        self._objects.delete(Pod, pod.metadata.name)
+        return ""
+
+    def _start(self, spec: ClusterSpec) -> None:
+        try:
+            self._objects.create(manifests.version_pod(spec, RESOURCES))
+        except ApiError as error:
+            if error.status.code not in (*INVALID, FORBIDDEN):
+                raise
+            # The namespace's LimitRange and policies admit the members' resources.
+            self._objects.create(manifests.version_pod(spec, spec.resources))

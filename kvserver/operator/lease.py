@@ -1,0 +1,121 @@
+"""Leader election among operator replicas with a Kubernetes Lease (spec/operator.md R14)."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any, cast
+
+import httpx2
+from lightkube import ApiError, Client
+from lightkube.resources.coordination_v1 import Lease
+from lightkube.types import PatchType
+
+from kvserver.observability.logs import Logger
+from kvserver.operator.objects import CONFLICT, Objects
+from kvserver.platform.clock import Clock, utc
+
+NAME = "keydeck-operator"
+
+
+class LeaderLease:
+    """The Kubernetes Lease that elects the active operator replica. A replica that can't renew the
+    Lease stops before another replica may acquire it."""
+
+    def __init__(
+        self,
+        client: Client,
+        namespace: str,
+        identity: str,
+        lease_seconds: int,
+        clock: Clock,
+        log: Logger,
+    ) -> None:
+        self._client = client
+        self._objects = Objects(client, namespace, clock)
+        self._namespace = namespace
+        self._identity = identity
+        self._lease_seconds = lease_seconds
+        self._renew_seconds = lease_seconds / 5
+        self._clock = clock
+        self._log = log
+        self._is_held = False
+        self._seen_version = ""
+        """The last seen resourceVersion of the Lease while another operator replica holds it."""
+        self._seen_at = 0.0
+
+    def wait(self, stopped: threading.Event) -> bool:
+        """Wait until this operator acquires the lease. Returns False if `stopped` is set first."""
+        while not self._try_acquire():
+            if stopped.wait(self._renew_seconds):
+                return False
+        return not stopped.is_set()
+
+    def keep_renewing(self, stopped: threading.Event, lost: Callable[[], None]) -> None:
+        """Renew the lease until `stopped` is set. Calls `lost` once if that fails for too long."""
+        renewed = self._clock.monotonic()
+        while not stopped.wait(self._renew_seconds):
+            if self._try_acquire():
+                renewed = self._clock.monotonic()
+            elif self._clock.monotonic() - renewed > self._lease_seconds / 2:
+                lost()
+                return
+
+    def release(self) -> None:
+        """Release the lease, so that another operator doesn't have to wait for it to expire."""
+        if not self._is_held:
+            return
+        patch = {"spec": {"holderIdentity": "", "leaseDurationSeconds": 1}}
+        try:
+            self._client.patch(
+                Lease, NAME, patch, namespace=self._namespace, patch_type=PatchType.MERGE
+            )
+        except httpx2.HTTPError as error:
+            self._log.warn("the lease isn't released", error=str(error))
+
+    def _try_acquire(self) -> bool:
+        """Try to acquire or renew the lease; return whether that succeeded. The API server rejects
+        the update if another operator has changed the lease meanwhile."""
+        self._is_held = False
+        try:
+            found = self._objects.find(Lease, NAME)
+            if found is None:
+                self._client.create(self._lease(None))
+            elif found.spec.holderIdentity in ("", None, self._identity) or self._is_expired(found):
+                self._client.replace(self._lease(found.metadata.resourceVersion))
+            else:
+                return False
+        except httpx2.HTTPError as error:
+            if not isinstance(error, ApiError) or error.status.code != CONFLICT:
+                self._log.warn("the lease can't be renewed", error=str(error))
+            return False
+        self._is_held = True
+        return True
+
+    def _is_expired(self, lease: Any) -> bool:
+        """Whether the Kubernetes Lease has gone unrenewed for its whole duration. The time counts
+        from when this operator saw the last renewal, because the holder's clock may differ."""
+        now = self._clock.monotonic()
+        version = lease.metadata.resourceVersion
+        if version != self._seen_version:
+            self._seen_version, self._seen_at = version, now
+        return now - self._seen_at >= (lease.spec.leaseDurationSeconds or 0)
+
+    def _lease(self, version: str | None) -> Lease:
+        lease: Any = Lease.from_dict(
+            {
+                "apiVersion": "coordination.k8s.io/v1",
+                "kind": "Lease",
+                "metadata": {
+                    "name": NAME,
+                    "namespace": self._namespace,
+                    **({"resourceVersion": version} if version else {}),
+                },
+                "spec": {
+                    "holderIdentity": self._identity,
+                    "leaseDurationSeconds": self._lease_seconds,
+                    "renewTime": utc(self._clock.wall()).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
+                },
+            }
+        )
+        return cast(Lease, lease)

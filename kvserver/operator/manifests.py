@@ -1,0 +1,422 @@
+"""Creates the Kubernetes objects of a cluster from its spec. Pure functions."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from base64 import b64encode
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from kvserver.operator.spec import ClusterSpec
+
+Manifest = dict[str, Any]
+
+CLUSTER = "keydeck.dev/cluster"
+"""The label that holds the cluster's name on each of its Kubernetes objects."""
+MANAGED = {"app.kubernetes.io/managed-by": "keydeck-operator"}
+"""The label of every object that the operator creates. It changes no other objects."""
+JOINED = "keydeck.dev/joined"
+"""The label that marks a volume whose member has joined the cluster at some time."""
+LEAVING = "keydeck.dev/leaving"
+"""The label that a volume gets before the operator removes its member."""
+RETIRED, REMOVED = "keydeck.dev/retired", "removed"
+"""The label of a volume that is no longer used, and its value after the member's removal."""
+FORMER = "keydeck.dev/former-member"
+"""The label of a volume whose member has left the cluster. It keeps the volume retired, because
+former members could form the old cluster again."""
+RECOVERING = "keydeck.dev/recovering"
+"""The label for the volume from which a cluster is being recovered."""
+VOTER = "keydeck.dev/voter"
+"""The label that marks the pods of healthy voting members. Only they receive client traffic."""
+TASK = "keydeck.dev/task"
+"""The label of the pods that aren't members; its value names their work, such as `backup`."""
+REVISION = "keydeck.dev/revision"
+"""The pod annotation that holds the hash of the template the pod was created from."""
+IMAGE = "keydeck.dev/image"
+"""The pod annotation with the requested image. Admission webhooks can change that in its spec."""
+FORCED = "keydeck.dev/force-new-cluster"
+"""Annotation of a pod that was started with `--force-new-cluster`."""
+LAST_IMAGE = "keydeck.dev/last-image"
+"""The volume annotation that names the container image which last wrote to the volume."""
+LAST_SETTINGS = "keydeck.dev/last-settings"
+"""The volume annotation with the `ClusterSpec.settings` of the member's last pod."""
+PEER_URL = "keydeck.dev/peer-url"
+"""The volume annotation with the member's peer URL, which is also part of its data."""
+NAMED_CLASS = "keydeck.dev/storage-class"
+"""The volume annotation with the spec's storage class. A volume of the default class lacks it."""
+READY_REVISION = "keydeck.dev/ready-revision"
+"""The volume annotation with the `REVISION` of the member's last pod that worked."""
+INITIAL_CLUSTER, INITIAL_STATE = "keydeck.dev/initial-cluster", "keydeck.dev/initial-cluster-state"
+"""The pod annotations that hold these two flags. Unlike a pod's command, they can be changed, and
+the kubelet reads them at each start of the container."""
+
+DATA = "/var/lib/etcd"
+CERTIFICATES, PEER_CERTIFICATES = "/etc/etcd/tls", "/etc/etcd/peer-tls"
+USER = 65532
+CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
+FAULT_TOLERANT_MIN = 3
+SERVER = "etcd"
+"""The name of the server's container. Admission webhooks can add others, also before it."""
+PLACEHOLDER = "member"
+CONVERT_SCRIPT = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data-dir "$0"'
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The options with which a member's pod is started. With the defaults, a member without data
+    fails to start."""
+
+    peers: Iterable[str] = ()
+    """The names of the members of the cluster to join."""
+    is_new_cluster: bool = False
+    forces_new_cluster: bool = False
+    converts_to_etcd: bool = False
+    """Whether the member's data must be converted from Keydeck's format to etcd's first."""
+
+
+def revision(spec: ClusterSpec) -> str:
+    """Return a hash of the pod template: everything that defines a member's pod except its name."""
+    template = pod(spec, PLACEHOLDER, Start(), "")
+    return hashlib.sha256(json.dumps(template, sort_keys=True).encode()).hexdigest()[:10]
+
+
+def volume(spec: ClusterSpec, name: str) -> Manifest:
+    """Return the manifest of a member's PersistentVolumeClaim."""
+    claim: Manifest = {
+        "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": spec.storage_size}},
+    }
+    metadata = _meta(spec, name, is_owned=False)
+    metadata["annotations"] = {PEER_URL: spec.peer_url(name)}
+    if spec.storage_class is not None:
+        claim["storageClassName"] = spec.storage_class
+        metadata["annotations"][NAMED_CLASS] = spec.storage_class
+    return {
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": metadata,
+        "spec": claim,
+    }
+
+
+def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> Manifest:
+    template = spec.pod_template
+    metadata = _meta(spec, name)
+    metadata["labels"] = {**template.get("labels", {}), **metadata["labels"]}
+    metadata["annotations"] = {
+        **template.get("annotations", {}),
+        **initial_annotations(spec, name, start),
+        REVISION: template_revision,
+    }
+    if template_revision:  # these aren't worth a restart, so they aren't part of the revision
+        metadata["annotations"][IMAGE] = spec.image
+        metadata["annotations"]["kubectl.kubernetes.io/default-container"] = SERVER
+    if start.forces_new_cluster:
+        metadata["annotations"][FORCED] = "true"
+    volumes: list[Manifest] = [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]
+    for kind in ("tls", "peer-tls") if spec.has_tls else ():
+        secret = {"secretName": f"{name}-{kind}", "defaultMode": 0o440}
+        volumes.append({"name": kind, "secret": secret})
+    volumes.append({"name": "tmp", "emptyDir": {}})
+    before = []
+    if start.converts_to_etcd:
+        command = ["sh", "-c", CONVERT_SCRIPT, data_directory(name)]
+        before.append(_container("convert", spec.tools_image, command))
+    for container in before:
+        container["imagePullPolicy"] = spec.image_pull_policy
+        container["resources"] = spec.resources
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": metadata,
+        "spec": {
+            "affinity": _spread(spec),
+            **_placement(spec),
+            "hostname": name,
+            "subdomain": spec.name,
+            "restartPolicy": "Always",
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "terminationGracePeriodSeconds": 30,
+            "initContainers": before,
+            "containers": [_server(spec, name, start)],
+            "volumes": volumes,
+        },
+    }
+
+
+def initial_annotations(spec: ClusterSpec, name: str, start: Start) -> dict[str, str]:
+    """Return the annotations that decide what a member does if it starts without data. An existing
+    cluster without other members can't be joined, so by default the member fails."""
+    urls = (f"{member}={spec.peer_url(member)}" for member in sorted({name, *start.peers}))
+    state = "new" if start.is_new_cluster else "existing"
+    return {INITIAL_CLUSTER: ",".join(urls), INITIAL_STATE: state}
+
+
+def version_pod_name(spec: ClusterSpec) -> str:
+    return f"{spec.name}-version"
+
+
+def version_pod(spec: ClusterSpec, resources: Mapping[str, Any]) -> Manifest:
+    """Return the manifest of a pod that prints the version of the server in `spec.image`. It lacks
+    the cluster's label, which would make it a member's pod."""
+    container = {
+        "name": SERVER,
+        "image": spec.image,
+        "imagePullPolicy": spec.image_pull_policy,
+        "command": ["etcd", "--version"],
+        "resources": resources,
+        "securityContext": CONTAINER_SECURITY,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
+    metadata = {
+        **_meta(spec, version_pod_name(spec)),
+        "labels": task_labels(spec, "version"),
+        "annotations": {**spec.pod_template.get("annotations", {}), REVISION: revision(spec)},
+    }
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": metadata,
+        "spec": {
+            **task_placement(spec),
+            "restartPolicy": "OnFailure",
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "containers": [container],
+        },
+    }
+
+
+def task_labels(spec: ClusterSpec, task: str) -> dict[str, str]:
+    """Return the labels of a pod that isn't a member."""
+    labels = spec.pod_template.get("labels", {})
+    copied = {key: labels[key] for key in labels if not key.startswith("keydeck.dev/")}
+    return {**copied, **MANAGED, TASK: task}
+
+
+def task_placement(spec: ClusterSpec) -> Manifest:
+    """Return the fields of `podTemplate` for a pod that isn't a member: all but the rules that keep
+    members apart, which could leave no node for it."""
+    fields = _placement(spec)
+    fields.pop("topologySpreadConstraints", None)
+    return {**fields, "affinity": {"nodeAffinity": fields.get("affinity", {}).get("nodeAffinity")}}
+
+
+def _placement(spec: ClusterSpec) -> Manifest:
+    """Return the fields of `podTemplate` that are copied into a member's pod."""
+    other = ("labels", "annotations", "resources")
+    fields = {key: value for key, value in spec.pod_template.items() if key not in other}
+    return {"securityContext": POD_SECURITY, **_ignoring_tasks(fields)}
+
+
+def _ignoring_tasks(rules: Any) -> Any:
+    """Return a copy of scheduling rules that selects no task's pod. Those have the template's
+    labels too, and a member's anti-affinity also keeps the pods that it selects off its node."""
+    if isinstance(rules, list):
+        return [_ignoring_tasks(rule) for rule in rules]
+    if not isinstance(rules, dict):
+        return rules
+    copy = {key: _ignoring_tasks(value) for key, value in rules.items()}
+    selector = copy.get("labelSelector")  # the CRD doesn't check its form
+    if isinstance(selector, dict) and isinstance(
+        old := selector.get("matchExpressions") or [], list
+    ):
+        selector["matchExpressions"] = [*old, {"key": TASK, "operator": "DoesNotExist"}]
+    return copy
+
+
+POD_SECURITY: Manifest = {
+    "runAsNonRoot": True,
+    "runAsUser": USER,
+    "runAsGroup": USER,
+    "fsGroup": USER,
+    "fsGroupChangePolicy": "OnRootMismatch",
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+CONTAINER_SECURITY: Manifest = {
+    "allowPrivilegeEscalation": False,
+    "readOnlyRootFilesystem": True,
+    "capabilities": {"drop": ["ALL"]},
+}
+
+
+def data_directory(member: str) -> str:
+    """Return a path with the member's name, so that it never starts with the data of another member
+    or cluster if it gets their disk (spec/operator.md R4)."""
+    return f"{DATA}/{member}"
+
+
+def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> Manifest:
+    return {
+        "name": name,
+        "image": image,
+        "command": command,
+        "volumeMounts": [
+            {"name": "data", "mountPath": DATA},
+            {"name": "tmp", "mountPath": "/tmp"},
+            *mounts,
+        ],
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        "securityContext": CONTAINER_SECURITY,
+    }
+
+
+def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
+    flags = {
+        **spec.options,
+        "name": name,
+        "data-dir": data_directory(name),
+        "listen-client-urls": f"{spec.scheme}://0.0.0.0:{CLIENT_PORT}",
+        "listen-peer-urls": f"{spec.scheme}://0.0.0.0:{PEER_PORT}",
+        "listen-metrics-urls": f"http://0.0.0.0:{METRICS_PORT}",
+        "advertise-client-urls": f"{spec.scheme}://{spec.host(name)}:{CLIENT_PORT}",
+        "initial-advertise-peer-urls": spec.peer_url(name),
+        "initial-cluster": "$(INITIAL_CLUSTER)",
+        "initial-cluster-state": "$(INITIAL_STATE)",
+        "initial-cluster-token": spec.uid,
+    }
+    # These two flags are set by variables, which etcd 3.5 ignores. It would refuse the flags.
+    gates = "InitialCorruptCheck=true"
+    if more_gates := flags.pop("feature-gates", ""):
+        gates += f",{more_gates}"
+    # Peers would reject a new pod until DNS has its address, so it couldn't join or compare its
+    # data. They still require a certificate of the peer CA, which only members have.
+    skips_lookup = flags.pop("peer-skip-client-san-verification", "true")
+    mounts = []
+    if spec.has_tls:
+        for prefix, directory in (("", CERTIFICATES), ("peer-", PEER_CERTIFICATES)):
+            mounts.append({"name": f"{prefix}tls", "mountPath": directory, "readOnly": True})
+            flags[f"{prefix}cert-file"] = f"{directory}/tls.crt"
+            flags[f"{prefix}key-file"] = f"{directory}/tls.key"
+            flags[f"{prefix}trusted-ca-file"] = f"{directory}/ca.crt"
+            flags[f"{prefix}client-cert-auth"] = "true"
+    if start.forces_new_cluster:
+        flags["force-new-cluster"] = "true"
+    command = ["etcd", *(f"--{flag}={value}" for flag, value in flags.items())]
+    alive = _probe("/health?serializable=true&exclude=NOSPACE&exclude=CORRUPT")
+    return {
+        **_container(SERVER, spec.image, command, *mounts),
+        "imagePullPolicy": spec.image_pull_policy,
+        "env": [
+            _from_annotation("INITIAL_CLUSTER", INITIAL_CLUSTER),
+            _from_annotation("INITIAL_STATE", INITIAL_STATE),
+            {"name": "ETCD_FEATURE_GATES", "value": gates},
+            {"name": "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION", "value": skips_lookup},
+            *_client_environment(spec),
+        ],
+        "ports": [
+            {"name": "client", "containerPort": CLIENT_PORT},
+            {"name": "peer", "containerPort": PEER_PORT},
+            {"name": "metrics", "containerPort": METRICS_PORT},
+        ],
+        "resources": spec.resources,
+        "startupProbe": {**alive, "periodSeconds": 5, "failureThreshold": 120},
+        "livenessProbe": {**alive, "periodSeconds": 10, "failureThreshold": 6},
+        "readinessProbe": {**_probe("/health?exclude=NOSPACE"), "periodSeconds": 5},
+    }
+
+
+def _client_environment(spec: ClusterSpec) -> list[Manifest]:
+    """Return the environment that lets `kubectl exec POD -- etcdctl get KEY` work without flags."""
+    variables = {"ETCDCTL_ENDPOINTS": f"{spec.scheme}://127.0.0.1:{CLIENT_PORT}"}
+    if spec.has_tls:
+        variables["ETCDCTL_CACERT"] = f"{CERTIFICATES}/ca.crt"
+        variables["ETCDCTL_CERT"] = f"{CERTIFICATES}/tls.crt"
+        variables["ETCDCTL_KEY"] = f"{CERTIFICATES}/tls.key"
+    return [{"name": name, "value": value} for name, value in variables.items()]
+
+
+def _probe(path: str) -> Manifest:
+    return {"httpGet": {"path": path, "port": METRICS_PORT}, "timeoutSeconds": 5}
+
+
+def _from_annotation(variable: str, annotation: str) -> Manifest:
+    source = {"fieldRef": {"fieldPath": f"metadata.annotations['{annotation}']"}}
+    return {"name": variable, "valueFrom": source}
+
+
+def _spread(spec: ClusterSpec) -> Manifest:
+    """Return scheduling rules that spread members over nodes and zones (spec/operator.md R9)."""
+    selector = {"matchLabels": {CLUSTER: spec.name}}
+    return {
+        "podAntiAffinity": {
+            "preferredDuringSchedulingIgnoredDuringExecution": [
+                {
+                    "weight": weight,
+                    "podAffinityTerm": {"labelSelector": selector, "topologyKey": key},
+                }
+                for weight, key in (
+                    (100, "kubernetes.io/hostname"),
+                    (50, "topology.kubernetes.io/zone"),
+                )
+            ]
+        }
+    }
+
+
+def shared_objects(spec: ClusterSpec, voters: int, selected: Iterable[str]) -> list[Manifest]:
+    """Return the manifests that all members share: the Services for pod names and for clients, and
+    a PodDisruptionBudget that protects a quorum of `voters` (spec/operator.md R1, R9). `selected`
+    names the pods that have the label `VOTER`."""
+    peers = {
+        "clusterIP": "None",
+        "publishNotReadyAddresses": True,
+        "selector": {CLUSTER: spec.name},
+        "ports": [_port("client", CLIENT_PORT), _port("peer", PEER_PORT)],
+    }
+    clients = {
+        "selector": {CLUSTER: spec.name, VOTER: "true"},
+        "ports": [_port("client", CLIENT_PORT)],
+    }
+    # A cluster that grows, or replaces a member, briefly has no voter to spare. One that stays that
+    # small must not block the draining of its nodes.
+    is_growing = voters < FAULT_TOLERANT_MIN <= spec.replicas
+    budget = {
+        "minAvailable": voters if is_growing else max(voters - 1, 0),
+        "selector": {"matchLabels": clients["selector"]},
+    }
+    disruption = _object(spec, "policy/v1", "PodDisruptionBudget", spec.name, budget)
+    # Kubernetes counts the pods again when the budget changes, but not when one loses the label.
+    disruption["metadata"]["annotations"] = {"keydeck.dev/pods": ",".join(sorted(selected))}
+    return [
+        _object(spec, "v1", "Service", spec.name, peers),
+        _object(spec, "v1", "Service", f"{spec.name}-client", clients),
+        disruption,
+    ]
+
+
+def authority_name(spec: ClusterSpec) -> str:
+    return f"{spec.name}-ca"
+
+
+def operator_certificate_name(spec: ClusterSpec) -> str:
+    """Return the name of the Secret with which the operator and its backups sign in as root."""
+    return f"{spec.name}-operator-tls"
+
+
+def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str) -> Manifest:
+    data = {key: b64encode(value).decode() for key, value in content.items()}
+    # The CAs are retained with the volumes, so that the clients' certificates stay valid.
+    is_retained = name == authority_name(spec)
+    metadata = _meta(spec, name, is_owned=not is_retained)
+    return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}
+
+
+def _port(name: str, number: int) -> Manifest:
+    return {"name": name, "port": number, "targetPort": number}
+
+
+def _object(spec: ClusterSpec, version: str, kind: str, name: str, content: Manifest) -> Manifest:
+    return {"apiVersion": version, "kind": kind, "metadata": _meta(spec, name), "spec": content}
+
+
+def _meta(spec: ClusterSpec, name: str, *, is_owned: bool = True) -> Manifest:
+    # With `app.kubernetes.io/instance`, Argo CD would take retained volumes for its own, and prune.
+    labels = {CLUSTER: spec.name, **MANAGED}
+    metadata: Manifest = {"name": name, "namespace": spec.namespace, "labels": labels}
+    if is_owned:
+        metadata["ownerReferences"] = [dict(spec.owner)]
+    return metadata

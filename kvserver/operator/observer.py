@@ -1,0 +1,270 @@
+"""Observes one EtcdCluster: its Kubernetes objects, its members and its image."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from lightkube.resources.core_v1 import Pod, Secret
+
+from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.observation import Observation
+from kvserver.client import CallFailed, Endpoint
+from kvserver.operator import manifests
+from kvserver.operator.images import ImageCheck
+from kvserver.operator.members import Members, Report, diagnose_pods, name_of
+from kvserver.operator.objects import EtcdCluster, Objects, address_of
+from kvserver.operator.outage import Outage, shows_no_quorum
+from kvserver.operator.plan import lost_since
+from kvserver.operator.pods import has_no_node_for_volume, instances, is_ready
+from kvserver.operator.spec import ClusterSpec
+from kvserver.operator.state import ClusterState, Image, Instance, Member
+from kvserver.operator.status import (
+    condition_message,
+    known_members,
+    problem_text,
+    unhealthy_since,
+)
+from kvserver.platform.clock import Clock
+
+SELECTED_NODE = "volume.kubernetes.io/selected-node"
+"""The annotation in which Kubernetes records the node that a volume belongs to."""
+TLS_KEYS = ("ca.crt", "tls.crt", "tls.key")
+PASSWORD_BYTES_MAX = 72
+NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
+"""The characters of random name suffixes; without vowels, so that they can't form words."""
+
+
+@dataclass(frozen=True, slots=True)
+class RootPassword:
+    """The password in the Secret `spec.auth.rootSecret` (spec/operator.md R16)."""
+
+    text: str = field(repr=False)
+    version: str
+    """The Secret's resourceVersion."""
+
+
+@dataclass(frozen=True, slots=True)
+class ObservedCluster:
+    """The observed state of a cluster and its Kubernetes objects, before the operator acts."""
+
+    state: ClusterState
+    health: Health
+    report: Report | None
+    pods: Mapping[str, Any]
+    volumes: Mapping[str, Any]
+    password: RootPassword | None
+
+
+class ClusterObserver:
+    """Observes one cluster, and owns the client for its members. Used by one thread."""
+
+    def __init__(self, objects: Objects, clock: Clock) -> None:
+        self._objects = objects
+        self._clock = clock
+        self._outage = Outage()
+        self._image_check = ImageCheck(objects, clock)
+        self._lost_since: Mapping[str, float] = {}
+        self._members_key: object = None
+        self.members: Members | None = None
+
+    def close(self) -> None:
+        if self.members is not None:
+            self.members.close()
+        self.members = None
+
+    def observe(self, spec: ClusterSpec, last: Mapping[str, Any]) -> ObservedCluster:
+        """Observe the cluster, whose previous status is `last`. Raises lightkube's `ApiError`."""
+        pods = self._objects.pods(spec)
+        volumes = self._objects.volumes(spec)
+        stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
+        found = instances(spec, pods, volumes, stranded, self._clock.wall())
+        password = wanted_password(self._objects, spec)
+        is_new_password = password is not None and password.version != last.get("rootSecretVersion")
+        health, report, problem = self._diagnose(spec, pods, found, last)
+        now = self._clock.wall()
+        since = unhealthy_since(last)
+        members = tuple(_member(spec, health, row, since, now) for row in health.rows)
+        is_formed = bool(last.get("formed")) or any(map(_has_cluster_data, found))
+        is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
+        foreign_url = _foreign_url(spec, found, volumes)
+        is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
+        has_auth = report is not None and report.has_auth
+        alarmed = {alarm.member_id for alarm in health.alarms}
+        ready = {name for name, pod in pods.items() if is_ready(pod)}
+        with_leader = {member.name for member in members if report and member.leader}
+        is_unclear = len(ready) > 1 and not ready <= with_leader
+        state = ClusterState(
+            now=now,
+            replicas=spec.replicas,
+            revision=manifests.revision(spec),
+            image=self._image(spec, found, report, last),
+            new_name=f"{spec.name}-{_new_suffix()}",
+            is_formed=is_formed,
+            instances=found,
+            members=members if report else None,
+            known_voters=frozenset(member.name for member in members if not member.is_learner),
+            leader=health.leader.id if report and health.leader else 0,
+            leaders=self.members.leaders(ready) if self.members and is_unclear else (),
+            problem="" if report else problem or problem_text(health),
+            outage=self._outage.observe(is_outage, self._clock.monotonic()),
+            foreign_url=foreign_url,
+            is_paused=spec.is_paused,
+            last_disagreement=condition_message(last, "Split"),
+            stale_alarms=tuple(sorted(alarmed - {0, *(member.id for member in members)})),
+            replace_after_seconds=spec.replace_after_seconds,
+            recovery=spec.recovery,
+            missing=missing_password(spec, password),
+            wants_auth=bool(spec.root_secret) and not has_auth,
+            wants_new_password=has_auth and is_new_password,
+        )
+        self._lost_since = lost_since(state, self._lost_since)
+        state = replace(state, lost_since=self._lost_since)
+        return ObservedCluster(state, health, report, pods, volumes, password)
+
+    def is_current(self, spec: ClusterSpec, observed: ObservedCluster) -> bool:
+        """Whether a step may still rely on an observation (spec/operator.md R2)."""
+        cluster = self._objects.find(EtcdCluster, spec.name)
+        if not cluster or ClusterSpec.parse(cluster, spec.tools_image) != spec:
+            return False
+        pods = self._objects.pods(spec)
+        volumes = self._objects.volumes(spec)
+        return _essentials(pods, volumes) == _essentials(observed.pods, observed.volumes)
+
+    def _diagnose(
+        self,
+        spec: ClusterSpec,
+        pods: Mapping[str, Pod],
+        found: Sequence[Instance],
+        last: Mapping[str, Any],
+    ) -> tuple[Health, Report | None, str]:
+        """Return the diagnosis, the report if there is one, and the error of a refused request."""
+        current = [instance for instance in found if not instance.is_retired]
+        known = known_members(spec, last, (i.name for i in current if i.has_joined or i.pod))
+        endpoints = {
+            instance.name: Endpoint(address, manifests.CLIENT_PORT, spec.has_tls)
+            for instance in current
+            if instance.pod and not instance.pod.has_ended
+            if (address := address_of(pods[instance.name]))
+        }
+        certificate = manifests.operator_certificate_name(spec)
+        tls = self._objects.secret(spec, certificate) if spec.has_tls else {}
+        ready = {name for name, pod in pods.items() if is_ready(pod)}
+        if not endpoints or (spec.has_tls and not all(map(tls.get, TLS_KEYS))):
+            problem = f"Waiting for Secret {certificate}" if endpoints else ""
+            return diagnose_pods(spec, Observation(known), ready), None, problem
+        key = (spec.uid, endpoints, tls)
+        if self.members is None or key != self._members_key:
+            self.close()
+            self.members = Members(spec, endpoints, tls, known)
+            self._members_key = key
+        observation = self.members.observe()
+        health = diagnose_pods(spec, observation, ready)
+        try:
+            return health, self.members.report(observation, health), ""
+        except CallFailed as error:
+            return health, None, f"The members refuse the operator's requests: {error}"
+
+    def _image(
+        self,
+        spec: ClusterSpec,
+        found: Sequence[Instance],
+        report: Report | None,
+        last: Mapping[str, Any],
+    ) -> Image:
+        is_new = any(instance.had_other_image(spec.image) for instance in found)
+        if spec.is_paused:
+            return Image(spec.image, is_new)
+        if not is_new:
+            self._image_check.cancel(spec)
+            return Image(spec.image, is_new)
+        version = last.get("version", "")
+        return self._image_check.check(spec, report.version(version) if report else version)
+
+    def _is_stranded(self, pod: Pod, volume: Any) -> bool:
+        """Whether a pod can't run because its volume is on a deleted node (spec/operator.md R6)."""
+        if volume is None or not has_no_node_for_volume(pod):
+            return False
+        node = (volume.metadata.annotations or {}).get(SELECTED_NODE, "")
+        return bool(node) and self._objects.is_node_gone(node)
+
+
+def _essentials(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
+    return (
+        {name: (pod.metadata.uid, is_ready(pod)) for name, pod in pods.items()},
+        {name: (v.metadata.labels, v.metadata.deletionTimestamp) for name, v in volumes.items()},
+    )
+
+
+def _has_cluster_data(instance: Instance) -> bool:
+    """Whether a member has joined and still has its data. A deleted volume counts for as long as
+    the member's pod keeps running on it."""
+    pod = instance.pod
+    runs = pod is not None and not (
+        pod.is_terminating or pod.may_start_empty or instance.is_retired
+    )
+    return instance.has_joined and (instance.has_volume or runs)
+
+
+def _foreign_url(spec: ClusterSpec, found: Sequence[Instance], volumes: Mapping[str, Any]) -> str:
+    """Return a peer URL that a volume records and that doesn't match the spec, or ""."""
+    for instance in found:
+        if instance.has_joined and instance.has_volume and not instance.is_retired:
+            url = (volumes[instance.name].metadata.annotations or {}).get(manifests.PEER_URL)
+            if url not in (None, spec.peer_url(instance.name)):
+                return str(url)
+    return ""
+
+
+def _new_suffix() -> str:
+    return "".join(secrets.choice(NAME_CHARACTERS) for _ in range(5))
+
+
+def wanted_password(objects: Objects, spec: ClusterSpec) -> RootPassword | None:
+    """Read root's password. Return None if there is none, or if bcrypt can't hash it."""
+    # The version is read first, so a change between the two reads is applied again, not missed.
+    secret = objects.find(Secret, spec.root_secret) if spec.root_secret else None
+    if secret is None:
+        return None
+    content = objects.secret(spec, spec.root_secret).get("password", b"")
+    content = content.rstrip(b"\r\n")  # `kubectl create secret --from-file` keeps the newline
+    if not 0 < len(content) <= PASSWORD_BYTES_MAX:
+        return None
+    try:
+        return RootPassword(content.decode(), secret.metadata.resourceVersion)
+    except UnicodeDecodeError:
+        return None
+
+
+def missing_password(spec: ClusterSpec, wanted: RootPassword | None) -> str:
+    """Return what the user must do if `spec.auth` lacks its password, otherwise ""."""
+    if wanted or not spec.root_secret:
+        return ""
+    label = f"{manifests.CLUSTER}={spec.name}"
+    return (
+        f"Secret {spec.root_secret} needs UTF-8 text of up to {PASSWORD_BYTES_MAX} bytes"
+        f" under the key password, and the label {label}"
+    )
+
+
+def _member(
+    spec: ClusterSpec, health: Health, row: MemberHealth, since: Mapping[str, float], now: float
+) -> Member:
+    name = name_of(spec, row.member)
+    status = row.member.status
+    is_corrupt = any(
+        (alarm.kind, alarm.member_id) == ("CORRUPT", row.member.id) for alarm in health.alarms
+    )
+    is_healthy = bool(status and status.leader_id) and not is_corrupt
+    return Member(
+        id=row.member.id,
+        name=name,
+        is_learner=row.member.is_learner,
+        is_healthy=is_healthy,
+        has_caught_up=row.has_caught_up,
+        is_corrupt=is_corrupt,
+        unhealthy_since=None if is_healthy else since.get(name, now),
+        leader=status.leader_id if status else 0,
+    )

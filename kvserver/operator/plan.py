@@ -1,0 +1,669 @@
+"""Decides the operator's next action for a cluster, based only on the cluster's observed state
+(spec/operator.md R2).
+
+The functions in `RULES` are tried in order, and the first step that one returns is taken. So only
+one change is in progress at a time, and each function can rely on those before it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from kvserver.admin.diagnosis import quorum
+from kvserver.operator.manifests import RETIRED
+from kvserver.operator.state import SEVERAL_IMAGES, ClusterState, Instance, Member, Pod
+from kvserver.operator.steps import (
+    AddLearner,
+    BeginRecovery,
+    CancelRecovery,
+    ChangePassword,
+    CreateVolume,
+    DeleteUnboundClaim,
+    DisarmAlarm,
+    EnableAuth,
+    MoveLeader,
+    NoteFormed,
+    NoteJoined,
+    NoteRecovered,
+    Promote,
+    RemoveMember,
+    RequireData,
+    RetireVolume,
+    StartPod,
+    Step,
+    StopPod,
+    UpdatePod,
+    Wait,
+)
+from kvserver.raft.errors import DIVERGED
+
+START_SECONDS_MAX = 600.0
+"""How long a new member may take to respond before that counts as a problem."""
+RESTART_SECONDS_MAX = 30.0
+"""How long a member may be unhealthy for no known reason before that counts as a problem."""
+VOLUME_GONE = "its volume is gone"
+DATA_DIFFERS = "These members have stopped, because their data differs from that of another: "
+INCONSISTENT = "found data inconsistency with peers"
+"""The error of Keydeck and etcd if the feature InitialCorruptCheck stops a member."""
+UNLISTED = -1
+"""Stands for the unknown leader of members that aren't in the member list."""
+
+
+def plan(state: ClusterState) -> Step:
+    """Return the operator's next action for the cluster. A plain `Step` means no action."""
+    if state.is_paused:
+        is_down = not all(
+            state.is_ready(i.name) and i.name in serving(state) for i in _expected(state)
+        )
+        return Wait("Paused: the operator changes nothing until spec.paused is false", is_down)
+    if state.replicas == 0:
+        running = (found for found in state.instances if found.pod and not found.pod.is_terminating)
+        held = [found.name for found in running if not (found.has_volume or found.is_retired)]
+        if held:
+            text = f"Only their pods keep the deleted volumes of {', '.join(held)}"
+            return Wait(f"{text}. Save a snapshot, then delete these pods", True)
+        return _stop(state, "spec.replicas is 0") or Step()
+    if state.foreign_url:  # a copy would take part in the original cluster
+        text = (
+            f"a volume belongs to the member {state.foreign_url}. To change the namespace or"
+            " tls.mode, restore a backup"
+        )
+        return _stop(state, text) or Wait(f"No member is started, because {text}", True)
+    if not state.is_formed:
+        return _form(state)
+    for rule in RULES:
+        step = rule(state)
+        if step is not None:
+            return step
+    return Step()
+
+
+def disagreement(state: ClusterState) -> str:
+    """Return the evidence that the members form more than one cluster, or that the member list is
+    not the one that the operator has made; "" if there is none (spec/operator.md R17)."""
+    if len(state.leaders) > 1:
+        return f"Several members claim to be the leader ({', '.join(state.leaders)})"
+    if state.members is None:
+        pod = state.recovering.pod if state.recovering else None
+        is_resolved = pod is not None and pod.forces_new_cluster
+        return "" if is_resolved else _different_data(state) or state.last_disagreement
+    if state.recovering:
+        return ""
+    listed = {member.name for member in state.members}
+    absent = [found.name for found in _expected(state) if found.name not in listed]
+    removed = [found.name for found in state.instances if found.is_removed and found.name in listed]
+    if absent or removed:
+        facts = [f"lacks {name}, which the operator didn't remove" for name in absent]
+        facts += [f"has {name}, which the operator removed" for name in removed]
+        return f"The member list ({', '.join(sorted(listed))}) {', and '.join(facts)}"
+    if len({member.leader for member in state.members} - {0}) > 1:
+        names = {member.id: member.name for member in state.members}
+        pairs = (f"{m.name}: {names.get(m.leader, 'unknown')}" for m in state.members if m.leader)
+        return f"The members report different leaders ({', '.join(pairs)})"
+    return _different_data(state)
+
+
+def _different_data(state: ClusterState) -> str:
+    # A new pod hasn't exited yet, so a member stays named until it is ready or retired.
+    named = state.last_disagreement.partition(DATA_DIFFERS)[2].split(", ")
+    unready = (found for found in _expected(state) if not state.is_ready(found.name))
+    stopped = []
+    for instance in unready:
+        problem = instance.pod.problem if instance.pod else ""
+        if instance.name in named or DIVERGED in problem or INCONSISTENT in problem:
+            stopped.append(instance.name)
+    return DATA_DIFFERS + ", ".join(stopped) if stopped else ""
+
+
+def is_failing(state: ClusterState, instance: Instance) -> bool:
+    """Whether a member doesn't work, although its pod has had the time to start."""
+    pod = instance.pod
+    is_late = pod is not None and (pod.is_stuck or pod.ready_seconds > RESTART_SECONDS_MAX)
+    return is_late and not state.works(instance.name)
+
+
+def serving(state: ClusterState) -> set[str]:
+    """Return the members whose pods the client Service should select."""
+    pods = {i.name: i.pod for i in state.instances if i.pod and i.has_joined and not i.is_retired}
+    if state.is_paused:
+        names = {name for name, pod in pods.items() if pod.has_clients}
+    elif state.members is None:
+        # Clients may work although the operator's requests fail, so restarted voters are added.
+        names = {name for name, pod in pods.items() if pod.has_clients}
+        ready = {name for name, pod in pods.items() if pod.is_ready}
+        if not state.last_disagreement:
+            names |= state.known_voters & ready
+        names -= set(state.leaders) if len(state.leaders) > 1 else set()
+    elif disagreement(state):
+        # Only a majority of all members serves: those with one leader, or the unlisted.
+        expected = _expected(state)
+        groups = {found.name: UNLISTED for found in expected if state.is_ready(found.name)}
+        groups |= {m.name: 0 if m.is_learner else m.leader for m in state.members}
+        sizes = Counter(groups.values())
+        voters = {*groups, *(i.name for i in expected)} - {m.name for m in state.learners}
+        names = {name for name, id_ in groups.items() if id_ and sizes[id_] >= quorum(len(voters))}
+    elif _secure(state) == EnableAuth() and not any(pod.has_clients for pod in pods.values()):
+        names = set()  # as after the restore of data that has no authentication
+    else:
+        names = {member.name for member in state.voters if member.is_healthy}
+    return {name for name in names if name in pods and not pods[name].may_start_empty}
+
+
+def _expected(state: ClusterState) -> list[Instance]:
+    """Return the members that must be in the member list, according to their volumes."""
+    joined = (found for found in state.instances if found.has_joined and found.has_data)
+    return [found for found in joined if not (found.is_leaving or found.is_retired)]
+
+
+def _form(state: ClusterState) -> Step:
+    """Return the next step in bootstrapping a cluster's first member (spec/operator.md R3). It has
+    no clients yet, so it follows a changed spec at once, with a new volume if necessary."""
+    for instance in state.instances:
+        if instance.pod and not instance.pod.is_terminating and not _is_unused(instance):
+            return StopPod(instance.name, "the cluster starts on another volume")
+    candidates = [instance for instance in state.instances if _is_unused(instance)]
+    if not candidates:
+        return CreateVolume(state.new_name)
+    first = min(candidates, key=lambda instance: (instance.created, instance.name))
+    if first.claim.is_outdated:
+        return RetireVolume(first.name) if first.claim.is_bound else DeleteUnboundClaim(first.name)
+    if first.pod is None:
+        return _start(state, first, founds_cluster=True) or _wait_for_image(state)
+    if state.is_healthy(first.name):
+        if state.wants_auth and state.missing:
+            return Wait(state.missing, True)
+        return _secure(state) or NoteFormed(first.name)
+    is_outdated = first.pod.revision != state.revision and not first.pod.is_terminating
+    if is_outdated and state.image.is_usable:
+        return UpdatePod(first.name)
+    text = f"Waiting for {first.name}, the first member{_missing_volume(first)}"
+    return _restart(state, first) or Wait(text, is_failing(state, first) or bool(first.pod.problem))
+
+
+def _missing_volume(instance: Instance | None) -> str:
+    """Return a sentence to append to a message if a member's claim is unbound, otherwise ""."""
+    if instance is None or instance.claim.is_bound:
+        return ""
+    return f". It has no volume yet, and asks for {instance.claim.request}"
+
+
+def _stop(state: ClusterState, reason: str) -> Step | None:
+    """Return the next step in stopping a cluster: pods are deleted, volumes are kept."""
+    for instance in state.instances:
+        if instance.pod and not instance.pod.is_terminating:
+            return StopPod(instance.name, reason)
+    is_running = any(found.pod and not found.is_retired for found in state.instances)
+    return Wait("Waiting for the pods to end") if is_running else None
+
+
+def recovery_refusal(state: ClusterState) -> str:
+    """Return why the user's recovery request isn't carried out, or "" (spec/operator.md R7)."""
+    if state.recovery is None:
+        return ""
+    if not state.outage:
+        return "the cluster is not known to have lost its quorum. Remove the field"
+    if state.recovery.outage != state.outage:
+        return f"it names another outage than the current one, {state.outage}"
+    usable = [
+        found.name
+        for found in state.instances
+        if found.name in state.known_voters and _has_member_data(found)
+        if not (found.pod and found.pod.is_overdue)
+    ]
+    if state.recovery.member not in usable:
+        names = ", ".join(usable) or "there is none"
+        return f"fromMember must be a voter that has data and a working node: {names}"
+    return ""
+
+
+def _has_member_data(instance: Instance) -> bool:
+    has_run = instance.has_joined and bool(instance.image)
+    return instance.has_data and has_run and not instance.is_retired
+
+
+def _is_unused(instance: Instance) -> bool:
+    return instance.has_data and not (instance.has_joined or instance.is_retired)
+
+
+def _recover(state: ClusterState) -> Step | None:
+    """Return the operator's next step in recovering from a lost quorum. The cluster is rebuilt from
+    the data of one member, which the user has chosen (spec/operator.md R7)."""
+    chosen = state.recovering
+    for found in state.instances:
+        if found.is_recovering and found is not chosen:  # it would resume if the volume returned
+            return CancelRecovery(found.name, "its volume is retired or gone")
+    if chosen is None:
+        if state.recovery is None or recovery_refusal(state):
+            return None
+        # Until all pods have ended, the quorum can return, so each step needs a valid request.
+        name = state.recovery.member
+        return _stop_for_recovery(state, name) or BeginRecovery(name)
+    name = chosen.name
+    pod = chosen.pod
+    if state.members is not None and not (pod and pod.forces_new_cluster):
+        return CancelRecovery(name, "the cluster has a quorum again")
+    if pod is None:
+        return _start(state, chosen, forces_new_cluster=True) or _wait_for_image(state)
+    if pod.forces_new_cluster and [member.name for member in state.members or ()] == [name]:
+        return NoteRecovered(name)
+    # Its data may already be that of a separate cluster, so it can't return to the others.
+    text = (
+        f"Waiting for {name} to start as the only member. To continue without it, give its"
+        f" PersistentVolumeClaim the label {RETIRED}=true"
+    )
+    if pod.is_ready:
+        text = f"{name} has started as the only member. {state.problem}"
+    return _restart(state, chosen) or Wait(text, pod.is_stuck or bool(pod.problem))
+
+
+def _stop_for_recovery(state: ClusterState, name: str) -> Step | None:
+    """Return the next step in stopping all pods. The pod of the chosen member `name` stops last."""
+    pods = {found.name: found.pod for found in state.instances if found.pod}
+    for other in sorted(pods, key=lambda other: other == name):
+        if not pods[other].is_terminating:
+            return StopPod(other, f"the cluster continues with the data of {name}")
+    is_ending = not all(pod.is_overdue for pod in pods.values())
+    return Wait("Waiting for the pods to end") if is_ending else None
+
+
+def _hold(state: ClusterState) -> Step | None:
+    """While the members disagree, only start their pods again (spec/operator.md R17)."""
+    if state.members is None and len(state.leaders) < 2:
+        return None
+    why = disagreement(state)
+    if not why:
+        return None
+    no_update = replace(state.image, is_new=True, program="")
+    return _start_pods(replace(state, members=None, image=no_update)) or Wait(why, True)
+
+
+def _start_pods(state: ClusterState) -> Step | None:
+    """Return a step that starts a member's missing pod on its volume, or deletes a pod that has
+    ended or must not run (spec/operator.md R4)."""
+    for instance in state.instances:
+        pod = instance.pod
+        if instance.name in state.rejected_pods:
+            continue
+        if pod is None:
+            joins = any(learner.name == instance.name for learner in state.learners)
+            if _may_start(state, instance) and (step := _start(state, instance)):
+                return replace(step, joins_cluster=joins)
+        elif instance.is_retired:
+            if not pod.is_terminating:
+                return StopPod(instance.name, "it is no longer a member")
+        elif pod.forces_new_cluster:
+            if pod.is_terminating:
+                return Wait(f"Waiting for the pod of {instance.name} to end")
+            return StopPod(instance.name, "it starts again without --force-new-cluster")
+        # Without a quorum, the pod may be all that keeps the last copy on a deleted volume.
+        elif pod.has_ended and not pod.is_terminating and (instance.has_volume or state.members):
+            return _restart(state, instance)
+    return None
+
+
+def _start(
+    state: ClusterState,
+    instance: Instance,
+    *,
+    founds_cluster: bool = False,
+    forces_new_cluster: bool = False,
+) -> StartPod | None:
+    """Return the step that starts a pod. A member keeps its image until its pod is updated and
+    `spec.image` is usable. Return None if its image is unknown (spec/operator.md R8)."""
+    new = state.image
+    is_due = not instance.settings or instance.image in ("", SEVERAL_IMAGES)
+    if (is_due and new.is_usable) or (instance.image == SEVERAL_IMAGES and new.program):
+        converts = new.program == "etcd" and instance.had_other_image(new.name)
+        return StartPod(instance.name, new.name, converts, founds_cluster, forces_new_cluster)
+    previous = {found.image for found in state.instances if not found.is_retired}
+    image = instance.image or min(previous - {"", SEVERAL_IMAGES}, default=SEVERAL_IMAGES)
+    if image == SEVERAL_IMAGES:
+        return None
+    return StartPod(instance.name, image, False, founds_cluster, forces_new_cluster)
+
+
+def _restart(state: ClusterState, instance: Instance | None) -> Step | None:
+    """Return a step that deletes a pod that has ended, or that fails and has outdated settings."""
+    if instance is None or instance.pod is None or instance.pod.is_terminating:
+        return None
+    pod = instance.pod
+    if pod.revision != state.revision and state.image.is_usable:
+        if _is_live(state, instance.name):
+            may_update = _may_update_live(state, instance, pod)
+        else:
+            may_update = _may_update(state, pod)
+        if may_update:
+            return UpdatePod(instance.name)
+    return StopPod(instance.name, f"it has ended ({pod.problem})") if pod.has_ended else None
+
+
+def _is_live(state: ClusterState, name: str) -> bool:
+    """Whether the quorum may depend on a member, even if it doesn't work."""
+    return state.is_ready(name) or state.is_healthy(name)
+
+
+def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
+    """Whether to give the spec's settings to a member that fails either its readiness probe or the
+    operator's calls, but not both.
+
+    If the member's current settings have worked before, the fault may be the operator's. The member
+    is then updated only while all other voters work."""
+    if not is_failing(state, instance):
+        return False
+    if instance.ready_revision == pod.revision:
+        return state.members is not None and all(
+            pod.is_stuck or _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
+            if member.name == instance.name
+            else state.works(member.name) and member.has_caught_up
+            for member in state.voters
+        )
+    # The others aren't waited for if there is no quorum to protect. That also happens when the
+    # status was lost, and a learner that can't start counts as a voter.
+    if sum(_is_live(state, name) for name in state.known_voters) < quorum(len(state.known_voters)):
+        return True
+    # A lost member can't be replaced before this one works, so it isn't waited for.
+    staying = {i.name for i in _expected(state) if i.image and not (i.pod and i.pod.is_overdue)}
+    others = staying & (state.known_voters - {instance.name})
+    needed = 0 if state.recovering else min(len(others), quorum(len(state.known_voters)))
+    return sum(_is_live(state, name) for name in others) >= needed
+
+
+def _may_update(state: ClusterState, pod: Pod) -> bool:
+    """Whether to give the spec's settings to an unready pod (spec/operator.md R8).
+
+    Untried settings replace settings that have worked only on failing pods, and only on as many
+    pods as are needed to try them."""
+    # A learner proves nothing, because it can't start without a quorum.
+    names = {state.recovering.name} if state.recovering else state.known_voters
+    voters = [found for found in _expected(state) if found.name in names and found.image]
+    if any(not (found.pod or found.settings) for found in voters):
+        return False  # the API server may be rejecting the pod of the last update
+    if not state.has_worked(pod.revision) or state.has_worked(state.revision):
+        return pod.is_stuck or bool(pod.problem)
+    if any(member.is_corrupt for member in state.voters):  # no pod is ready, so no trial ends
+        return bool(pod.problem)
+    pods = [(found, found.pod) for found in voters if found.pod]
+    updated = [
+        other
+        for found, other in pods
+        if found.ready_revision  # without the status, a learner counts as a voter
+        if other.revision == state.revision or (other.is_terminating and not found.settings)
+    ]
+    running = [other for _, other in pods if not (other.problem or other.is_terminating)]
+    lacks_peers = len(running) < quorum(len(state.known_voters))
+    are_waiting = lacks_peers and all(other in running and other.is_stuck for other in updated)
+    return bool(pod.problem) and (not updated or (pod.is_stuck and are_waiting))
+
+
+def _wait_for_image(state: ClusterState) -> Wait:
+    image = state.image
+    if image.problem:
+        return Wait(f"Image {image.name} is not used: {image.problem}", True)
+    return Wait(f"Checking image {image.name}")
+
+
+def _need_quorum(state: ClusterState) -> Step | None:
+    """Return the operator's next step if it can't read the member list, otherwise None. The step
+    replaces a pod that fails and is outdated; if there is no such pod, it waits
+    (spec/operator.md R7)."""
+    if state.members is not None:
+        return None
+    for instance in state.instances:
+        if instance.has_volume and (step := _restart(state, instance)):
+            return step
+    return Wait(state.problem, True)
+
+
+def _secure(state: ClusterState) -> Step | None:
+    if state.wants_auth and not state.missing:
+        return EnableAuth()
+    return ChangePassword() if state.wants_new_password else None
+
+
+def _require_data(state: ClusterState) -> Step | None:
+    """Return a step that ends a member's first start, before it votes or serves clients."""
+    for member in state.members or ():
+        instance = state.instance(member.name)
+        is_first = instance and instance.pod and instance.pod.may_start_empty
+        if is_first and member.is_healthy and member.has_caught_up:
+            return RequireData(member.name)
+    return None
+
+
+def _clean_up(state: ClusterState) -> Step | None:
+    """Return a step that follows a change of the member list (spec/operator.md R5)."""
+    if state.stale_alarms:
+        return DisarmAlarm(state.stale_alarms[0])
+    members = {member.name for member in state.members or ()}
+    for instance in state.instances:
+        if instance.is_retired:
+            has_left = instance.name not in members and not instance.is_removed
+            if has_left and instance.has_volume and not instance.is_former:
+                return RetireVolume(instance.name)
+        elif instance.name in members:
+            if not instance.has_joined:
+                return NoteJoined(instance.name)
+        elif instance.has_joined and instance.has_volume:
+            return RetireVolume(instance.name)
+        elif instance.pod and not instance.pod.is_terminating:
+            return StopPod(instance.name, "it is no longer a member")
+    return None
+
+
+def loss(state: ClusterState, member: Member) -> str:
+    """Return why a member must be replaced if it stays as it is, or "" (spec/operator.md R6)."""
+    instance = state.instance(member.name)
+    if instance is None or not instance.has_data:
+        return VOLUME_GONE
+    if instance.is_retired:
+        return "its volume is retired"
+    return "its pod doesn't end" if instance.pod and instance.pod.is_overdue else ""
+
+
+def lost_since(state: ClusterState, before: Mapping[str, float]) -> Mapping[str, float]:
+    """Return `ClusterState.lost_since`, given its value in the previous observation."""
+    if state.members is None:
+        return before
+    lost = (member.name for member in state.voters if not member.is_healthy and loss(state, member))
+    return {name: before.get(name, state.now) for name in lost}
+
+
+def _replace_lost(state: ClusterState) -> Step | None:
+    """Return a step that removes a lost member, after a delay. `_scale` then adds a new member
+    (spec/operator.md R6)."""
+    for member in sorted(state.voters, key=lambda member: _votes(state, member)):
+        since = state.lost_since.get(member.name)
+        if since is not None and state.now - since >= state.replace_after_seconds:
+            for learner in state.learners:
+                if not learner.is_healthy:  # it can only join with the list it was started with
+                    return RemoveMember(learner.name, learner.id, "the member list changes")
+            return _remove(state, member, loss(state, member))
+    return None
+
+
+def _join(state: ClusterState) -> Step | None:
+    """Return a step that promotes or removes a learner (spec/operator.md R3, R5)."""
+    for learner in state.learners:
+        if why := loss(state, learner):
+            return RemoveMember(learner.name, learner.id, why)
+        if len(state.members or ()) > _size(state):
+            return RemoveMember(learner.name, learner.id, "the cluster was made smaller")
+        if learner.is_healthy and learner.has_caught_up:
+            return Promote(learner.name, learner.id)
+        instance = state.instance(learner.name)
+        if instance and instance.claim.is_outdated and not instance.claim.is_bound:
+            return DeleteUnboundClaim(learner.name)
+        if instance and (step := _restart(state, instance)):
+            if isinstance(step, UpdatePod) and instance.had_other_image(state.image.name):
+                # A failed join can leave files with which another server doesn't start.
+                return RemoveMember(learner.name, learner.id, "the image has changed")
+            return step
+        pod = instance.pod if instance else None
+        if pod and pod.problem and not (pod.may_start_empty or pod.is_terminating):
+            return StopPod(learner.name, "it joins again")
+        is_late = _unhealthy_seconds(state, learner) > START_SECONDS_MAX
+        return Wait(f"Waiting for {learner.name} to catch up{_missing_volume(instance)}", is_late)
+    return None
+
+
+def _repair_pods(state: ClusterState) -> Step | None:
+    """Return a step that replaces the outdated pod of a member that doesn't work."""
+    for member in state.voters:
+        may_restart = not (state.works(member.name) or member.is_corrupt or loss(state, member))
+        if may_restart and (step := _restart(state, state.instance(member.name))):
+            return step
+    return None
+
+
+def _size(state: ClusterState) -> int:
+    """The number of members to have now. A running member whose volume is being deleted gets its
+    successor first, because it may have the only copy of the data."""
+    is_leaving = any(member.is_healthy and loss(state, member) for member in state.voters)
+    return state.replicas + 1 if is_leaving else state.replicas
+
+
+def _scale(state: ClusterState) -> Step | None:
+    """Return a step that adds or removes a member to reach the requested size. Unhealthy and lost
+    members are removed first, then the youngest, and the leader last (spec/operator.md R5)."""
+    count = len(state.voters)
+    if count < _size(state):
+        if not all(member.is_healthy for member in state.voters):
+            return None  # the cluster would reject a new member
+        spare = [found for found in state.instances if _is_unused(found)]
+        return AddLearner(spare[0].name) if spare else CreateVolume(state.new_name)
+    if count == state.replicas:
+        return None
+
+    def order(member: Member) -> tuple[float, ...]:
+        instance = state.instance(member.name)
+        age = -(instance.created if instance else 0)
+        works = state.works(member.name)
+        return member.is_healthy, not loss(state, member), works, member.id == state.leader, age
+
+    member = min(state.voters, key=order)
+    updated = {i.name for i in state.instances if i.pod and i.pod.revision == state.revision}
+    updated |= {i.name for i in state.instances if not (i.pod or i.settings)}
+    is_trial = member.name in updated and not state.has_worked(state.revision)
+    if is_trial and not (state.works(member.name) or loss(state, member)):
+        return None  # without this member, the next one would get the settings that fail
+    return _remove(state, member, loss(state, member) or "the cluster was made smaller")
+
+
+def _votes(state: ClusterState, member: Member) -> bool:
+    """Whether a voter takes part in the quorum, even if it is corrupt or refuses the operator."""
+    return bool(member.leader) or _is_live(state, member.name)
+
+
+def _remove(state: ClusterState, member: Member, reason: str) -> Step:
+    """Return a step that removes `member`, unless the others would then lack a quorum."""
+    # A leader with wrong data blames an intact member, so only the user may choose who leaves.
+    if any(voter.is_corrupt for voter in state.voters) and not loss(state, member):
+        return Wait(f"{member.name} stays while there is a CORRUPT alarm", True)
+    others = [m for m in state.voters if m is not member and m.is_healthy and m.has_caught_up]
+    is_gone = loss(state, member) and not _votes(state, member)
+    staying = [m for m in state.voters if _votes(state, m)] if is_gone else others
+    if len(staying) < quorum(len(state.voters) - 1) or not others:
+        text = f"{member.name} stays ({reason}): without it there would be no quorum"
+        return Wait(text, True)
+    if member.id == state.leader:
+        return MoveLeader(others[0].id, others[0].name)
+    return RemoveMember(member.name, member.id, reason)
+
+
+def _replace_pods(state: ClusterState) -> Step | None:
+    """Return a step that replaces one pod whose settings are outdated. The leader's pod is replaced
+    last (spec/operator.md R8)."""
+    voters = [(member, state.instance(member.name)) for member in state.voters]
+    outdated = [
+        (member, instance)
+        for member, instance in voters
+        if instance is not None and instance.pod and instance.pod.revision != state.revision
+    ]
+    if not outdated:
+        return None
+    if not state.image.is_usable:
+        return _wait_for_image(state)
+    if wait := _wait_for_voter(state, " before the next pod is replaced"):
+        return wait
+    for member in state.voters:
+        if not member.has_caught_up:
+            return Wait(f"Waiting for {member.name} to catch up")
+    member, next_instance = min(
+        outdated, key=lambda pair: (pair[0].id == state.leader, pair[0].name)
+    )
+    others = [other for other in state.voters if other is not member]
+    if member.id == state.leader and others:
+        return MoveLeader(others[0].id, others[0].name)
+    return UpdatePod(next_instance.name)
+
+
+def _wait_for_voter(state: ClusterState, purpose: str = "") -> Wait | None:
+    for member in sorted(state.voters, key=lambda member: member.is_healthy):
+        if not state.works(member.name):
+            instance = state.instance(member.name)
+            is_stuck = bool(instance and instance.pod and instance.pod.is_stuck)
+            is_late = is_stuck or _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
+            return Wait(f"Waiting for {member.name}{purpose}", is_late)
+    return None
+
+
+def _report_unhealthy(state: ClusterState) -> Step | None:
+    if wait := _wait_for_voter(state):
+        return wait
+    return Wait(state.missing, True) if state.missing else None
+
+
+def _cancel_removal(state: ClusterState) -> Step | None:
+    """Return a step that clears the leaving label of a member that stays after a failed removal."""
+    leaving = (found for found in state.instances if found.is_leaving and not found.is_retired)
+    return next((NoteJoined(found.name) for found in leaving if found.has_volume), None)
+
+
+def _report_volumes(state: ClusterState) -> Step | None:
+    """Return a `Wait` if a member's volume differs from `spec.storage`."""
+    for instance in _expected(state):
+        name = instance.name
+        claim = instance.claim
+        if claim.is_too_small:
+            return Wait(f"Waiting for the volume of {name} to grow")
+        if claim.is_outdated:
+            return Wait(
+                f"{name} has {claim.request}, which differs from spec.storage. To replace the"
+                f" member, run `kubectl delete pvc {name} --wait=false`"
+            )
+    return None
+
+
+RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
+    _recover,
+    _hold,
+    _start_pods,
+    _need_quorum,
+    _secure,
+    _require_data,
+    _clean_up,
+    _repair_pods,
+    _replace_lost,
+    _join,
+    _scale,
+    _replace_pods,
+    _report_unhealthy,
+    _cancel_removal,
+    _report_volumes,
+)
+
+
+def _may_start(state: ClusterState, instance: Instance) -> bool:
+    """Whether the operator may start a member's pod. The member must be in the cluster's member
+    list. If that list is unavailable, the member must have run before."""
+    if state.members is None:
+        return _has_member_data(instance)
+    is_listed = any(member.name == instance.name for member in state.members)
+    return is_listed and instance.has_joined and instance.has_data and not instance.is_retired
+
+
+def _unhealthy_seconds(state: ClusterState, member: Member) -> float:
+    if member.unhealthy_since is None:
+        return 0.0
+    return state.now - member.unhealthy_since

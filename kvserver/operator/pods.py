@@ -1,0 +1,213 @@
+"""Translates the pods and volumes of a cluster into the facts that the plan needs. Pure
+functions."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any
+
+from kvserver.operator.claims import claim_state
+from kvserver.operator.manifests import (
+    FORCED,
+    FORMER,
+    IMAGE,
+    INITIAL_CLUSTER,
+    INITIAL_STATE,
+    JOINED,
+    LAST_IMAGE,
+    LAST_SETTINGS,
+    LEAVING,
+    READY_REVISION,
+    RECOVERING,
+    REMOVED,
+    RETIRED,
+    REVISION,
+    SERVER,
+    VOTER,
+)
+from kvserver.operator.spec import ClusterSpec
+from kvserver.operator.state import Instance, Pod
+
+STARTING_REASONS = ("ContainerCreating", "PodInitializing")
+MESSAGE_CHARACTERS_MAX = 300
+KILLED = 137
+CRASH_LOOP_SECONDS = 60.0
+"""How long after a restart the previous exit still explains why a container isn't ready."""
+RESTART_SECONDS_MAX = 120.0
+"""How long a pod may be unready because it or another member restarts."""
+NO_DATA = "cannot fetch cluster info from peer urls"
+"""The error of Keydeck and etcd if they start without data and can't join a cluster."""
+EMPTY_VOLUME = (
+    "Its volume has no data of this member. Check that it is the right disk. If the other members"
+    " have a quorum, delete its volume and its pod to have it replaced"
+)
+CANNOT_JOIN = (
+    "It can't reach the other members. If there is a NetworkPolicy, allow DNS, and connections"
+    " between the members on port 2380"
+)
+RELEASE_SECONDS_MAX = 30.0
+"""How long a pod may exist after its deadline. The kubelet kills it only then, and moves the
+deadline of one that has ended into the past shortly before it disappears."""
+
+
+def instances(
+    spec: ClusterSpec,
+    pods: Mapping[str, Any],
+    volumes: Mapping[str, Any],
+    stranded: Collection[str],
+    now: float,
+) -> tuple[Instance, ...]:
+    """Combine pods and volumes into one `Instance` per member. `stranded` names the members whose
+    volume is on a deleted node."""
+    found = []
+    for name in sorted({*pods, *volumes}):
+        pod = pod_state(pods[name], now) if name in pods else None
+        if name not in volumes:
+            found.append(Instance(name, 0.0, has_data=False, has_volume=False, pod=pod))
+            continue
+        meta = volumes[name].metadata
+        labels, annotations = meta.labels or {}, meta.annotations or {}
+        has_volume = meta.deletionTimestamp is None
+        found.append(
+            Instance(
+                name=name,
+                created=meta.creationTimestamp.timestamp(),
+                has_data=has_volume and name not in stranded,
+                has_volume=has_volume,
+                image=annotations.get(LAST_IMAGE, ""),
+                settings=annotations.get(LAST_SETTINGS, ""),
+                ready_revision=annotations.get(READY_REVISION, ""),
+                has_joined=JOINED in labels,
+                is_leaving=LEAVING in labels,
+                is_retired=FORMER in labels or labels.get(RETIRED, "false") != "false",
+                is_removed=labels.get(RETIRED) == REMOVED,
+                is_former=FORMER in labels,
+                is_recovering=RECOVERING in labels,
+                claim=claim_state(spec, volumes[name]),
+                pod=pod,
+            )
+        )
+    return tuple(found)
+
+
+def pod_state(pod: Any, now: float) -> Pod:
+    annotations, deadline = pod.metadata.annotations or {}, pod.metadata.deletionTimestamp
+    is_overdue = deadline is not None and now > deadline.timestamp() + RELEASE_SECONDS_MAX
+    problem = "" if deadline else pod_problem(pod, now)
+    peers, state = annotations.get(INITIAL_CLUSTER, ""), annotations.get(INITIAL_STATE)
+    may_start_empty = state == "new" or "," in peers
+    unready = _condition(pod, "Ready", "False")
+    since = (unready and unready.lastTransitionTime) or pod.metadata.creationTimestamp
+    is_late = since is not None and now - since.timestamp() > RESTART_SECONDS_MAX
+    if NO_DATA in problem and not may_start_empty:
+        problem = EMPTY_VOLUME
+    elif NO_DATA in problem:
+        # DNS caches can have outdated addresses of the members for a while.
+        problem = CANNOT_JOIN if is_late else ""
+    ready = _condition(pod, "Ready", "True") if is_ready(pod) else None
+    ready_since = ready and ready.lastTransitionTime
+    return Pod(
+        revision=annotations.get(REVISION, ""),
+        is_ready=is_ready(pod),
+        is_terminating=deadline is not None,
+        is_overdue=is_overdue,
+        has_ended=_has_ended(pod),
+        forces_new_cluster=FORCED in annotations,
+        may_start_empty=may_start_empty,
+        has_clients=VOTER in (pod.metadata.labels or {}),
+        is_stuck=is_late and not (deadline or is_ready(pod)),
+        ready_seconds=now - ready_since.timestamp() if ready_since else 0.0,
+        problem=f"Terminating: node {pod.spec.nodeName} doesn't end it" if is_overdue else problem,
+    )
+
+
+def is_ready(pod: Any) -> bool:
+    """Whether the pod passes its readiness probe and isn't terminating."""
+    is_running = pod.metadata.deletionTimestamp is None and not _has_ended(pod)
+    return is_running and _condition(pod, "Ready", "True") is not None
+
+
+def requested_image(pod: Any) -> str:
+    """Return the image with which the operator has submitted a member's pod."""
+    actual = next(found.image for found in pod.spec.containers if found.name == SERVER)
+    return str((pod.metadata.annotations or {}).get(IMAGE, actual))
+
+
+def termination(pod: Any, container: str) -> Any | None:
+    """Return how a container has ended, if it has. An injected sidecar keeps its pod running."""
+    states = (
+        found.state for found in pod.status.containerStatuses or [] if found.name == container
+    )
+    return next((state.terminated for state in states if state), None)
+
+
+def has_no_node_for_volume(pod: Any) -> bool:
+    """Whether the scheduler names the node affinity of its volume as a reason why a pod is pending.
+    Its wording differs between Kubernetes releases."""
+    condition = _condition(pod, "PodScheduled", "False")
+    return bool(condition and re.search("volume('s)? node affinity", condition.message or "", re.I))
+
+
+def pod_problem(pod: Any, now: float) -> str:
+    """Return Kubernetes' reason why a pod doesn't run; "" if it is ready or starts normally."""
+    if is_ready(pod):
+        return ""
+    if pod.status.reason:
+        return _text(pod.status.reason, pod.status.message)
+    disruption = _condition(pod, "DisruptionTarget", "True") if _has_ended(pod) else None
+    if condition := disruption or _condition(pod, "PodScheduled", "False"):
+        return _text(condition.reason, condition.message)
+    containers = [*(pod.status.initContainerStatuses or []), *(pod.status.containerStatuses or [])]
+    problems = (_container_problem(container, now) for container in containers)
+    return next(filter(None, problems), pod.status.phase if _has_ended(pod) else "")
+
+
+def _container_problem(container: Any, now: float) -> str:
+    running = container.state and container.state.running
+    if running and now - running.startedAt.timestamp() > CRASH_LOOP_SECONDS:
+        return ""
+    waiting = container.state and container.state.waiting
+    if waiting and waiting.reason not in (*STARTING_REASONS, "CrashLoopBackOff"):
+        return _text(waiting.reason, waiting.message)
+    ended = container.state and container.state.terminated
+    ended = ended or (container.lastState and container.lastState.terminated)
+    if not ended or (ended.exitCode == 0 and not waiting):
+        return ""
+    if ended.reason == "OOMKilled":
+        return "OOMKilled: raise the memory limit in spec.podTemplate.resources"
+    if ended.exitCode == KILLED:  # its log says nothing about the cause
+        return f"{container.name} was killed (exit code {KILLED})"
+    return _text(f"{container.name} exited with code {ended.exitCode}", _last_words(ended.message))
+
+
+def _last_words(log: str | None) -> str:
+    """Return the last error in a container's log, or else its last line. An indented line ends a
+    stack trace or a usage text, and explains nothing."""
+    lines = (log or "").rstrip().split("\n")
+    found = []
+    for line in reversed(lines):
+        with suppress(ValueError, KeyError, TypeError):
+            fields = json.loads(line)
+            text = _text(fields["msg"], fields.get("error"))
+            if fields.get("level") in ("error", "fatal", "panic"):
+                return text
+            found.append(text)
+        if not found:  # the last line isn't from the logger
+            return "see its log" if line[:1].isspace() else line
+    return found[0]
+
+
+def _text(reason: str, message: str | None) -> str:
+    return f"{reason}: {message}"[:MESSAGE_CHARACTERS_MAX].rstrip(". ") if message else reason
+
+
+def _has_ended(pod: Any) -> bool:
+    return pod.status.phase in ("Succeeded", "Failed")
+
+
+def _condition(pod: Any, kind: str, value: str) -> Any | None:
+    conditions = pod.status.conditions or []
+    return next((c for c in conditions if (c.type, c.status) == (kind, value)), None)

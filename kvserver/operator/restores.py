@@ -1,0 +1,253 @@
+"""Creates an EtcdCluster from a backup, as an EtcdRestore asks (spec/operator.md R15).
+
+A pod restores the backup to a new volume. Only then is the EtcdCluster created, paused, and the new
+volume takes the place of any that an earlier cluster of that name has left. The EtcdCluster itself
+says nothing about the backup, so applying it again can't repeat the restore.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from lightkube import ApiError
+from lightkube.resources.core_v1 import ConfigMap, PersistentVolumeClaim, Pod
+
+from kvserver.membership.ids import cluster_id, member_id
+from kvserver.operator import manifests, tasks
+from kvserver.operator.certificates import create_authorities
+from kvserver.operator.manifests import CLUSTER, DATA, JOINED, LAST_IMAGE, MANAGED, Manifest
+from kvserver.operator.objects import INVALID, EtcdBackup, EtcdCluster, EtcdRestore, Objects
+from kvserver.operator.observer import missing_password, wanted_password
+from kvserver.operator.spec import ClusterSpec
+from kvserver.operator.state import SEVERAL_IMAGES
+from kvserver.operator.tasks import COMPLETED, FAILED, PENDING, RUNNING, Task, Unfinished
+from kvserver.platform.clock import SystemClock
+
+RESTORED_BY = "keydeck.dev/restored-by"
+"""The annotation of an EtcdCluster that holds the UID of the EtcdRestore that created it."""
+REPLACED_BY = "keydeck.dev/replaced-by"
+"""The label of a volume that is kept but no longer used. It holds the name of the EtcdRestore."""
+SCRIPT = """
+file=${TMPDIR:-/tmp}/backup.db
+: > "$file.txt"
+if [ -n "$FILE" ]; then
+  python -P -m kvserver.operator.transfer fetch -- "$URL" "$FILE" "$file"
+else
+  kvctl backup download ${TIME:+--at="$TIME"} --rev="${REVISION:-0}" \\
+    --timeline="${TIMELINE:-0}" -- "$URL" "$file" > "$file.txt"
+  cat "$file.txt" >&2
+fi
+kvutl snapshot verify "$file"
+rm -rf "$DATA"
+kvutl snapshot restore "$file" --data-dir "$DATA" $FLAGS
+kvutl snapshot status "$file" -w json > "$RESULT"
+sed "1d; s/is now .*/the pod's log has a new one./" "$file.txt" | head -c 3000 >> "$RESULT"
+"""
+
+
+def restore_cluster(objects: Objects, restore: Mapping[str, Any], tools_image: str) -> Manifest:
+    """Advance a restore and return the fields of its final status. Raises `Unfinished` or `Refused`
+    until it is complete."""
+    name = restore["spec"]["name"]
+    is_handed_over = "clusterID" in (restore.get("status") or {})
+    cluster = objects.find(EtcdCluster, name)
+    annotations = (cluster.metadata.annotations if cluster is not None else None) or {}
+    if cluster is None or annotations.get(RESTORED_BY) != restore["metadata"]["uid"]:
+        if is_handed_over:
+            raise Unfinished(FAILED, f"EtcdCluster {name} was deleted before it became available")
+        _restore_to_volume(objects, restore, _admit(objects, restore, cluster, tools_image))
+        objects.create(_paused_cluster(restore))
+        raise Unfinished(RUNNING, f"Created EtcdCluster {name}")
+    spec = ClusterSpec.parse(cluster, tools_image)
+    if not is_handed_over:
+        _hand_over(objects, restore, spec)
+    return _check(restore, spec, cluster.get("status") or {})
+
+
+def _admit(
+    objects: Objects, restore: Mapping[str, Any], cluster: Any, tools_image: str
+) -> ClusterSpec:
+    """Return the spec of the new cluster. Raises `Unfinished` if the restore must not run."""
+    name, is_repeated = restore["spec"]["name"], _is_repeated(objects, restore)
+    if cluster is not None and cluster.metadata.deletionTimestamp is None:
+        text = "Delete it, then create an EtcdRestore with a new name"
+        raise Unfinished(FAILED, f"EtcdCluster {name} exists and was not changed. {text}")
+    pods = objects.list(Pod, {CLUSTER: name, **MANAGED})
+    if cluster is not None or any(pod.metadata.deletionTimestamp is None for pod in pods):
+        raise Unfinished(PENDING, f"Waiting for the old cluster {name} and its pods to be deleted")
+    try:
+        created = objects.dry_run(_paused_cluster(restore))
+    except ApiError as error:
+        if error.status.code in INVALID:
+            raise Unfinished(FAILED, str(error)) from None
+        raise
+    if unknown := [*_dropped_fields(restore["spec"]["cluster"], created["spec"], "spec.cluster")]:
+        raise Unfinished(FAILED, f"An EtcdCluster has no such fields: {', '.join(unknown)}")
+    spec = ClusterSpec.parse(created, tools_image)
+    if is_repeated and (volumes := objects.volumes(spec)):
+        raise Unfinished(
+            FAILED,
+            "An EtcdRestore with this name was applied before, so the volumes"
+            f" {', '.join(sorted(volumes))} were not replaced. To continue with their data, apply"
+            f" EtcdCluster {name}. To replace them, create an EtcdRestore with a new name",
+        )
+    if text := missing_password(spec, wanted_password(objects, spec)):
+        raise Unfinished(PENDING, text)  # the backup may have no authentication
+    return spec
+
+
+def _dropped_fields(given: object, kept: Any, path: str) -> Iterator[str]:
+    """Yield the paths of unknown fields, which the API server drops without an error."""
+    if isinstance(given, list):
+        for index, (item, kept_item) in enumerate(zip(given, kept, strict=False)):
+            yield from _dropped_fields(item, kept_item, f"{path}[{index}]")
+    elif isinstance(given, Mapping):
+        for name, value in sorted(given.items()):
+            if name in kept:
+                yield from _dropped_fields(value, kept[name], f"{path}.{name}")
+            elif value is not None:
+                yield f"{path}.{name}"
+
+
+def _is_repeated(objects: Objects, restore: Mapping[str, Any]) -> bool:
+    """Record the request in a ConfigMap that outlives it, and return whether an earlier EtcdRestore
+    had the same name. That is the case when manifests are deleted and applied again."""
+    meta = restore["metadata"]
+    name = f"etcdrestore-{meta['name']}"
+    if (record := objects.find(ConfigMap, name)) is not None:
+        return bool((record.data or {}).get("uid") != meta["uid"])
+    metadata = {"name": name, "namespace": meta["namespace"], "labels": MANAGED}
+    objects.create(
+        {
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": metadata,
+            "data": {"uid": meta["uid"]},
+        }
+    )
+    return False
+
+
+def _restore_to_volume(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) -> None:
+    """Restore the backup to the first member's volume. Raises `Unfinished` until that is done."""
+    source, expected_hash = _source(objects, restore["spec"])
+    name = _first_member(restore)
+    objects.create({**manifests.volume(spec, name), "metadata": tasks.owned_by(restore, name)})
+    result = tasks.result(objects, restore)
+    if result is None:
+        tasks.start(objects, restore, spec, restore_task(restore, spec, source))
+    if expected_hash not in ("", result["hash"]):
+        text = f"its hash is {result['hash']}, but the EtcdBackup recorded {expected_hash}"
+        raise Unfinished(FAILED, f"{source['file']} has been replaced: {text}")
+    objects.set_status(EtcdRestore, restore["metadata"]["name"], result)
+
+
+def _source(objects: Objects, wanted: Mapping[str, Any]) -> tuple[Manifest, str]:
+    """Return the location of the backup, and its hash if an EtcdBackup has recorded one."""
+    if "source" in wanted:
+        return wanted["source"], ""
+    backup = objects.find(EtcdBackup, wanted["backup"])
+    if backup is None or tasks.phase_of(backup) == FAILED:
+        text = "doesn't exist or has failed. To restore a file, use spec.source"
+        raise Unfinished(FAILED, f"EtcdBackup {wanted['backup']} {text}")
+    if tasks.phase_of(backup) != COMPLETED:
+        raise Unfinished(PENDING, f"Waiting for EtcdBackup {wanted['backup']} to complete")
+    return {**backup["spec"]["target"], "file": backup.status["file"]}, backup.status["hash"]
+
+
+def restore_task(restore: Mapping[str, Any], spec: ClusterSpec, source: Manifest) -> Task:
+    """Return the task that writes the data directory of a cluster with one member."""
+    name = _first_member(restore)
+    flags = [
+        f"--name={name}",
+        f"--initial-cluster={name}={spec.peer_url(name)}",
+        f"--initial-advertise-peer-urls={spec.peer_url(name)}",
+        f"--initial-cluster-token={restore['metadata']['uid']}",
+    ]
+    if bump := restore["spec"].get("bumpRevision"):
+        flags += [f"--bump-revision={bump}", "--mark-compacted"]
+    variables = {
+        "URL": tasks.url_of(source, source.get("directory", "")),
+        "FILE": source.get("file", ""),
+        "TIME": source.get("time", ""),
+        "TIMELINE": str(source.get("timeline", 0)),
+        "REVISION": str(source.get("revision", 0)),
+        "DATA": manifests.data_directory(name),
+        "FLAGS": " ".join(flags),
+    }
+    volumes = {DATA: {"persistentVolumeClaim": {"claimName": name}}}
+    return Task("restore", SCRIPT, source, variables, volumes=volumes)
+
+
+def _paused_cluster(restore: Mapping[str, Any]) -> Manifest:
+    meta = restore["metadata"]
+    return {
+        "apiVersion": restore["apiVersion"],
+        "kind": "EtcdCluster",
+        "metadata": {
+            "name": restore["spec"]["name"],
+            "namespace": meta["namespace"],
+            "annotations": {RESTORED_BY: meta["uid"]},
+        },
+        "spec": {**restore["spec"]["cluster"], "paused": True},
+    }
+
+
+def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) -> None:
+    """Make the restored volume the paused cluster's only one, then let the cluster start. An
+    interrupted call can be repeated."""
+    name, volumes = _first_member(restore), objects.volumes(spec)
+    if name not in volumes:
+        if not spec.is_paused:  # its members may be running on the old volumes
+            raise Unfinished(
+                FAILED, f"EtcdCluster {spec.name} was started before the restore ended"
+            )
+        if spec.has_tls:
+            create_authorities(objects, spec, SystemClock().wall(), is_new=True)
+        for old in volumes:
+            labels = {CLUSTER: None, REPLACED_BY: restore["metadata"]["name"]}
+            objects.patch(PersistentVolumeClaim, old, {"metadata": {"labels": labels}})
+        image = spec.image if spec.image == spec.tools_image else SEVERAL_IMAGES
+        wanted = manifests.volume(spec, name)["metadata"]
+        metadata = {
+            "labels": {**wanted["labels"], JOINED: "true"},
+            "annotations": {**wanted["annotations"], LAST_IMAGE: image},
+            "ownerReferences": None,
+        }
+        objects.patch(PersistentVolumeClaim, name, {"metadata": metadata})
+    is_paused = restore["spec"]["cluster"].get("paused", False)
+    objects.patch(EtcdCluster, spec.name, {"spec": {"paused": is_paused}})
+    status = {"clusterID": restored_cluster_id(restore, spec)}
+    objects.set_status(EtcdRestore, restore["metadata"]["name"], status)
+
+
+def _check(restore: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Manifest:
+    """Return the final status once the cluster serves the restored data."""
+    found, expected = status.get("clusterID"), restored_cluster_id(restore, spec)
+    if found and found != expected:
+        text = f"has the ID {found}, but the restored data has {expected}"
+        raise Unfinished(FAILED, f"EtcdCluster {spec.name} {text}")
+    if not (found and status.get("readyReplicas")):
+        text = f"Waiting for EtcdCluster {spec.name} to start"
+        raise Unfinished(RUNNING, _with_report(restore, text, status.get("reason", "")))
+    text = f"EtcdCluster {spec.name} serves the data of the backup"
+    if spec.backup is None and spec.continuous_backup is None:
+        text += ". It is not being backed up: set its spec.backup or spec.continuousBackup"
+    return {"message": _with_report(restore, text)}
+
+
+def _with_report(restore: Mapping[str, Any], *texts: str) -> str:
+    report = (restore.get("status") or {}).get("report", "")
+    return ". ".join(text.removesuffix(".") for text in (*texts, report) if text)
+
+
+def restored_cluster_id(restore: Mapping[str, Any], spec: ClusterSpec) -> str:
+    """Return the cluster ID in the restored data. It derives from the EtcdRestore's UID, so neither
+    old data nor a member that started empty has it."""
+    member = member_id([spec.peer_url(_first_member(restore))], restore["metadata"]["uid"])
+    return f"{cluster_id([member]):x}"
+
+
+def _first_member(restore: Mapping[str, Any]) -> str:
+    return f"{restore['spec']['name']}-{restore['metadata']['uid'][:5]}"

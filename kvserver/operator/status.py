@@ -1,0 +1,356 @@
+"""The `status` of an EtcdCluster: what users see with `kubectl get` and `kubectl describe`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from kvserver.admin.diagnosis import Health, MemberHealth, Severity
+from kvserver.admin.observation import Cause, Member
+from kvserver.observability.logs import seconds_of
+from kvserver.operator.manifests import CLUSTER, RETIRED, Manifest
+from kvserver.operator.members import Report, name_of
+from kvserver.operator.plan import (
+    VOLUME_GONE,
+    disagreement,
+    is_failing,
+    loss,
+    recovery_refusal,
+    serving,
+)
+from kvserver.operator.pods import EMPTY_VOLUME
+from kvserver.operator.spec import ClusterSpec
+from kvserver.operator.state import ClusterState
+from kvserver.operator.steps import NoteFormed, NoteRecovered, Promote, Step, Wait
+from kvserver.platform.clock import utc
+
+AUTH_ADVICE = (
+    "Authentication is enabled, but the operator can sign in only with TLS. Run `etcdctl auth"
+    " disable`, or restore a backup into an EtcdCluster with TLS."
+)
+NETWORK_ADVICE = (
+    "The operator gets no response from {}, which Kubernetes reports as ready. If there is a"
+    " NetworkPolicy, allow connections from the operator's pod to port 2379 of the members."
+)
+FULL_ADVICE = (
+    "Delete keys and compact the history, or raise the option quota-backend-bytes. Keydeck then"
+    " recovers by itself; etcd needs `etcdctl defrag --cluster` and `etcdctl alarm disarm`"
+)
+CORRUPT_ADVICE = (
+    "The alarm may name an intact member. Compare the members in the console, and give the"
+    f" PersistentVolumeClaims of the wrong ones the label {RETIRED}=true"
+)
+SPLIT_ADVICE = (
+    "The operator changes no member and deletes no volume. Find the members whose data is wrong, or"
+    f" that you have removed, and give their PersistentVolumeClaims the label {RETIRED}=true"
+)
+ALL_IS_WELL = {
+    "Available": "True",
+    "BackupFresh": "True",
+    "Progressing": "False",
+    "QuorumLost": "False",
+    "Split": "False",
+}
+
+
+def timestamp(wall_seconds: float) -> str:
+    return utc(wall_seconds).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
+    """Read from an EtcdCluster's `status` the Unix time at which each member became unhealthy."""
+    return {
+        member["name"]: seconds_of(member["unhealthySince"])
+        for member in status.get("members", [])
+        if member.get("unhealthySince")
+    }
+
+
+def condition_message(status: Mapping[str, Any], kind: str) -> str:
+    """Return the message of a true condition in an EtcdCluster's `status`, or ""."""
+    found = (each for each in status.get("conditions", []) if each["type"] == kind)
+    return next((each.get("message", "") for each in found if each["status"] == "True"), "")
+
+
+def known_members(
+    spec: ClusterSpec, status: Mapping[str, Any], names: Iterable[str]
+) -> tuple[Member, ...]:
+    """Return the member list of the previous status or, if it has none, members with `names`."""
+    entries = status.get("members")
+    if not entries or not all(entry.get("id") for entry in entries):
+        entries = [{"name": name} for name in sorted(names)]
+    return tuple(
+        Member(
+            id=int(entry.get("id", "0"), 16),
+            name=entry["name"],
+            is_learner=entry.get("learner", False),
+            endpoints=(),
+            peer_urls=(spec.peer_url(entry["name"]),),
+        )
+        for entry in entries
+    )
+
+
+def problem_text(health: Health) -> str:
+    """Explain why the operator can't read the member list."""
+    if health.is_quorum_lost:  # the advice follows in the condition QuorumLost, if this lasts
+        return f"{health.quorum_finding.title}. {health.quorum_finding.summary}"
+    if health.has_finding("credentials-rejected"):
+        return AUTH_ADVICE
+    members = (row.member for row in health.rows)
+    # A member whose pod isn't ready has the cause NOT_READY instead.
+    if silent := [m.label for m in members if m.cause is Cause.NO_RESPONSE and not m.status]:
+        return NETWORK_ADVICE.format(", ".join(silent))
+    texts = [
+        text
+        for finding in health.problems
+        # That advice is about tunnels and advertised URLs, and the operator uses neither.
+        for text in (finding.summary, "" if finding.id == "member-unreachable" else finding.advice)
+    ]
+    return " ".join(filter(None, texts)) or "Waiting for the members to respond"
+
+
+def new_status(
+    spec: ClusterSpec,
+    generation: int,
+    last: Mapping[str, Any],
+    state: ClusterState,
+    health: Health,
+    report: Report | None,
+    nodes: Mapping[str, str],
+    step: Step,
+    backup_problem: str | None,
+    errors: Iterable[str] = (),
+) -> Manifest:
+    """Build an EtcdCluster's `status`. Values that can't be observed now are copied from `last`,
+    the previous status. `backup_problem` is None if the spec asks for no backups. `errors`
+    describe the other work that has failed."""
+    since = unhealthy_since(last)
+    members = [_member(name_of(spec, row.member), row, state, nodes, since) for row in health.rows]
+    if isinstance(step, Promote):  # the list may not be readable again before an outage
+        members = [{**m, "learner": m["learner"] and m["name"] != step.name} for m in members]
+    split = disagreement(state)
+    ready = serving(state) & {i.name for i in state.instances if i.pod and i.pod.is_ready}
+    if split:  # the list may be that of the wrong cluster, so the last one is kept
+        members = [{**m, "healthy": m["name"] in ready} for m in last.get("members", [])]
+    confirmed = ready if health.has_quorum else set()
+    healthy = sum(m["healthy"] and not m["learner"] and m["name"] in confirmed for m in members)
+    conditions = _Conditions(last, state.now)
+    conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
+    _set_availability(conditions, state, health, bool(ready))
+    is_settled = type(step) is Step
+    conditions.set("Progressing", not is_settled, type(step).__name__, str(step))
+    problems = [split, split and SPLIT_ADVICE, *errors, *_problems(state, health, step)]
+    problem = _sentences(problems)
+    reason = "Problem" if problem else "MemberUnhealthy"
+    unhealthy = [f"{m['name']}: {m.get('reason')}" for m in members if _is_missing(m, state)]
+    if problem and state.members and not split:
+        problem = _sentences([*problems, *unhealthy])
+    is_degraded = bool(problem or unhealthy)
+    message = problem or _sentences(unhealthy)
+    conditions.set("Degraded", is_degraded, reason if is_degraded else "AsExpected", message)
+    recovered = last.get("recoveredOutage", "")
+    if isinstance(step, NoteRecovered) and state.recovery:
+        recovered = state.recovery.outage
+    refusal = _set_recovery(conditions, state, recovered)
+    if state.replicas and state.replicas % 2 == 0:
+        text = f"{state.replicas} members tolerate no more failures than {state.replicas - 1}"
+        conditions.set("EvenReplicas", True, "EvenReplicas", text)
+    if spec.has_small_volumes:
+        text = (
+            f"The volumes can fill up before the quota of {_size(spec.quota_bytes)} applies, which"
+            " stops the members. Raise storage.size, or lower the option quota-backend-bytes"
+        )
+        conditions.set("SmallVolumes", True, "SmallVolumes", text)
+    if backup_problem is not None:
+        reason = "Old" if backup_problem else "Fresh"
+        conditions.set("BackupFresh", not backup_problem, reason, backup_problem)
+    version = last.get("version", "")
+    sizes = [member["dbSize"] for member in members if "dbSize" in member]
+    return {
+        "observedGeneration": generation,
+        "formed": state.is_formed or isinstance(step, NoteFormed),
+        "clusterID": f"{report.cluster_id:x}"
+        if report and not split
+        else last.get("clusterID", ""),
+        "version": report.version(version) if report else version,
+        "leader": health.leader.name if health.leader and not split else "",
+        "replicas": len(members),
+        "readyReplicas": healthy,
+        "ready": f"{healthy}/{spec.replicas}",
+        "selector": f"{CLUSTER}={spec.name}",
+        "endpoints": [f"{spec.scheme}://{spec.client_host}:2379"],
+        "dbSize": _size(max(sizes)) if sizes else last.get("dbSize", ""),
+        "members": members,
+        "outage": state.outage,
+        "recoveredOutage": recovered,
+        "rootSecretVersion": last.get("rootSecretVersion", ""),
+        "reason": _sentences([problem, refusal]),
+        "conditions": conditions.all,
+    }
+
+
+def failure_status(last: Mapping[str, Any], error: str, now: float) -> Manifest:
+    """Return the changes to the status of an EtcdCluster that the operator can't reconcile."""
+    conditions = _Conditions(last, now)
+    conditions.set("Degraded", True, "ReconcileFailed", error)
+    for found in last.get("conditions", []):
+        if ALL_IS_WELL.get(found["type"]) == found["status"]:
+            conditions.set(found["type"], None, "ReconcileFailed", error)
+        elif found["type"] != "Degraded":
+            conditions.all.append(found)
+    return {"reason": error, "conditions": conditions.all}
+
+
+def _set_availability(
+    conditions: _Conditions, state: ClusterState, health: Health, has_ready_pod: bool
+) -> None:
+    quorum = health.quorum_finding
+    reason = quorum.id.title().replace("-", "")
+    if health.has_quorum and has_ready_pod:
+        conditions.set("Available", True, reason, quorum.summary)
+    elif state.replicas == 0 or not state.is_formed:
+        reason = "Starting" if state.replicas else "Stopped"
+        conditions.set("Available", False, reason, "")
+    elif health.has_quorum:
+        conditions.set("Available", False, "NoReadyPod", "The client Service has no ready pod")
+    else:
+        conditions.set("Available", None if has_ready_pod else False, reason, quorum.summary)
+    advice = (
+        f"{quorum.summary} {quorum.advice} To continue with a member's data, which can lose "
+        "writes, set spec.recovery.fromMember to its name and "
+        f"spec.recovery.outage to {state.outage}."
+    )
+    is_lost = None if has_ready_pod and not health.has_quorum else bool(state.outage)
+    conditions.set("QuorumLost", is_lost, reason, advice if state.outage else "")
+
+
+def _set_recovery(conditions: _Conditions, state: ClusterState, recovered_outage: str) -> str:
+    """Set the condition Recovery if there is a request. Return the text of a refusal, or ""."""
+    if state.recovery and recovered_outage and state.recovery.outage == recovered_outage:
+        conditions.set("Recovery", False, "Completed", "spec.recovery can be removed")
+    elif state.recovering is None and (why := recovery_refusal(state)):
+        refusal = f"spec.recovery is refused: {why}"
+        conditions.set("Recovery", False, "Refused", refusal)
+        return refusal
+    elif state.recovery or state.recovering:
+        conditions.set("Recovery", True, "Running", "")
+    return ""
+
+
+def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
+    """Yield what needs the user's attention. Causes come before their effects."""
+    yield state.missing
+    if any(row.member.status and row.member.status.downgrade_target for row in health.rows):
+        yield "No member can join while a downgrade is enabled. Run `etcdctl downgrade cancel`"
+    if state.image.problem:
+        yield f"Image {state.image.name} is not used: {state.image.problem}"
+    yield from (found.summary for found in health.problems if found.id == "member-damaged")
+    for instance in state.instances:
+        pod = instance.pod
+        if pod and pod.problem and not instance.is_retired:
+            is_outdated = EMPTY_VOLUME in pod.problem and state.is_healthy(instance.name)
+            yield "" if is_outdated else f"{instance.name}: {pod.problem}"
+        if (
+            pod
+            and is_failing(state, instance)
+            and instance.ready_revision not in ("", pod.revision)
+        ):
+            yield f"{instance.name} hasn't worked since its settings changed"
+    for member in state.voters:
+        if (why := loss(state, member)) and not disagreement(state):
+            due = state.lost_since.get(member.name, state.now) + state.replace_after_seconds
+            when = "" if member.is_healthy else f" at {timestamp(due)}"
+            yield f"{member.name} will be replaced{when}: {why}"
+    if any(state.is_ready(i.name) or is_failing(state, i) for i in state.instances):
+        yield state.problem
+    if isinstance(step, Wait) and step.is_problem:
+        yield str(step)
+    if state.members is not None:
+        for finding in health.problems:
+            if finding.severity is Severity.DANGER or finding.id in ("near-quota", "member-errors"):
+                yield finding.summary
+            if finding.id == "database-full":
+                yield FULL_ADVICE
+        if any(alarm.kind == "CORRUPT" for alarm in health.alarms):
+            yield CORRUPT_ADVICE
+
+
+def _sentences(texts: Iterable[str]) -> str:
+    return ". ".join(dict.fromkeys(text.rstrip(".") for text in texts if text))
+
+
+def _is_missing(member: Manifest, state: ClusterState) -> bool:
+    """Whether a member in the status should be serving clients, but isn't."""
+    is_expected = state.is_formed and state.replicas > 0 and not member["learner"]
+    return is_expected and not member["healthy"]
+
+
+def _member(
+    name: str,
+    row: MemberHealth,
+    state: ClusterState,
+    nodes: Mapping[str, str],
+    since: Mapping[str, float],
+) -> Manifest:
+    member, instance = row.member, state.instance(name)
+    pod = instance.pod if instance else None
+    listed = next((other for other in state.members or () if other.id == member.id), None)
+    is_ready = pod is not None and pod.is_ready and not pod.may_start_empty
+    has_failed = row.severity is Severity.DANGER or member.cause is Cause.CERTIFICATE
+    responds = listed.is_healthy if listed else is_ready and not has_failed
+    is_healthy = responds and is_ready
+    shown: Manifest = {
+        "name": name,
+        "id": member.hex_id,
+        "node": nodes.get(name, ""),
+        "learner": member.is_learner,
+        "healthy": is_healthy,
+    }
+    if member.status is not None:
+        shown["version"] = member.status.version
+        shown["dbSize"] = member.status.db_size_bytes
+        shown["dbSizeInUse"] = member.status.db_in_use_bytes
+    if not responds:
+        shown["unhealthySince"] = timestamp(since.get(name, state.now))
+    if not (is_healthy and row.has_caught_up):
+        diagnosis = f"{row.state} ({member.failure})" if member.failure else str(row.state)
+        diagnosis = "not ready" if responds and not is_ready else diagnosis
+        absence = "no pod" if instance and instance.has_data else VOLUME_GONE
+        shown["reason"] = (pod.problem or diagnosis) if pod else absence
+    return shown
+
+
+def _size(size_bytes: int) -> str:
+    size = float(size_bytes)
+    for unit in ("B", "kB", "MB"):
+        if size < 1000:
+            return f"{size:.0f} {unit}"
+        size /= 1000
+    return f"{size:.1f} GB"
+
+
+class _Conditions:
+    """Builds Kubernetes conditions. A condition keeps its transition time until its status
+    changes."""
+
+    def __init__(self, last: Mapping[str, Any], now: float) -> None:
+        self._before = {condition["type"]: condition for condition in last.get("conditions", [])}
+        self._now = now
+        self.all: list[Manifest] = []
+
+    def set(self, kind: str, is_true: bool | None, reason: str, message: str) -> None:
+        value = "Unknown" if is_true is None else str(is_true)
+        before = self._before.get(kind, {})
+        changed = timestamp(self._now)
+        if before.get("status") == value:
+            changed = before["lastTransitionTime"]
+        self.all.append(
+            {
+                "type": kind,
+                "status": value,
+                "reason": reason,
+                "message": message,
+                "lastTransitionTime": changed,
+            }
+        )

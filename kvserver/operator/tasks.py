@@ -1,0 +1,211 @@
+"""The pods that carry out an EtcdBackup or an EtcdRestore, and the phases of these requests.
+
+The work needs a pod because only a pod can mount a volume. The pod runs a script that writes the
+output of `kvutl snapshot status` to its termination message, and may add lines for the user.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from posixpath import basename
+from typing import Any, NoReturn
+from urllib.parse import urlencode
+
+from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod, Secret
+
+from kvserver.operator.manifests import (
+    CONTAINER_SECURITY,
+    MANAGED,
+    TASK,
+    Manifest,
+    task_labels,
+    task_placement,
+)
+from kvserver.operator.objects import Objects, Refused, labels_of
+from kvserver.operator.pods import pod_problem, termination
+from kvserver.operator.spec import ClusterSpec
+
+FOR_BACKUPS = "keydeck.dev/backups"
+"""The label with which users release a PersistentVolumeClaim or an S3 Secret for backups."""
+PENDING, RUNNING, COMPLETED, FAILED = "Pending", "Running", "Completed", "Failed"
+BACKUPS = "/backups"
+RESULT = "/dev/termination-log"
+TRUST_S3_CA = """
+if [ -n "${S3_CA:-}" ]; then
+  export AWS_CA_BUNDLE="${TMPDIR:-/tmp}/s3-ca.crt"
+  printf '%s\\n' "$S3_CA" > "$AWS_CA_BUNDLE"
+fi
+"""
+S3_KEYS = (
+    ("AWS_ACCESS_KEY_ID", "accessKey"),
+    ("AWS_SECRET_ACCESS_KEY", "secretKey"),
+    ("S3_CA", "ca.crt"),
+)
+RESOURCES = {"requests": {"cpu": "100m", "memory": "128Mi"}}
+
+
+class Unfinished(Exception):
+    """A request has no result. `phase` says whether it is pending, running or has failed."""
+
+    def __init__(self, phase: str, message: str) -> None:
+        super().__init__(message)
+        self.phase = phase
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """A script that reads or writes backups at $URL."""
+
+    name: str
+    script: str
+    target: Mapping[str, Any]
+    """The location of the backups, in the format of an EtcdBackup's `spec.target`."""
+    variables: Mapping[str, str]
+    volumes: Mapping[str, Manifest] = field(default_factory=dict)
+    """Further volumes by mount path."""
+
+
+def url_of(target: Mapping[str, Any], directory: str = "") -> str:
+    """Return the URL, for `kvctl backup` in a task's pod, of a directory in a target."""
+    if "s3" not in target:
+        return f"{BACKUPS}/{directory}"
+    s3 = target["s3"]
+    path = "/".join(filter(None, (s3["bucket"], s3.get("prefix", "").strip("/"), directory)))
+    options = {"region": s3.get("region") or "us-east-1", "endpoint": s3.get("endpoint")}
+    return f"s3://{path}?{urlencode({key: value for key, value in options.items() if value})}"
+
+
+def start(objects: Objects, request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> NoReturn:
+    """Create the request's pod and raise `Unfinished`, or `Refused` for a forbidden target."""
+    check_target(objects, task.target)
+    objects.create(task_pod(request, spec, task))
+    raise Unfinished(PENDING, f"Waiting for pod {pod_name(request)} to start")
+
+
+def result(objects: Objects, request: Mapping[str, Any]) -> Manifest | None:
+    """Return `result_of` the request's pod, or None if there is no pod."""
+    found = objects.find(Pod, pod_name(request))
+    if found is None:
+        return None
+    if _task_end(found) and len(found.spec.containers) > 1 and found.status.phase == "Running":
+        # A sidecar would keep the volumes on this node. Unlike a deletion, this keeps the result.
+        objects.patch(Pod, pod_name(request), {"spec": {"activeDeadlineSeconds": 1}})
+    return result_of(found)
+
+
+def _task_end(pod: Any) -> Any | None:
+    return termination(pod, labels_of(pod).get(TASK, ""))
+
+
+def check_target(objects: Objects, target: Mapping[str, Any]) -> None:
+    """Raise `Refused` unless the target's volume or Secret is meant for backups. Mounting a volume
+    changes the group of its files, and a Secret's credentials may open other buckets."""
+    kind, name = (
+        (Secret, target["s3"]["secret"])
+        if "s3" in target
+        else (PersistentVolumeClaim, target["persistentVolumeClaim"])
+    )
+    found = objects.find(kind, name)
+    if found is None or labels_of(found).get(FOR_BACKUPS) != "true":
+        raise Refused(f"{kind.__name__} {name} must exist and have the label {FOR_BACKUPS}=true")
+    if found.metadata.deletionTimestamp:
+        raise Refused(f"{kind.__name__} {name} is being deleted")
+
+
+def result_of(pod: Any) -> Manifest:
+    """Return the status fields that describe the backup. Raises `Unfinished` with the pod's own
+    reason unless its script has succeeded."""
+    name, phase = pod.metadata.name, pod.status.phase
+    ended = _task_end(pod)
+    if ended and ended.exitCode == 0 and ended.message:
+        status, _, report = ended.message.partition("\n")
+        found = json.loads(status)
+        return {
+            "revision": found["revision"],
+            "hash": f"{found['hash']:x}",
+            "keys": found["totalKey"],
+            "size": found["totalSize"],
+            **({"file": found["file"]} if "file" in found else {}),
+            **({"report": " ".join(report.split())} if report.strip() else {}),
+        }
+    problem = pod_problem(pod, now=0.0)  # the time matters only for containers that restart
+    if ended or phase in ("Succeeded", "Failed"):
+        raise Unfinished(FAILED, f"Pod {name} ended without a result. {problem}".strip())
+    if phase == "Running":
+        raise Unfinished(RUNNING, f"Pod {name} is running")
+    raise Unfinished(PENDING, f"Waiting for pod {name} to start. {problem}".strip())
+
+
+def pod_name(request: Mapping[str, Any]) -> str:
+    """Return the name of a request's pod. The UID distinguishes requests with similar names."""
+    meta = request["metadata"]
+    return f"{request['kind'].lower()}-{meta['name'][:40].rstrip('.-')}-{meta['uid'][:8]}"
+
+
+def owned_by(request: Mapping[str, Any], name: str) -> Manifest:
+    """Return the metadata of an object that Kubernetes deletes along with the request."""
+    meta = request["metadata"]
+    owner = {"apiVersion": request["apiVersion"], "kind": request["kind"], "controller": True}
+    return {
+        "name": name,
+        "namespace": meta["namespace"],
+        "labels": dict(MANAGED),
+        "ownerReferences": [{**owner, "name": meta["name"], "uid": meta["uid"]}],
+    }
+
+
+def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manifest:
+    """Return the manifest of a task's pod."""
+    template = spec.pod_template
+    metadata = owned_by(request, pod_name(request))
+    metadata["labels"] = task_labels(spec, task.name)
+    metadata["annotations"] = template.get("annotations", {})
+    claim = task.target.get("persistentVolumeClaim")
+    volumes: Manifest = {"/tmp": {"emptyDir": {}}, **task.volumes}
+    if claim:
+        volumes[BACKUPS] = {"persistentVolumeClaim": {"claimName": claim}}
+    container = {
+        "name": task.name,
+        "image": spec.tools_image,
+        "imagePullPolicy": spec.image_pull_policy,
+        "command": ["sh", "-euc", TRUST_S3_CA * ("s3" in task.target) + task.script],
+        "env": _environment(task),
+        "resources": template.get("resources") or RESOURCES,
+        "volumeMounts": [{"name": basename(path), "mountPath": path} for path in volumes],
+        "terminationMessagePath": RESULT,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        "securityContext": CONTAINER_SECURITY,
+    }
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": metadata,
+        "spec": {
+            **task_placement(spec),
+            "restartPolicy": "Never",
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "volumes": [{"name": basename(path), **source} for path, source in volumes.items()],
+            "containers": [container],
+        },
+    }
+
+
+def _environment(task: Task) -> list[Manifest]:
+    """Return a task's environment. Credentials come last, because Kubernetes expands `$(NAME)` in a
+    value to any earlier variable, and error messages would then show the credential."""
+    secrets: Manifest = {}
+    if secret := task.target.get("s3", {}).get("secret"):
+        # Without keys, the credentials are those of the pod's service account.
+        secrets = {name: {"name": secret, "key": key, "optional": True} for name, key in S3_KEYS}
+    variables = {"RESULT": RESULT, **task.variables}
+    return [
+        *({"name": name, "value": value} for name, value in variables.items()),
+        *({"name": name, "valueFrom": {"secretKeyRef": ref}} for name, ref in secrets.items()),
+    ]
+
+
+def phase_of(request: Mapping[str, Any]) -> str:
+    return str((request.get("status") or {}).get("phase", PENDING))

@@ -1,0 +1,1 @@
+"""Sends requests as clients do, and classifies the results."""

@@ -1,0 +1,1 @@
+"""A real API server, a real node, and the container image."""

@@ -1,0 +1,1 @@
+"""The specification as simple code, with which results are compared."""

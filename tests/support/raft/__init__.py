@@ -1,0 +1,1 @@
+"""Clusters of raft nodes without the rest of a member."""

@@ -1,0 +1,1 @@
+"""Disks and databases in memory, and ways to build or damage their files."""
