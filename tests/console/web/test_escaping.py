@@ -74,7 +74,7 @@ def test_keys_are_escaped_on_every_page(
 def test_lists_of_keys_are_escaped(as_editor: Browser, store: Store, prefix) -> None:
     every = {prefix + key: value for key, value in {**HOSTILE, **MORE}.items()}
     first = store.put_all(dict.fromkeys(every, b"before"))
-    lease = store.grant_lease(600)
+    lease = store.grant_lease(6000)
     for key, value in every.items():
         last = store.put(key, value, lease)
     store.put(prefix + b"gone<script>alert(1)</script>\xff", b"v")

@@ -77,10 +77,10 @@ def objects(store: Store) -> dict[str, str]:
     for number in range(KEYS_COUNT):
         revision = store.put(b"/app/many/%04d/key" % number, b"x")
     store.put(b"/app/config", b"1")
-    lease = store.grant_lease(600)
+    lease = store.grant_lease(6000)
     store.put(b"/app/leased", b"1", lease)
     for _ in range(60):
-        store.grant_lease(600)
+        store.grant_lease(6000)
     write = store.client.write
     for name in ("ada", *(f"user-{number}" for number in range(30))):
         write(

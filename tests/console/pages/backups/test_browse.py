@@ -193,7 +193,7 @@ def test_restored_key_keeps_a_later_lease_only_on_request(
 ) -> None:
     store.put(prefix, b"then")
     save_snapshot(cluster, directory)
-    lease = store.grant_lease(600)
+    lease = store.grant_lease(6000)
     mod = store.put(prefix, b"now", lease)
     browser = browser_of(olga)
     browser.post(reverse("browse_snapshot", args=["one"]), {"file": "x.db"})
@@ -206,7 +206,7 @@ def test_restored_key_keeps_a_later_lease_only_on_request(
 def test_missing_key_with_a_lease_is_restored_only_on_request(
     cluster, olga, store, prefix, directory
 ):
-    store.put(prefix, b"lock", store.grant_lease(600))
+    store.put(prefix, b"lock", store.grant_lease(6000))
     save_snapshot(cluster, directory)
     store.delete(prefix)
     browser = browser_of(olga)

@@ -93,7 +93,7 @@ def test_prefix_is_restored_as_of_a_time(
     restorable_time(backups, cluster)
     revision = store.put(prefix + b"changed", b"1")
     store.put(prefix + b"lost", b"1")
-    store.put(prefix + b"lock", b"", store.grant_lease(600))
+    store.put(prefix + b"lock", b"", store.grant_lease(6000))
     before = restorable_time(backups, cluster)
     store.delete(prefix + b"lost")
     store.delete(prefix + b"lock")

@@ -211,7 +211,7 @@ def test_deleted_key_is_restored_as_a_new_one(as_editor, store, prefix) -> None:
 
 @pytest.mark.parametrize("choice", ["keep", "old", "none"])
 def test_user_chooses_the_lease_of_a_restored_version(as_editor, store, prefix, choice) -> None:
-    first, second = store.grant_lease(600), store.grant_lease(600)
+    first, second = store.grant_lease(6000), store.grant_lease(6000)
     old = store.put(prefix, b"old", first)
     base = store.put(prefix, b"new", second)
     text = get(as_editor, prefix, "restore_key", rev=old)
@@ -222,7 +222,7 @@ def test_user_chooses_the_lease_of_a_restored_version(as_editor, store, prefix, 
 
 
 def test_deleted_version_with_a_lease_is_restored_only_after_a_choice(as_editor, store, prefix):
-    old = store.put(prefix, b"lock", store.grant_lease(600))
+    old = store.put(prefix, b"lock", store.grant_lease(6000))
     store.delete(prefix)
     assert not select(get(as_editor, prefix, "restore_key", rev=old), "[name=lease][checked]")
     restore(as_editor, prefix, old, {"base": 0})

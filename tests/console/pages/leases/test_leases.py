@@ -145,7 +145,7 @@ def test_expired_lease_is_not_reported_as_renewed(as_editor) -> None:
 
 
 def test_revocation_shows_the_attached_keys_before_confirmation(as_editor, store, prefix) -> None:
-    lease = store.grant_lease(600)
+    lease = store.grant_lease(6000)
     for name in (b"a", b"b"):
         store.put(prefix + name, b"v", lease)
     page = as_editor.get(url("revoke_lease", lease))
@@ -165,7 +165,7 @@ def test_revocation_shows_the_attached_keys_before_confirmation(as_editor, store
 def test_lease_is_not_revoked_if_its_keys_changed_since_the_preview(
     as_editor, store, prefix
 ) -> None:
-    lease = store.grant_lease(600)
+    lease = store.grant_lease(6000)
     seen = digest_on(as_editor, lease)
     store.put(prefix, b"v", lease)
     for fields in ({"keys": seen}, {}):

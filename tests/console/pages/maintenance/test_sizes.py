@@ -325,7 +325,7 @@ def test_size_analysis_of_a_real_cluster_reports_usage_by_prefix(
 ) -> None:
     monkeypatch.setattr(work, "launch", lambda job: work.execute(job.pk))
     store.compact(store.put(prefix + b"before", b"x"))  # a new revision to compact at
-    lease = store.grant_lease(600)
+    lease = store.grant_lease(6000)
     for i in range(6):
         store.put(prefix + b"hot/key", b"%d" % i * 1000)
     store.put(prefix + b"leased/key", b"x", lease)

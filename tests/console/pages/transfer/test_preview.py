@@ -48,7 +48,7 @@ def test_leased_keys_and_neighbouring_folders_are_left_alone(
     as_editor, store, put, prefix, removal, way
 ) -> None:
     put("prod prod/a prod-eu/a prod.bak")
-    store.put(prefix + b"prod/lock", b"", store.grant_lease(600))
+    store.put(prefix + b"prod/lock", b"", store.grant_lease(6000))
     before, page = values(prefix), removal()
     assert listed(page, prefix) == ["prod", "prod/a", "prod-eu/a", "prod.bak", "prod/lock"]
     named = [name.removeprefix(show(prefix)) for name in texts(page, ".banner .mono")]
@@ -106,7 +106,7 @@ def test_select_all_adds_no_leased_key_until_they_are_included(
     as_editor, store, put, prefix
 ) -> None:
     put("one two")
-    store.put(prefix + b"lock", b"", store.grant_lease(600))
+    store.put(prefix + b"lock", b"", store.grant_lease(6000))
     page = press(as_editor, ask(as_editor, "delete_keys", prefix=prefix), "Select none")
     assert errors(apply(as_editor, page)) == {"selection"}
     for label, text, count in (

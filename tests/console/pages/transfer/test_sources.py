@@ -166,7 +166,7 @@ def test_move_replaces_keys_and_takes_leases_along_on_request(
 ) -> None:
     put("a/ a/taken", b"new")
     put("b/taken", b"old")
-    lease = store.grant_lease(600)
+    lease = store.grant_lease(6000)
     before = store.put(prefix + b"a/taken", b"new", lease)
     page = ask(as_editor, "move_keys", prefix=prefix + b"a/", target=prefix + b"b")
     for caution in (Caution.TAKEN, Caution.LEASED):  # one key has both
@@ -267,7 +267,7 @@ def test_large_folder_is_deleted_by_ranges_around_unselected_keys(
     monkeypatch.setattr(batches, "OPS_MAX", 2)
     monkeypatch.setattr(write_job, "RANGE_KEYS_MAX", 5)
     put("a b c e f g")
-    before = store.put(prefix + b"d", b"", store.grant_lease(600))
+    before = store.put(prefix + b"d", b"", store.grant_lease(6000))
     result = apply(as_editor, ask(as_editor, "delete_keys", prefix=prefix))
     assert (values(prefix), store.revision()) == ({b"d": b""}, before + 2)
     assert effect(follow(as_editor, result, "Undo")) == "Create 6 keys"
