@@ -1,20 +1,24 @@
 """Finds and masks values that look like secrets, by the name of their key or by their content.
 
+JSON and YAML are parsed first, so a secret is found and compared however it is written. Patterns
+find the secrets in their strings and comments, and in all other text.
+
 This prevents accidental exposure in the console and in `kvctl diff`. Permissions decide who may
 read a key."""
 
 from __future__ import annotations
 
 import base64
+import json
 import re
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.value_check import is_json
+from kvserver.admin.value_fields import Field, Scalar, parse_fields
 
 MASK = "••••••••".encode()
 _MASKED = re.compile(rb"%b(?:#\d+)?" % MASK)
@@ -30,6 +34,9 @@ _SECRET_KEY = re.compile(
     rb"|(?:\A|[/:])(?:secrets?|credentials|passwords|tokens)[/:]" % _NAME,
     re.IGNORECASE,
 )
+_SECRET_NAME = re.compile(rf"(?:{_NAME.decode()}|^pass)\Z", re.IGNORECASE)
+_COLLECTION_NAME = re.compile(r"(?:passwords|secrets|^tokens|api[_-]?keys)\Z", re.IGNORECASE)
+"""The name of a mapping or list in which all values are secrets."""
 _SECRET_MANIFEST = re.compile(rb"""kind["']?: ?["']?Secret["']?(?![^,}\s])""")
 
 # Each pattern has the groups `label` and `secret`. They take linear time, and most of them also
@@ -56,26 +63,12 @@ _FIELD = re.compile(
     % _NAME,
     re.IGNORECASE | re.VERBOSE | re.MULTILINE,
 )
-# A mapping such as `passwords`, whose names are those of users or services.
-_PLURAL = rb"(?:passwords|secrets|tokens|api[_-]?keys)"
-_JSON_MAPPING = re.compile(
-    rb"""(?P<label>%s":\s{0,40}+)(?P<secret>\{(?:"(?:[^"\\]|\\.)*+"?+|[^{}"]++)+(?:\}|\Z))"""
-    % _PLURAL,
-    re.IGNORECASE,
-)
-_YAML_MAPPING = re.compile(
-    rb"^(?P<label>(?P<indent> *+)[\w-]{0,40}%s:)(?!\s*+-)" % _PLURAL
-    + rb"(?P<secret>(?:[\r\n]++(?P=indent) .*+)+)",
-    re.IGNORECASE | re.MULTILINE,
-)
 _URL_PASSWORD = re.compile(rb"""(?P<label>://[^\s:/@"]{0,200}+:)(?P<secret>[^\s/"]{1,300})(?=@)""")
 _TOKEN = re.compile(
     rb"(?P<label>)(?P<secret>(?:eyJhbGci|gh[pousr]_|github_pat_|glpat-|xox[abps]-|[sr]k_live_"
     rb"|hvs\.|AKIA|Bearer )[\w.+/=-]{16,}+)"
 )
 _MESSAGEPACK_FIELD = re.compile(rb"%s[\xa1-\xbf\xc4\xc5\xd9\xda]" % _NAME, re.IGNORECASE)
-_JSON_TOKEN = re.compile(rb'"(?:[^"\\]|\\.)*+"|\S')
-_QUOTED = re.compile(rb"""(["'])(?P<text>[^"'\\$#]*+)\1""")
 _BASE64 = re.compile(rb"[\w+/\r\n-]{8,}+={0,2}\s*")
 UNPACKED_BYTES_MAX = 4 * 1024 * 1024
 ENCODINGS_MAX = 3
@@ -131,7 +124,7 @@ def _replace_secrets(value: bytes, replacement: Replacement) -> bytes:
         return text
     if is_all_secret(value) or _has_encoded_secret(value):
         return replacement(value)
-    return _replace_in_text(value, replacement)
+    return _replace_in_fields(value, replacement)
 
 
 def is_all_secret(value: bytes) -> bool:
@@ -147,7 +140,7 @@ def _has_encoded_secret(value: bytes) -> bool:
         value = _unpacked(value)
         if not value:
             break
-        if is_all_secret(value) or _replace_in_text(value, lambda secret: MASK) != value:
+        if is_all_secret(value) or _replace_in_fields(value, lambda secret: MASK) != value:
             return True
     return False
 
@@ -162,35 +155,99 @@ def _unpacked(value: bytes) -> bytes:
     return b""
 
 
+def _replace_in_fields(data: bytes, replacement: Replacement) -> bytes:
+    """Mask a JSON or YAML document, and keep its formatting. Other data is masked as text."""
+    if not (_HINTS.search(data.lower()) or b"@" in data or _TOKEN.search(data)):
+        return data
+    try:
+        text = data.decode()
+        scalars = list(_scalars(parse_fields(text), is_secret=False))
+    except (ValueError, RecursionError):
+        return _replace_in_text(data, replacement)
+    is_json = text.lstrip().startswith(("{", "["))
+    parts = []
+    position = 0
+    for scalar, is_secret in scalars:
+        parts.append(_between_scalars(text[position : scalar.start], replacement))
+        written = text[scalar.start : scalar.end].rstrip()
+        position = scalar.start + len(written)
+        if is_secret:
+            content = json.dumps(scalar.value) if scalar.is_string else scalar.value
+            mask = replacement(content.encode())
+            parts.append(b'"%b"' % mask if is_json else mask)
+        else:
+            parts.append(_replace_in_string(scalar.value, written, replacement))
+    parts.append(_between_scalars(text[position:], replacement))
+    return b"".join(parts)
+
+
+def _scalars(field: Field, *, is_secret: bool) -> Iterator[tuple[Scalar, bool]]:
+    """Yield all names and values in the order of the text, each with whether it is a secret."""
+    if isinstance(field, Scalar):
+        is_switch = not field.is_string and field.value in ("true", "false", "null")
+        is_hidden = not field.value or field.value.startswith(MASK.decode())
+        yield field, is_secret and not (is_switch or is_hidden)
+    elif isinstance(field, list):
+        for item in field:
+            yield from _scalars(item, is_secret=is_secret)
+    else:
+        # In {"name": "DB_PASSWORD", "value": …}, one field's value is the name of the other.
+        is_labelled = any(
+            name.value.lower() in ("name", "key")
+            and isinstance(item, Scalar)
+            and _SECRET_NAME.search(item.value)
+            for name, item in field.items()
+        )
+        for name, item in field.items():
+            yield name, False
+            is_inherited = is_secret and name.value != "name"
+            is_value = is_labelled and name.value.lower() == "value"
+            is_named = _names_secret(name.value, item)
+            yield from _scalars(item, is_secret=is_inherited or is_value or is_named)
+
+
+def _names_secret(name: str, item: Field) -> bool:
+    """A mapping named `secret` usually just refers to one, but one named `secrets` holds them."""
+    if not isinstance(item, Scalar) and _COLLECTION_NAME.search(name):
+        return True
+    return not isinstance(item, dict) and bool(_SECRET_NAME.search(name))
+
+
+def _between_scalars(text: str, replacement: Replacement) -> bytes:
+    """Mask the comments among the punctuation."""
+    return _replace_in_text(text.encode(), replacement) if "#" in text else text.encode()
+
+
+def _replace_in_string(value: str, written: str, replacement: Replacement) -> bytes:
+    """Mask the secrets inside a string, such as the password in a URL."""
+    if written.startswith(("|", ">")):  # a YAML block has no escapes, and keeps its lines
+        return _replace_in_text(written.encode(), replacement)
+    content = value.encode(errors="backslashreplace")
+    shown = _replace_in_text(content, replacement)
+    if shown == content:
+        return written.encode()
+    return json.dumps(shown.decode(errors="replace"), ensure_ascii=False).encode()
+
+
 def _replace_in_text(text: bytes, replacement: Replacement) -> bytes:
     def replace(found: re.Match[bytes]) -> bytes:
         label, secret = found["label"], found["secret"]
         if _MASKED.fullmatch(secret.strip(b"\\\"'")):
             return found[0]
-        if secret.startswith((b"\n", b"\r")) and label.endswith(b":"):  # YAML, nested
+        if secret.startswith((b"\n", b"\r")) and label.endswith(b":"):  # a YAML list
             label += b" "
         # Quotes keep JSON valid.
         quote = b'\\"' if secret.startswith(b'\\"') else b""
         if secret.startswith(b'"') or label.rstrip().endswith(b'":'):
             quote = quote or b'"'
-        return label + quote + replacement(_content(secret)) + quote
+        return label + quote + replacement(secret) + quote
 
     patterns = [_PRIVATE_KEY]
     if _HINTS.search(text.lower()):
-        patterns += [_JSON_MAPPING, _YAML_MAPPING, _FIELD]
+        patterns.append(_FIELD)
     for pattern in [*patterns, _URL_PASSWORD, _TOKEN]:
         text = pattern.sub(replace, text)
     return text
-
-
-def _content(secret: bytes) -> bytes:
-    """Return a field's secret without the quotes and spaces that don't change its meaning."""
-    if secret.startswith((b"[", b"{")) and is_json(secret):
-        return b"".join(_JSON_TOKEN.findall(secret))
-    quoted = _QUOTED.fullmatch(secret)
-    if quoted and not is_json(quoted["text"]):  # "1" isn't 1
-        return quoted["text"]
-    return secret
 
 
 def _kubernetes_text(value: bytes, replacement: Replacement) -> bytes | None:
@@ -210,5 +267,5 @@ def _kubernetes_text(value: bytes, replacement: Replacement) -> bytes | None:
     elif isinstance(value, SecretValue):
         return None
     plain = to_yaml(content).encode()
-    shown = _replace_in_text(plain, replacement)
+    shown = _replace_in_fields(plain, replacement)
     return shown if is_secret or shown != plain else value

@@ -10,14 +10,12 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import zip_longest
-from typing import Any, TypeAlias
-
-import yaml
+from typing import TypeAlias
 
 from kvserver.admin.line_diff import Edit, changes
-from kvserver.admin.value_check import YamlReader, check
+from kvserver.admin.value_check import check
+from kvserver.admin.value_fields import Field, parse_fields
 
-YAML_CHARACTERS_MAX = 256 * 1024
 WHOLE_CHARACTERS_MAX = 60
 """Of a longer string in a field, only the changed words are reported."""
 CONTEXT_CHARACTERS = 24
@@ -33,7 +31,7 @@ BOOKKEEPING = (
 WORD = re.compile(r"•+#\d+|[\w.-]+|\s+|.")
 """A numbered mask (secret_masks.py) is one word."""
 PLAIN_NAME = re.compile(r"[\w-]+")
-COMMENT = re.compile(r"#.*")
+COMMENT = re.compile(r"(?<!•)#.*")
 
 
 class _Literal(str):
@@ -69,8 +67,8 @@ def differences(before: str, after: str) -> list[Difference]:
     """Compare two texts. The result is empty if they are equal, or are JSON or YAML documents that
     differ only in their formatting or in the order of their fields."""
     try:
-        found = list(_changed_fields("", _parse(before), _parse(after)))
-    except (ValueError, RecursionError, yaml.YAMLError):
+        found = list(_changed_fields("", _tree(parse_fields(before)), _tree(parse_fields(after))))
+    except (ValueError, RecursionError):
         return list(_changed_words("", before, after))
     if not found and (_is_json(before) != _is_json(after) or _comments(before) != _comments(after)):
         return list(_changed_words("", before, after))
@@ -86,41 +84,12 @@ def _comments(text: str) -> list[str]:
     return [] if _is_json(text) else [comment.strip() for comment in COMMENT.findall(text)]
 
 
-def _parse(text: str) -> Tree:
-    """Parse a mapping or a list. Raises ValueError for other text, and for repeated names."""
-    tree: Tree = text
-    if text.lstrip().startswith(("{", "[")):
-        # Broken JSON is often valid YAML, but breaking it is more than a change of formatting.
-        if _is_json(text):
-            tree = _from_json(json.loads(text, parse_int=_Literal, parse_float=_Literal))
-    elif len(text) <= YAML_CHARACTERS_MAX and check("yaml", text) is None:
-        documents = [_from_yaml(node, set()) for node in yaml.compose_all(text, Loader=YamlReader)]
-        if documents:
-            tree = documents[0] if len(documents) == 1 else documents
-    if isinstance(tree, str):
-        raise ValueError("the text has no fields")
-    return tree
-
-
-def _from_json(node: Any) -> Tree:
-    if isinstance(node, dict):
-        return {name: _from_json(item) for name, item in node.items()}
-    if isinstance(node, list):
-        return [_from_json(item) for item in node]
-    return node if isinstance(node, str) else _Literal(json.dumps(node))
-
-
-def _from_yaml(node: yaml.Node, seen: set[yaml.Node]) -> Tree:
-    if node in seen:
-        raise ValueError("aliases can expand to any size")
-    if not node.tag.startswith("tag:yaml.org,"):
-        raise ValueError("the meaning of a custom tag is unknown")
-    seen.add(node)
-    if isinstance(node, yaml.MappingNode):
-        return {str(_from_yaml(name, seen)): _from_yaml(item, seen) for name, item in node.value}
-    if isinstance(node, yaml.SequenceNode):
-        return [_from_yaml(item, seen) for item in node.value]
-    return str(node.value) if node.tag.endswith(":str") else _Literal(node.value or "null")
+def _tree(field: Field) -> Tree:
+    if isinstance(field, dict):
+        return {name.value: _tree(item) for name, item in field.items()}
+    if isinstance(field, list):
+        return [_tree(item) for item in field]
+    return field.value if field.is_string else _Literal(field.value)
 
 
 def _text(tree: Tree | None) -> str:

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 
 from kvserver.admin import secret_masks
 
+PARSED_BYTES_MAX = 8192
+
 
 @dataclass(slots=True)
 class Masking:
@@ -47,8 +49,11 @@ def masked(value: bytes) -> bytes:
 
 
 def masked_start(value: bytes, size_bytes: int) -> bytes:
-    """Like `masked`, but only for the first bytes of a value, which is faster."""
-    return masked(value if secret_masks.is_all_secret(value) else value[:size_bytes])
+    """Like `masked`, but only for the first bytes of a value. A large value is cut first, which is
+    faster, but its fields can then be found only by patterns."""
+    if len(value) > PARSED_BYTES_MAX and not secret_masks.is_all_secret(value):
+        return masked(value[:size_bytes])
+    return masked(value)[:size_bytes]
 
 
 def masked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:

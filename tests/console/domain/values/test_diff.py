@@ -106,6 +106,9 @@ FORMATS = [
     lambda content: json.dumps(content, separators=(",", ":")),
     lambda content: json.dumps(content, indent=2, sort_keys=True),
     yaml.safe_dump,
+    lambda content: yaml.safe_dump(content, default_style="'"),
+    lambda content: yaml.safe_dump(content, default_style="|"),
+    lambda content: yaml.safe_dump(content, default_flow_style=True, explicit_start=True),
 ]
 
 
@@ -124,3 +127,29 @@ def test_spacing_in_a_list_of_secrets_is_formatting() -> None:
     before = b'{"passwords":["a","b"]}'
     assert compare_bytes(before, b'{"passwords":["a", "b"]}').is_formatting
     assert compare_bytes(before, b'{"passwords":["a"," b"]}').differences
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "paths"),
+    [
+        ("db: {password: hunter, port: 1}", "db: {password: hunter, port: 2}", ["db.port"]),
+        ("db: {password: hunter, n: 1}", "db:\n  password: hunter\n  n: 2", ["db.n"]),
+        ("token: hunter$", 'token: "hunter$"', []),
+        ("token: hunter # a", "token: hunter    # a", []),
+        ("api_key: |\n  hunter\nn: 1", "api_key: |\n    hunter\nn: 2", ["n"]),
+        ('{"token": "hunter\\u0026"}', '{"token": "hunter&"}', []),
+        ('{"token": 1}', '{"token": "1"}', ["token"]),
+        ("password: a", "password:\n  hunter", ["password"]),
+        ("password: a", "password: >- # new\n  hunter", ["password"]),
+        ("password: a", "password: 'it''s\n  hunter'", ["password"]),
+        ("é😀: 1\r\npwd: hunter1\r\n", "\ufeffé😀: 1\r\npwd: hunter1 # pwd=hunter\r\n", None),
+        ("é😀: 1\r\npwd: hunter1\r\nn: 1", "é😀: 1\r\npwd: hunter1\r\nn: 2", ["n"]),
+        ('{"url": "a://u:x@h"}', '{"url": "a:\\/\\/u:hunter@h"}', ["url"]),
+        ('[{"value": "a", "name": "PWD"}]', '[{"value": "hunter", "name": "PWD"}]', ["[0].value"]),
+    ],
+)
+def test_secrets_are_found_and_compared_as_parsed_fields(before: str, after: str, paths) -> None:
+    diff = compare_bytes(before.encode(), after.encode())
+    assert paths is None or [one.path for one in diff.differences] == paths
+    assert diff.is_formatting == (paths == [])
+    assert "unte" not in repr(diff)

@@ -1,0 +1,88 @@
+"""Parses JSON and YAML into fields that know their place in the text."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import yaml
+
+from kvserver.admin.value_check import YamlReader, check
+
+YAML_CHARACTERS_MAX = 256 * 1024
+JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*"|[][{}]|[^][{}\s,:"]+')
+
+
+@dataclass(frozen=True, slots=True)
+class Scalar:
+    """A string's content, or another scalar as it was written. It is `text[start:end]`."""
+
+    value: str
+    is_string: bool
+    start: int
+    end: int
+
+
+Field: TypeAlias = "dict[Scalar, Field] | list[Field] | Scalar"
+
+
+def parse_fields(text: str) -> Field:
+    """Parse a mapping or a list. Raises ValueError for other text, repeated names, aliases and
+    custom tags, and RecursionError."""
+    documents: list[Field] = []
+    if text.lstrip().startswith(("{", "[")):
+        # Broken JSON is often valid YAML, but breaking it is more than a change of formatting.
+        if check("json", text) is None:
+            documents = _json_items(JSON_TOKEN.finditer(text))
+    elif len(text) <= YAML_CHARACTERS_MAX and check("yaml", text) is None:
+        # The parser doesn't count a byte order mark, which would shift all places.
+        unmarked = re.sub("^\ufeff", "\n", text)
+        try:
+            documents = [_from_yaml(node, set()) for node in yaml.compose_all(unmarked, YamlReader)]
+        except yaml.YAMLError as error:
+            raise ValueError(error) from None
+    if all(isinstance(document, Scalar) for document in documents):
+        raise ValueError("the text has no fields")
+    return documents[0] if len(documents) == 1 else documents
+
+
+def _json_items(tokens: Iterator[re.Match[str]]) -> list[Field]:
+    """Read valid JSON up to the end of the current list or object, whose names count as items."""
+    items: list[Field] = []
+    for token in tokens:
+        if token[0] in ("]", "}"):
+            break
+        if token[0] == "[":
+            items.append(_json_items(tokens))
+        elif token[0] == "{":
+            inner = _json_items(tokens)
+            items.append(dict(zip(map(_name, inner[::2]), inner[1::2], strict=True)))
+        elif token[0].startswith('"'):
+            items.append(Scalar(json.loads(token[0]), True, *token.span()))
+        else:
+            items.append(Scalar(token[0], False, *token.span()))
+    return items
+
+
+def _from_yaml(node: yaml.Node, seen: set[yaml.Node]) -> Field:
+    if node in seen:
+        raise ValueError("aliases can expand to any size")
+    if not node.tag.startswith("tag:yaml.org,"):
+        raise ValueError("the meaning of a custom tag is unknown")
+    seen.add(node)
+    if isinstance(node, yaml.MappingNode):
+        return {_name(_from_yaml(name, seen)): _from_yaml(item, seen) for name, item in node.value}
+    if isinstance(node, yaml.SequenceNode):
+        return [_from_yaml(item, seen) for item in node.value]
+    is_string = node.tag.endswith(":str")
+    value = node.value if is_string or node.value else "null"
+    return Scalar(value, is_string, node.start_mark.index, node.end_mark.index)
+
+
+def _name(field: Field) -> Scalar:
+    if not isinstance(field, Scalar):
+        raise ValueError("the name of a field isn't a scalar")
+    return field
