@@ -28,6 +28,7 @@ DOCUMENT_FIELDS_MAX = 300_000
 """The limit on the fields of a file that is one JSON object, which is read as a whole. etcdctl
 prints up to six for a key."""
 
+LARGE_FILE_ADVICE = "write the file with `kvctl export`, which has one key on each line"
 FIRST_FIELD = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*(?:"([^"]*)"|$)')
 JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 
@@ -146,7 +147,9 @@ def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
     while text := stream.readline(LINE_BYTES_MAX + 1):
         number += 1
         if len(text) > LINE_BYTES_MAX:
-            raise KeyFileError(f"line {number}: longer than {LINE_BYTES_MAX} bytes")
+            raise KeyFileError(
+                f"line {number}: longer than {LINE_BYTES_MAX} bytes; {LARGE_FILE_ADVICE}"
+            )
         if number == 1 and _begins_document(text):
             for fields in _document(text + stream.read(LINE_BYTES_MAX + 1 - len(text))):
                 yield number, fields
@@ -179,7 +182,9 @@ def _begins_document(line: bytes) -> bool:
 def _document(data: bytes) -> Iterator[Any]:
     """Yield the entries of a file that is one JSON object."""
     if len(data) > LINE_BYTES_MAX:
-        raise KeyFileError(f"the JSON object is longer than {LINE_BYTES_MAX} bytes")
+        raise KeyFileError(
+            f"the JSON object is longer than {LINE_BYTES_MAX} bytes; {LARGE_FILE_ADVICE}"
+        )
     pairs = _json(data, 1, DOCUMENT_FIELDS_MAX)
     fields = dict(pairs)
     if isinstance(fields.get("header"), tuple):

@@ -76,7 +76,7 @@ class NameForm(Form):
 
     def clean_username(self) -> str:
         username: str = self.cleaned_data["username"]
-        if Account.objects.filter(username=username).exclude(pk=self.account.pk).exists():
+        if Account.objects.filter(username__iexact=username).exclude(pk=self.account.pk).exists():
             raise forms.ValidationError("An account with this name already exists.")
         return username
 
