@@ -126,6 +126,7 @@ def job_context(job: Job) -> dict[str, Any]:
     steps = steps_of(job)
     link_text, name = RESULTS.get(job.kind, ("", ""))
     state = job.state
+    has_result = not (job.kind == Job.Kind.OPEN and state == Job.State.FAILED)
     settled = sum(1 for step in steps if step.state not in {"waiting", "blocked", "running"})
     return {
         "job": job,
@@ -141,7 +142,7 @@ def job_context(job: Job) -> dict[str, Any]:
         "region": f"maintenance/{'_space_job' if job.kind == Job.Kind.SPACE else '_job'}.html",
         "again_url": _result_url(job, name) if state == Job.State.INTERRUPTED else "",
         "result_words": link_text,
-        "result_url": _result_url(job, name),
+        "result_url": _result_url(job, name) if has_result else "",
     }
 
 

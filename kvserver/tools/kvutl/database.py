@@ -31,7 +31,7 @@ from kvserver.tools.cli.arguments import CommandFailed
 
 COMPRESSIONS = {
     b"\x1f\x8b": "gzip",
-    b"\x28\xb5\x2f\xfd": "zstd",
+    bytes.fromhex("28b52ffd"): "zstd",
     b"\xfd7zXZ": "xz",
     b"BZh": "bzip2",
     b"PK\x03\x04": "zip",
