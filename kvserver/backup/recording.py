@@ -155,9 +155,9 @@ class Recording:
         if sample.cluster_id != last.cluster_id:
             return "another cluster answers"
         if sample.revision < last.revision or sample.term < last.term:
-            return "the cluster was restored from a backup"
+            return "the cluster's revision or Raft term has gone back"
         if sample.surplus_max < last.surplus_min:
-            return "the cluster may have been restored from a backup"
+            return "the cluster's Raft log has gone back"
         if max(set_back, abs(sample.clock_offset - last.clock_offset)) > CLOCK_STEP_SECONDS_MAX:
             return "the clock was set"
         if unobserved > self._unobserved_seconds_max:

@@ -78,7 +78,7 @@ async def repeat(
                     failure.code, failure.message, failure.endpoint, was_sent=True
                 ) from None
             if failures == 2:
-                log.warning("Waiting for the cluster: %s", failure)
+                log.warning("Waiting for the cluster at %s: %s", failure.endpoint, failure.reason)
         await sleep(RETRY_SECONDS)
     raise AssertionError
 
@@ -218,7 +218,7 @@ class Session:
             except CallFailed as failure:
                 failures, due_at = failures + 1, self._retry_at()
                 if failures == 1 and not self._client.transport.is_closed:
-                    log.warning("The lease %x can't be renewed yet: %s", self.id, failure)
+                    log.warning("The lease %x can't be renewed yet: %s", self.id, failure.reason)
         if not self.is_held and self.released_at is None:  # its key could delay other waiters
             self.abandon()
 
@@ -242,7 +242,7 @@ class Session:
         while not self.revoked.items:
             if failure := await self._revoke(_attempt_seconds(self._client, failures)):
                 if (failures := failures + 1) == 2:
-                    log.warning("The lease %x can't be revoked yet: %s", self.id, failure)
+                    log.warning("The lease %x can't be revoked yet: %s", self.id, failure.reason)
                 await self.revoked.wait(self._retry_at())
 
     async def _revoke(self, seconds: float) -> CallFailed | None:
@@ -255,7 +255,7 @@ class Session:
                 if is_temporary(failure) and not self._client.transport.is_closed:
                     return failure
                 if failure.code is not Code.NOT_FOUND:
-                    log.warning("The lease %x stays until it expires: %s", self.id, failure)
+                    log.warning("The lease %x stays until it expires: %s", self.id, failure.reason)
             self._is_revocation_answered = True
         self.revoked.put(None)
         return None

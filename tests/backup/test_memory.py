@@ -33,7 +33,7 @@ def test_restore_and_checks_need_less_memory_than_the_keys(tmp_path: Path) -> No
             period = catalog.newest()
             with Path(path).open("rb") as copy:
                 found = compare(period.snapshots[0], copy, period)
-            assert found == Comparison(shares_past=True)
+            assert found == Comparison()
         assert tracemalloc.get_traced_memory()[1] < KEYS * KEY_BYTES
     finally:
         tracemalloc.stop()

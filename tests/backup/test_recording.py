@@ -111,9 +111,9 @@ def test_ttl_counts_only_from_a_member_that_has_the_revision(revision: int, ttl:
     [
         (sample(6, 110), "wasn't observed for 10 s"),
         (sample(5, 110), "wasn't observed for 10 s"),
-        (sample(4, 101), "restored from a backup"),
-        (replace(sample(5, 101), term=2), "restored from a backup"),
-        (replace(sample(9, 101), surplus_max=-1), "restored from a backup"),
+        (sample(4, 101), "has gone back"),
+        (replace(sample(5, 101), term=2), "has gone back"),
+        (replace(sample(9, 101), surplus_max=-1), "has gone back"),
         (replace(sample(5, 101), cluster_id=2), "another cluster"),
         (sample(5, 90), "clock was set"),
         (replace(sample(5, 3700), clock_offset=3600), "clock was set"),

@@ -29,6 +29,11 @@ ADVICE = (
         "tls#when-a-connection-fails",
     ),
     Advice(
+        "signing in failed at all of",
+        "Signing in needs a quorum. To see which members are down: kvctl doctor",
+        FIND_OUT,
+    ),
+    Advice(
         ": connection refused|: the socket doesn't exist",
         "Nothing listens there. Start the member, or correct the address (--endpoints)",
         FIND_OUT,
@@ -82,7 +87,7 @@ ADVICE = (
     ),
     Advice("too many operations in txn", "Split the transaction, or raise --max-txn-ops"),
     Advice("lease not found", "It may have expired. To see the leases: kvctl lease list"),
-    Advice("member not found", "To see the IDs: kvctl member list"),
+    Advice("member not found|bad member ID", "To see the IDs: kvctl member list"),
     Advice("in sync with leader", "Start the learner, and try again when it has caught up"),
     Advice("user name not found", "To see the users: kvctl user list"),
     Advice("role name not found", "To see the roles: kvctl role list"),

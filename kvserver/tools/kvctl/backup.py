@@ -167,7 +167,7 @@ def run(
     runner = Runner(Source(Connection(settings).client), target, policy)
     if listen_metrics:
         _serve_metrics(runner, listen_metrics)
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     _stop_on_signals(runner)
     return_freed_memory()
     runner.run()

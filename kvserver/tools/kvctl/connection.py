@@ -182,8 +182,13 @@ class Connection:
         self.client = Client(client_config(settings, self.endpoints))
         if waits:
             self._warn_if_unreachable()
-        with call_errors(EXIT_BAD_CONNECTION):
+        try:
             self.client.transport.metadata(signs_in=signs_in)
+        except CallFailed as failure:
+            text = failure_text(failure)
+            if is_member_at_fault(failure) and len(self.endpoints) > 1:
+                text = f"signing in failed at all of {', '.join(self.endpoints)} ({text})"
+            raise CommandFailed(text, EXIT_BAD_CONNECTION, failure.endpoint) from None
 
     def _warn_if_unreachable(self) -> None:
         try:

@@ -20,6 +20,7 @@ from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys
 
 BACKUP_AGE_SECONDS_MAX = 60
+NEW_TIMELINE_SECONDS = 86_400
 KEYS_COUNTED_MAX = 1_000_000
 MANY_KEYS = 100_000
 PREFIX_SHARE_MAX = 0.5
@@ -80,7 +81,8 @@ def check_backup(url: str) -> Finding:
 
     advice = "Check that `kvctl backup run` is running, and read its log."
     try:
-        period = read_catalog(open_target(url)).newest()
+        catalog = read_catalog(open_target(url))
+        period = catalog.newest()
         moment = period.at_revision(period.last_revision)
     except KeydeckError as error:
         summary = f"The backup at {url} can't be read: {error}"
@@ -89,6 +91,12 @@ def check_backup(url: str) -> Finding:
     summary = f"The backup at {url} ends with revision {moment.revision}, {age_seconds:.0f} s ago."
     if age_seconds > BACKUP_AGE_SECONDS_MAX:
         return Finding("backup-overdue", Severity.DANGER, "Backup overdue", summary, advice)
+    for ended in reversed(catalog.periods):
+        if ended.timeline != period.timeline and moment.time - ended.end < NEW_TIMELINE_SECONDS:
+            summary += f" Timeline {ended.timeline} has ended at revision {ended.last_revision}."
+            advice = "Unless you have restored the cluster, check whether it has lost data."
+            command = f"kvctl backup list {shlex.quote(url)}"
+            return Finding("new-timeline", Severity.WARN, "New timeline", summary, advice, command)
     return Finding("backup", Severity.OK, "Backup", summary)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,8 +19,10 @@ from kvserver.admin.examination import (
 )
 from kvserver.admin.metrics import Metrics
 from kvserver.admin.observation import Member
+from kvserver.backup import open_target
 from kvserver.client import Client
 from kvserver.tools.kvctl import doctor
+from tests.backup.helpers import write_series
 from tests.support.access.certificates import Authority
 from tests.support.members.in_process import running
 
@@ -87,3 +90,11 @@ def test_unprotected_network_address_is_reported(server, url: str, expected) -> 
 def test_missing_backup_is_a_finding(kvctl, tmp_path: Path) -> None:
     result = kvctl("doctor", f"--backup={tmp_path}/missing")
     assert result.out.startswith(f"✗ The backup at {tmp_path}/missing can't be read")
+
+
+def test_timeline_that_has_just_ended_is_a_finding(tmp_path: Path) -> None:
+    target = open_target(str(tmp_path))
+    write_series(target, int(time.time()) - 600, range(116, 117), [116])
+    assert doctor.check_backup(target.url).id == "backup-overdue"
+    write_series(target, int(time.time()), range(2, 3), [2], timeline=2)
+    assert "ended at revision 116" in doctor.check_backup(target.url).summary

@@ -117,3 +117,10 @@ def test_compressed_backup_is_recognized(command: str, tmp_path: Path, capsys) -
     path.write_bytes(gzip.compress(bytes(10_000)))
     assert kvutl([*command.split(), str(path)]) == 1
     assert f"{path} is compressed with gzip. Unpack it first" in capsys.readouterr().err
+
+
+def test_failed_sign_in_names_all_endpoints_and_the_quorum() -> None:
+    result = call(
+        f"--endpoints={CLOSED},127.0.0.1:2", "--user=a:b", "--command-timeout=1s", "get", "a"
+    )
+    assert f"{CLOSED}, 127.0.0.1:2" in result.err and "needs a quorum" in result.err
