@@ -25,7 +25,8 @@ _MASKED = re.compile(rb"%b(?:#\d+)?" % MASK)
 
 _NAME = (
     rb"(?:pass(?:words?|wd|phrase)|[\"_.-]pass|(?-i:Pass)|pwd|secrets?|token|credentials?"
-    rb"|authorization|(?:api|private|access|secret|signing|encryption|master)[_-]?key|key-data)"
+    rb"|authorization|key-data|secret_key_base"
+    rb"|(?:api|app|private|access|secret|signing|encryption|master)[_-]?key)"
 )
 _HINTS = re.compile(rb"pass|pwd|secret|token|credential|authorization|key|id_")
 """Parts of all names of secrets, in lower case. Searching for them first is much faster."""
@@ -37,19 +38,19 @@ _SECRET_KEY = re.compile(
 _SECRET_NAME = re.compile(rf"(?:{_NAME.decode()}|^pass)\Z", re.IGNORECASE)
 _COLLECTION_NAME = re.compile(r"(?:passwords|secrets|^tokens|api[_-]?keys)\Z", re.IGNORECASE)
 """The name of a mapping or list in which all values are secrets."""
-_SECRET_MANIFEST = re.compile(rb"""kind["']?: ?["']?Secret["']?(?![^,}\s])""")
+_SECRET_MANIFEST = re.compile(rb"""kind["']? ?: ?["']?Secret["']?(?![^,}\s])""")
 
 # Each pattern has the groups `label` and `secret`. They take linear time, and most of them also
 # match a value that is cut off.
 _PRIVATE_KEY = re.compile(
-    rb"(?P<label>-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?: BLOCK)?-----\n?)"
-    rb"""(?P<secret>(?:(?!\n?-----)[^"'])++)"""
+    rb"(?P<label>-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?: BLOCK)?-----\s{0,80}+)"
+    rb"""(?P<secret>(?:[^"'\s-]++|(?!\s{0,80}+-----)[\s-])+)"""
 )
 _FIELD = re.compile(
     rb"""(?P<label>%s(?:\\?["'])?                 # password
             (?:,?\s{0,40}+"?value"?)?             # name: PASSWORD, value: ...
             [ \t]{0,40}+(?:(?<="):\s{1,40}+(?=")|[:=]|>(?=[^<\s]))[ \t]{0,40}+)
-        (?!(?:true|false|null)\b(?![^\s,}])|""|''|\{)
+        (?!(?:true|false|null)\b(?![^\s,}])|""|''|(?<!=)\{)
         (?P<secret>
             "(?:[^"\\]|\\.)*+"? | \\"(?:(?!\\").)*+(?:\\")? | '[^']*+'?
           | \[(?:"(?:[^"\\]|\\.)*+"|[^]"])*+\]?
@@ -58,7 +59,7 @@ _FIELD = re.compile(
                      -[ ](?![\w.-]++:\s).*+)+
           | (?<=[":][:\ ])[\d.]++(?=[,}])                              # a JSON number
           | (?<=>)[^<]++
-          | (?:[^\r\n"]|"(?![,}\]]|\r?$))++
+          | (?:[^\r\n";&\ ]++|[;&\ ](?![a-z_]{3,40}+=[^=\s])|"(?![,}\]]|\r?$))+  # up to `;port=`
         )"""
     % _NAME,
     re.IGNORECASE | re.VERBOSE | re.MULTILINE,
@@ -69,6 +70,7 @@ _TOKEN = re.compile(
     rb"|hvs\.|AKIA|Bearer )[\w.+/=-]{16,}+)"
 )
 _MESSAGEPACK_FIELD = re.compile(rb"%s[\xa1-\xbf\xc4\xc5\xd9\xda]" % _NAME, re.IGNORECASE)
+_COMMENT = re.compile(rb"(?<=#).+")
 _BASE64 = re.compile(rb"[\w+/\r\n-]{8,}+={0,2}\s*")
 UNPACKED_BYTES_MAX = 4 * 1024 * 1024
 ENCODINGS_MAX = 3
@@ -122,13 +124,13 @@ Replacement = Callable[[bytes], bytes]
 def _replace_secrets(value: bytes, replacement: Replacement) -> bytes:
     if value.startswith(MAGIC) and (text := _kubernetes_text(value, replacement)):
         return text
-    if is_all_secret(value) or _has_encoded_secret(value):
+    if (value and isinstance(value, SecretValue)) or _has_encoded_secret(value):
         return replacement(value)
     return _replace_in_fields(value, replacement)
 
 
-def is_all_secret(value: bytes) -> bool:
-    """Whether the value is masked as a whole."""
+def needs_whole_value(value: bytes) -> bool:
+    """Whether masking only the value's beginning could miss that it is secret."""
     return bool(value and (isinstance(value, SecretValue) or _SECRET_MANIFEST.search(value)))
 
 
@@ -140,7 +142,7 @@ def _has_encoded_secret(value: bytes) -> bool:
         value = _unpacked(value)
         if not value:
             break
-        if is_all_secret(value) or _replace_in_fields(value, lambda secret: MASK) != value:
+        if _replace_in_fields(value, lambda secret: MASK) != value:
             return True
     return False
 
@@ -168,6 +170,8 @@ def _replace_in_fields(data: bytes, replacement: Replacement) -> bytes:
     parts = []
     position = 0
     for scalar, is_secret in scalars:
+        if scalar.start >= scalar.end:  # an alias, or an omitted value
+            continue
         parts.append(_between_scalars(text[position : scalar.start], replacement))
         written = text[scalar.start : scalar.end].rstrip()
         position = scalar.start + len(written)
@@ -198,8 +202,17 @@ def _scalars(field: Field, *, is_secret: bool) -> Iterator[tuple[Scalar, bool]]:
             and _SECRET_NAME.search(item.value)
             for name, item in field.items()
         )
+        is_manifest = any(
+            name.value == "kind" and isinstance(item, Scalar) and item.value == "Secret"
+            for name, item in field.items()
+        )
         for name, item in field.items():
             yield name, False
+            if is_manifest and name.value in ("data", "stringData") and isinstance(item, dict):
+                for entry, content in item.items():
+                    yield entry, False
+                    yield from _scalars(content, is_secret=True)
+                continue
             is_inherited = is_secret and name.value != "name"
             is_value = is_labelled and name.value.lower() == "value"
             is_named = _names_secret(name.value, item)
@@ -215,7 +228,7 @@ def _names_secret(name: str, item: Field) -> bool:
 
 def _between_scalars(text: str, replacement: Replacement) -> bytes:
     """Mask the comments among the punctuation."""
-    return _replace_in_text(text.encode(), replacement) if "#" in text else text.encode()
+    return _COMMENT.sub(lambda found: _replace_in_text(found[0], replacement), text.encode())
 
 
 def _replace_in_string(value: str, written: str, replacement: Replacement) -> bytes:
@@ -230,6 +243,9 @@ def _replace_in_string(value: str, written: str, replacement: Replacement) -> by
 
 
 def _replace_in_text(text: bytes, replacement: Replacement) -> bytes:
+    if _SECRET_MANIFEST.search(text):
+        return replacement(text)
+
     def replace(found: re.Match[bytes]) -> bytes:
         label, secret = found["label"], found["secret"]
         if _MASKED.fullmatch(secret.strip(b"\\\"'")):

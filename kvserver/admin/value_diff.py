@@ -14,7 +14,7 @@ from typing import TypeAlias
 
 from kvserver.admin.line_diff import Edit, changes
 from kvserver.admin.value_check import check
-from kvserver.admin.value_fields import Field, parse_fields
+from kvserver.admin.value_fields import ANCHOR, Field, parse_fields
 
 WHOLE_CHARACTERS_MAX = 60
 """Of a longer string in a field, only the changed words are reported."""
@@ -70,7 +70,7 @@ def differences(before: str, after: str) -> list[Difference]:
         found = list(_changed_fields("", _tree(parse_fields(before)), _tree(parse_fields(after))))
     except (ValueError, RecursionError):
         return list(_changed_words("", before, after))
-    if not found and (_is_json(before) != _is_json(after) or _comments(before) != _comments(after)):
+    if not found and (_is_json(before) != _is_json(after) or _remarks(before) != _remarks(after)):
         return list(_changed_words("", before, after))
     found.sort(key=lambda difference: difference.path.startswith("metadata."))
     return [one for one in found if not one.path.startswith(BOOKKEEPING)] or found
@@ -80,8 +80,12 @@ def _is_json(text: str) -> bool:
     return check("json", text) is None
 
 
-def _comments(text: str) -> list[str]:
-    return [] if _is_json(text) else [comment.strip() for comment in COMMENT.findall(text)]
+def _remarks(text: str) -> list[str]:
+    """Return what YAML has besides its fields: the comments, and the lines with anchors."""
+    if _is_json(text):
+        return []
+    anchored = [line for line in text.splitlines() if ANCHOR.search(line)]
+    return [remark.strip() for remark in COMMENT.findall(text) + anchored]
 
 
 def _tree(field: Field) -> Tree:
@@ -121,11 +125,24 @@ def _changed_fields(path: str, old: Tree | None, new: Tree | None) -> Iterator[D
 
 def _changed_items(path: str, old: list[Tree], new: list[Tree]) -> Iterator[Difference]:
     """Align two lists first, so that an insertion doesn't change all later items."""
-    for edit in changes(list(map(_text, old)), list(map(_text, new))):
-        pairs = zip_longest(old[edit.old_from : edit.old_to], new[edit.new_from : edit.new_to])
-        for offset, (before, after) in enumerate(pairs):
-            index = offset + (edit.old_from if after is None else edit.new_from)
+    pairs: list[tuple[int | None, int | None]] = []
+    old_at = new_at = 0
+    for edit in changes(list(map(_identity, old)), list(map(_identity, new))):
+        pairs += zip(range(old_at, edit.old_from), range(new_at, edit.new_from), strict=True)
+        pairs += zip_longest(range(edit.old_from, edit.old_to), range(edit.new_from, edit.new_to))
+        old_at, new_at = edit.old_to, edit.new_to
+    pairs += zip(range(old_at, len(old)), range(new_at, len(new)), strict=True)
+    for old_index, new_index in pairs:
+        before = None if old_index is None else old[old_index]
+        after = None if new_index is None else new[new_index]
+        if _text(before) != _text(after):
+            index = old_index if new_index is None else new_index
             yield from _changed_fields(f"{path}[{index}]", before, after)
+
+
+def _identity(item: Tree) -> str:
+    """Return the text by which an item is aligned: its name, as in Kubernetes, or all of it."""
+    return _text(item.get("name", item) if isinstance(item, dict) else item)
 
 
 def _changed_words(path: str, before: str, after: str) -> Iterator[Difference]:

@@ -13,12 +13,15 @@ import yaml
 from kvserver.admin.value_check import YamlReader, check
 
 YAML_CHARACTERS_MAX = 256 * 1024
+ANCHOR = re.compile(r"&([\w-]+)\s*")
 JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*"|[][{}]|[^][{}\s,:"]+')
 
 
 @dataclass(frozen=True, slots=True)
 class Scalar:
-    """A string's content, or another scalar as it was written. It is `text[start:end]`."""
+    """A string's content, or another scalar as it was written. It is `text[start:end]`.
+
+    An alias counts as the scalar `*name` with an empty place, because it can expand to any size."""
 
     value: str
     is_string: bool
@@ -30,8 +33,8 @@ Field: TypeAlias = "dict[Scalar, Field] | list[Field] | Scalar"
 
 
 def parse_fields(text: str) -> Field:
-    """Parse a mapping or a list. Raises ValueError for other text, repeated names, aliases and
-    custom tags, and RecursionError."""
+    """Parse a mapping or a list. Raises ValueError for other text, repeated names and
+    collections with custom tags, and RecursionError."""
     documents: list[Field] = []
     if text.lstrip().startswith(("{", "[")):
         # Broken JSON is often valid YAML, but breaking it is more than a change of formatting.
@@ -41,7 +44,9 @@ def parse_fields(text: str) -> Field:
         # The parser doesn't count a byte order mark, which would shift all places.
         unmarked = re.sub("^\ufeff", "\n", text)
         try:
-            documents = [_from_yaml(node, set()) for node in yaml.compose_all(unmarked, YamlReader)]
+            documents = [
+                _from_yaml(node, text, set()) for node in yaml.compose_all(unmarked, YamlReader)
+            ]
         except yaml.YAMLError as error:
             raise ValueError(error) from None
     if all(isinstance(document, Scalar) for document in documents):
@@ -67,19 +72,28 @@ def _json_items(tokens: Iterator[re.Match[str]]) -> list[Field]:
     return items
 
 
-def _from_yaml(node: yaml.Node, seen: set[yaml.Node]) -> Field:
+def _from_yaml(node: yaml.Node, text: str, seen: set[yaml.Node]) -> Field:
+    start = node.start_mark.index
     if node in seen:
-        raise ValueError("aliases can expand to any size")
-    if not node.tag.startswith("tag:yaml.org,"):
-        raise ValueError("the meaning of a custom tag is unknown")
+        anchor = ANCHOR.search(text, start)
+        return Scalar(f"*{anchor[1] if anchor else ''}", False, 0, 0)
     seen.add(node)
+    if isinstance(node, yaml.ScalarNode) and (anchor := ANCHOR.match(text, start)):
+        start = anchor.end()
+    if not node.tag.startswith("tag:yaml.org,"):
+        if not isinstance(node, yaml.ScalarNode):
+            raise ValueError("the meaning of a custom tag is unknown")
+        return Scalar(f"{node.tag} {node.value}", False, start, node.end_mark.index)
     if isinstance(node, yaml.MappingNode):
-        return {_name(_from_yaml(name, seen)): _from_yaml(item, seen) for name, item in node.value}
+        return {
+            _name(_from_yaml(name, text, seen)): _from_yaml(item, text, seen)
+            for name, item in node.value
+        }
     if isinstance(node, yaml.SequenceNode):
-        return [_from_yaml(item, seen) for item in node.value]
+        return [_from_yaml(item, text, seen) for item in node.value]
     is_string = node.tag.endswith(":str")
     value = node.value if is_string or node.value else "null"
-    return Scalar(value, is_string, node.start_mark.index, node.end_mark.index)
+    return Scalar(value, is_string, start, node.end_mark.index)
 
 
 def _name(field: Field) -> Scalar:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from kvserver.admin import secret_masks
 
-PARSED_BYTES_MAX = 8192
+PARSED_BYTES_MAX = 64 * 1024
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ def masked(value: bytes) -> bytes:
 def masked_start(value: bytes, size_bytes: int) -> bytes:
     """Like `masked`, but only for the first bytes of a value. A large value is cut first, which is
     faster, but its fields can then be found only by patterns."""
-    if len(value) > PARSED_BYTES_MAX and not secret_masks.is_all_secret(value):
+    if len(value) > PARSED_BYTES_MAX and not secret_masks.needs_whole_value(value):
         return masked(value[:size_bytes])
     return masked(value)[:size_bytes]
 

@@ -126,7 +126,7 @@ def job_context(job: Job) -> dict[str, Any]:
     steps = steps_of(job)
     link_text, name = RESULTS.get(job.kind, ("", ""))
     state = job.state
-    has_result = not (job.kind == Job.Kind.OPEN and state == Job.State.FAILED)
+    has_result = job.kind != Job.Kind.OPEN or state == Job.State.DONE
     settled = sum(1 for step in steps if step.state not in {"waiting", "blocked", "running"})
     return {
         "job": job,

@@ -102,6 +102,7 @@ def test_field_after_a_masked_yaml_list_keeps_its_name() -> None:
     assert list(map(str, diff.differences)) == ["x: 1 → 2"]
 
 
+PEM = "key: |\n  -----BEGIN PRIVATE KEY-----\n  hunter\n  -----END PRIVATE KEY-----\n"
 FORMATS = [
     lambda content: json.dumps(content, separators=(",", ":")),
     lambda content: json.dumps(content, indent=2, sort_keys=True),
@@ -134,6 +135,21 @@ def test_spacing_in_a_list_of_secrets_is_formatting() -> None:
     [
         ("db: {password: hunter, port: 1}", "db: {password: hunter, port: 2}", ["db.port"]),
         ("db: {password: hunter, n: 1}", "db:\n  password: hunter\n  n: 2", ["db.n"]),
+        (
+            "a: &a {pwd: &p hunter}\nb: *a\nc: *p\nn: 1",
+            "a: &a {pwd: &p hunter}\nb: *a\nc: *p\nn: 2",
+            ["n"],
+        ),
+        ("a: &a 1\nb: &b 2\nc: *a", "a: &a 1\nb: &b 2\nc: *b", ["c"]),
+        ("pwd: !vault |\n  hunter1\n", "pwd: !vault |\n  hunter2\n", ["pwd"]),
+        ("ref: {kind: Secret}\nn: 1", "ref: {kind: Secret}\nn: 2", ["n"]),
+        (
+            '{"kind" : "Secret", "data": {"name": "hunter"}}',
+            '{"kind":"Secret","data":{"name":"hunter"}}',
+            [],
+        ),
+        (f"{PEM}n: 1", f"{PEM}n: 2", ["n"]),
+        ("- {name: a, n: 1}", "- {name: b, n: 9}\n- {name: a, n: 5}", ["[0]", "[1].n"]),
         ("token: hunter$", 'token: "hunter$"', []),
         ("token: hunter # a", "token: hunter    # a", []),
         ("api_key: |\n  hunter\nn: 1", "api_key: |\n    hunter\nn: 2", ["n"]),
@@ -153,3 +169,10 @@ def test_secrets_are_found_and_compared_as_parsed_fields(before: str, after: str
     assert paths is None or [one.path for one in diff.differences] == paths
     assert diff.is_formatting == (paths == [])
     assert "unte" not in repr(diff)
+
+
+@pytest.mark.parametrize("separator", [b";", b"&", b" "])
+def test_setting_after_a_password_in_a_connection_string_is_compared(separator: bytes) -> None:
+    before, after = (b"password=hunter%bport=%d" % (separator, port) for port in (1, 2))
+    [difference] = compare_bytes(before, after).differences
+    assert (difference.old, difference.new) == ("1", "2")

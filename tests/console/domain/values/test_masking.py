@@ -31,6 +31,8 @@ SECRETS = [
     b'{"passwords": {"al": "}", "bob": "hunter2"}}',
     b"db:\n  passwords:\n    al: x\n\n    bob: hunter2\n  port: 1\n",
     b"passwords:\n  # old\n  - a\n\n  - hunter2\n",
+    b"password={noop}hunter2",
+    b"SECRET_KEY_BASE=hunter2\nAPP_KEY=hunter2",
     b"<password>hunter2</password>",
     b"ghp_hunter2aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
     b"certificate\n-----BEGIN RSA PRIVATE KEY-----\nhunter2\n",
