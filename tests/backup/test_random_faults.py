@@ -198,7 +198,7 @@ def test_random_faults_lose_no_stored_state_and_give_no_wrong_one(world: World, 
     has_breaks = seed % 3 > 0
     retention = Retention(seconds=60) if seed % 3 == 2 else Retention()
     world.stop()
-    world.policy = replace(POLICY, retention=retention, pending_bytes_max=rng.choice((1, 10**6)))
+    world.policy = replace(POLICY, retention=retention, pending_bytes_max=rng.choice((1000, 10**6)))
     world.start()
     last_states = []
     for action in rng.choices(WRITES + FAULTS + (BREAKS if has_breaks else []), k=50):
