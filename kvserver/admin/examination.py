@@ -19,7 +19,7 @@ from kvserver.admin.activity import (
     with_metrics,
 )
 from kvserver.admin.auth_status import auth_status
-from kvserver.admin.diagnosis import Finding, Health, Severity, diagnose
+from kvserver.admin.diagnosis import LATENCY_LIMITS, Finding, Health, Severity, diagnose
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.metrics import LAST_REPAIR, LATENCIES, QUOTA, VERSION, Metrics, read_metrics
 from kvserver.admin.observation import Member
@@ -30,8 +30,7 @@ from kvserver.platform.clock import SystemClock
 RETRY_SECONDS = 0.5
 INTERVAL_SECONDS = 1.0
 INTERVALS_MAX = 5
-ROUND_TRIPS_MIN = 100
-"""Members probe each other only a few times a minute, so all probes since their start count."""
+ROUND_TRIPS_MIN = 10
 UNCOMPACTED_REVISIONS_MAX = 10_000
 COMPACTED = "etcd_debugging_mvcc_compact_revision"
 AUTO_COMPACTION = "keydeck_auto_compaction_enabled"
@@ -102,10 +101,19 @@ class _Sampler:
             return self.member
         first = self.readings[0]
         p99_seconds = sustained_p99_seconds(self.intervals())
-        if first.total(f"{LATENCIES['network']}_count") >= ROUND_TRIPS_MIN:
+        if is_network_usually_slow(first):
             p99_seconds["network"] = first.p99_seconds()["network"]
         offset = None if first.wall_seconds is None else first.wall_seconds - self._first_read_at
         return replace(with_metrics(self.member, first, p99_seconds), clock_offset_seconds=offset)
+
+
+def is_network_usually_slow(metrics: Metrics) -> bool:
+    """Members probe each other only a few times a minute, so all probes since the start count. Most
+    of them must be slow, or one past incident would be reported for days."""
+    [limit_seconds] = (limit for name, limit, *_ in LATENCY_LIMITS if name == "network")
+    median_seconds = metrics.quantile(LATENCIES["network"], 0.5) or 0.0
+    count = metrics.total(f"{LATENCIES['network']}_count")
+    return count >= ROUND_TRIPS_MIN and median_seconds > limit_seconds
 
 
 def _watch_disks(samplers: Sequence[_Sampler]) -> None:

@@ -16,8 +16,9 @@ from kvserver.admin.examination import (
     check_compaction,
     check_exposure,
     examine,
+    is_network_usually_slow,
 )
-from kvserver.admin.metrics import Metrics
+from kvserver.admin.metrics import LATENCIES, Metrics
 from kvserver.admin.observation import Member
 from kvserver.backup import open_target
 from kvserver.client import Client
@@ -98,3 +99,14 @@ def test_timeline_that_has_just_ended_is_a_finding(tmp_path: Path) -> None:
     assert doctor.check_backup(target.url).id == "backup-overdue"
     write_series(target, int(time.time()), range(2, 3), [2], timeline=2)
     assert "ended at revision 116" in doctor.check_backup(target.url).summary
+
+
+@pytest.mark.parametrize(
+    ("fast", "total", "is_slow"), [(90, 100, False), (10, 100, True), (0, 3, False)]
+)
+def test_network_is_slow_only_if_most_of_many_probes_were(fast, total, is_slow) -> None:
+    buckets = {"0.01": fast, "1": total, "+Inf": total}
+    name = LATENCIES["network"]
+    lines = [f'{name}_bucket{{le="{bound}"}} {count}' for bound, count in buckets.items()]
+    metrics = Metrics.parse("\n".join([*lines, f"{name}_count {total}"]))
+    assert is_network_usually_slow(metrics) is is_slow
