@@ -55,21 +55,24 @@ class HealthChecker:
     async def probe(self, peer: Peer) -> None:
         self._errors.pop(peer.id, None)
         self._drifts.pop(peer.id, None)
-        started, local_time = self._clock.monotonic(), self._clock.wall()
         try:
-            response = await self._client.request(
-                peer.urls.current(),
-                "GET",
-                "/raft/probing",
-                timeout_seconds=PEER_PROBE_SECONDS,
-            )
-            remote_time = seconds_of(JsonObject.parse(response.body).text("Now"))
+            # The first request may have to connect, which isn't part of a round trip.
+            await self._read_time(peer)
+            started = self._clock.monotonic()
+            local_time = self._clock.wall()
+            remote_time = await self._read_time(peer)
         except (KeydeckError, ValueError) as error:
             self._errors[peer.id] = str(error)
             return
         round_trip = self._clock.monotonic() - started
         peer.stats.round_trip.observe(round_trip)
         self._drifts[peer.id] = remote_time - (local_time + round_trip / 2)
+
+    async def _read_time(self, peer: Peer) -> float:
+        response = await self._client.request(
+            peer.urls.current(), "GET", "/raft/probing", timeout_seconds=PEER_PROBE_SECONDS
+        )
+        return seconds_of(JsonObject.parse(response.body).text("Now"))
 
     def report(self) -> None:
         """Log the errors and the clock drifts of the last probes."""

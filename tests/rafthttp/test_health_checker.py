@@ -44,12 +44,14 @@ class Client:
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self.ahead_seconds: float | None = 0.0
+        self.handshake_seconds = 0.5
 
     async def request(self, url: str, method: str, path: str, **_: Any) -> PeerResponse:
         assert (url, method, path) == ("http://m:1", "GET", "/raft/probing")
         if self.ahead_seconds is None:
             raise PeerUnreachable("gone")
-        self.clock.now += 0.003
+        self.clock.now += 0.003 + self.handshake_seconds
+        self.handshake_seconds = 0.0
         body = {"OK": True, "Now": timestamp(WALL + self.ahead_seconds)}
         return PeerResponse(200, {}, json.dumps(body).encode())
 
