@@ -7,6 +7,7 @@ and requires protobuf's pure-Python implementation. The output doesn't depend on
 from __future__ import annotations
 
 import io
+import os
 import queue
 import sys
 
@@ -135,3 +136,7 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+    # The library's watch thread fails after `close`. If it is printing that while the interpreter
+    # shuts down, the process aborts.
+    sys.stdout.flush()
+    os._exit(0)
