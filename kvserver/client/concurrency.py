@@ -228,7 +228,7 @@ class _Holder:
 
     @property
     def id(self) -> int:
-        """The lease's ID, for `put(…, lease=lease.id)`. Each acquisition has a new one."""
+        """The lease's ID. Each acquisition has a new one."""
         return self._session.id
 
     @property
@@ -239,8 +239,8 @@ class _Holder:
     @property
     def is_lost(self) -> bool:
         """True unless this is held: also before `acquire`, after `release`, and if the lease
-        couldn't be renewed in time. A revocation by another client is noticed within a third of
-        the time to live."""
+        couldn't be renewed in time. If another client revokes the lease or deletes a lock's key,
+        that is noticed within a third of the time to live."""
         return self._last is None or self._last.is_lost
 
     def __bool__(self) -> NoReturn:
@@ -496,7 +496,7 @@ class _Queued(_Holder):
     @property
     def key(self) -> bytes:
         """The key that represents the holder. The lock is also lost if it is deleted. Write to it
-        only with `lease=lock.id`, or it stays after a crash."""
+        only with `lease=lock`, or it stays after a crash."""
         session = self._session
         session.is_key_exposed = True
         return session.key
@@ -547,7 +547,6 @@ class _Queued(_Holder):
             waiters.unchecked_since = math.inf
             keys = found.responses[-1].response_range.kvs if found.succeeded else []
             if len(keys) == 1 and waiters.take(use, place):
-                place.watch_key(found.header.revision)
                 return place
             if len(keys) > 1 and not await self._wait_for(
                 place, keys[1].key, found.header, deadline

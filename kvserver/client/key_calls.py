@@ -10,7 +10,7 @@ from kvserver.client.calls import Calls
 from kvserver.client.errors import CallFailed, Denied, Unavailable
 from kvserver.client.key_ranges import FROM_NUL, Text, after, bounds, to_bytes
 from kvserver.client.stubs import renewal, renewal_at_proxy
-from kvserver.client.txn import Compare, Get, Operation, Txn, txn_request
+from kvserver.client.txn import Compare, Get, HeldLease, Operation, Txn, lease_id, txn_request
 from kvserver.client.waiting import in_thread, monotonic, result_of, run
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2 as rpc
@@ -93,12 +93,12 @@ class KeyCalls(Calls):
         return (await self.range(key or b"\0", end, count_only=True)).header.revision
 
     async def put(
-        self, key: Text, value: Text, *, lease: int = 0, prev_kv: bool = False
+        self, key: Text, value: Text, *, lease: int | HeldLease = 0, prev_kv: bool = False
     ) -> rpc.PutResponse:
-        """Store a value. The key is deleted when the lease with the ID `lease` ends. The response
+        """Store a value. The key is deleted when `lease` (a `Lease` or an ID) ends. The response
         has `header.revision` and, if requested, the replaced `prev_kv`."""
         request = rpc.PutRequest(
-            key=to_bytes(key), value=to_bytes(value), lease=lease, prev_kv=prev_kv
+            key=to_bytes(key), value=to_bytes(value), lease=lease_id(lease), prev_kv=prev_kv
         )
         return await self.write(lambda s: s.kv.Put, request)
 

@@ -41,6 +41,7 @@ RETRY_SECONDS = 0.2
 ATTEMPT_SECONDS = 2.0
 """The timeout of the first attempt of a request. A member holds a request for seven seconds if its
 leader has failed, and there is a new one much earlier."""
+RENEWALS_PER_TTL = 3
 RENEWAL_SECONDS_MAX = 20.0
 """The timeout of a renewal, unless the lease ends earlier."""
 CANCEL_SECONDS = 0.01
@@ -114,9 +115,8 @@ class Session:
         self._client = client
         self._keeper = client.transport.shared(Keeper)
         self._process = os.getpid()
-        self._must_check_key = self._is_revocation_answered = False
+        self._is_revocation_answered = False
         self._caller_gave_up = Inbox[None]()
-        self._watch: ResumableWatch | None = None
 
     @property
     def is_lost(self) -> bool:
@@ -154,16 +154,6 @@ class Session:
         if self._keeper.is_closing:  # `close` may have missed this lease, so it must get no key
             raise CallFailed(Code.CANCELLED, "the client is closed", "", was_sent=False)
 
-    def watch_key(self, revision: int) -> None:
-        """End the session if its key is deleted after `revision`."""
-
-        def on_change(is_deleted: bool) -> None:
-            self._must_check_key = True  # a watch that has failed is replaced by polling
-            if is_deleted:
-                self.end()
-
-        self._watch = self.watch_deletion(self.key, revision, on_change)
-
     def watch_deletion(
         self, key: bytes, revision: int, on_change: Callable[[bool], object]
     ) -> ResumableWatch:
@@ -177,8 +167,6 @@ class Session:
         if not self.ended.items:
             self.ended.put(None)
             self.wakeups.put(True)
-        if self._watch:
-            self._watch.close()
 
     async def release(self, seconds: float) -> None:
         """Revoke the lease, and wait for that for up to `seconds`. It continues afterwards."""
@@ -210,7 +198,9 @@ class Session:
         return True
 
     async def _keep_alive(self) -> None:
-        failures, due_at = 0, self.expires_at - self.ttl_seconds * 2 / 3
+        failures = 0
+        granted_at = self.expires_at - self.ttl_seconds
+        due_at = granted_at + self.ttl_seconds / RENEWALS_PER_TTL
         while not await self.wait_lost(due_at):
             try:
                 due_at = await self._renew()
@@ -223,7 +213,9 @@ class Session:
             self.abandon()
 
     async def _renew(self) -> float:
-        """Renew the lease once, and return when to do so again."""
+        """Renew the lease once, check that a held lock still has its key, and return the time of
+        the next renewal. The key isn't watched, because an open stream of gRPC can crash a child
+        process that the holder starts."""
         sent_at = monotonic()
         seconds = min(self.expires_at - sent_at, RENEWAL_SECONDS_MAX)
         client = self._client.with_options(timeout_seconds=seconds)
@@ -231,9 +223,9 @@ class Session:
         if not self.is_lost:  # the member counts from a later moment, so the client gives up first
             self.expires_at = sent_at + ttl
         client = client.with_options(timeout_seconds=min(seconds, self.ttl_seconds / 3))
-        if self._must_check_key and not (await client.txn([self.guard])).succeeded:
+        if self.is_held and self.key and not (await client.txn([self.guard])).succeeded:
             self.end()
-        return sent_at + ttl / 3
+        return sent_at + ttl / RENEWALS_PER_TTL
 
     async def _keep_revoking(self) -> None:
         """The lease's expiry is no reason to stop, because a new leader extends all leases."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from typing import Literal, NamedTuple, NoReturn
+from typing import Literal, NamedTuple, NoReturn, Protocol
 
 from kvserver.client.key_ranges import Text, bounds, to_bytes
 from kvserver.proto import rpc_pb2
 
 Target = Literal["value", "version", "create", "mod", "lease"]
-Sign = Literal["=", "!=", "<", ">"]
+Sign = Literal["=", "==", "!=", "<", ">"]
 
 COMPARE_RESULTS = {
     "=": rpc_pb2.Compare.EQUAL,
@@ -21,13 +21,27 @@ COMPARE_TARGETS = ("value", "version", "create", "mod", "lease")
 COMPARE_FIELDS = {"mod": "mod_revision", "create": "create_revision"}
 
 
+class HeldLease(Protocol):
+    """A lease, lock or election that has been acquired."""
+
+    @property
+    def id(self) -> int: ...
+
+
+def lease_id(lease: int | HeldLease | None) -> int:
+    """Return the ID of a lease that is given as an ID or as an object; 0 for no lease."""
+    if lease is None:
+        return 0
+    return lease if isinstance(lease, int) else lease.id
+
+
 @dataclass(frozen=True, slots=True, init=False)
 class Compare:
     """A condition of a transaction, such as `Compare("key", "value", "=", "text")`.
 
     `target` is `value`, `version`, `create` or `mod` (revisions), or `lease`; all but the value are
-    0 for a missing key. `sign` is `=`, `!=`, `<` or `>`. With `end`, the condition must hold for
-    every key in `[key, end)` (spec/kv.md C4)."""
+    0 for a missing key. `sign` is `=` (or `==`), `!=`, `<` or `>`. With `end`, the condition must
+    hold for every key in `[key, end)` (spec/kv.md C4)."""
 
     key: bytes
     target: Target
@@ -39,6 +53,8 @@ class Compare:
         self, key: Text, target: Target, sign: Sign, given: int | Text, end: Text = b""
     ) -> None:
         given = given if isinstance(given, int) else to_bytes(given)
+        if sign == "==":
+            sign = "="
         _set(self, to_bytes(key), target, sign, given, to_bytes(end))
 
     def __bool__(self) -> NoReturn:
@@ -54,8 +70,10 @@ class Put:
     lease: int
     keeps_lease: bool
 
-    def __init__(self, key: Text, value: Text, lease: int = 0, keeps_lease: bool = False) -> None:
-        _set(self, to_bytes(key), to_bytes(value), lease, keeps_lease)
+    def __init__(
+        self, key: Text, value: Text, lease: int | HeldLease = 0, keeps_lease: bool = False
+    ) -> None:
+        _set(self, to_bytes(key), to_bytes(value), lease_id(lease), keeps_lease)
 
 
 @dataclass(frozen=True, slots=True, init=False)

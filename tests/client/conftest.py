@@ -92,3 +92,9 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     monkeypatch.setattr(Transport, "_call", record)
     return sent
+
+
+@pytest.fixture
+def frequent_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Renews a lease of 600 seconds ten times a second, so that its loss is noticed soon."""
+    monkeypatch.setattr("kvserver.client.sessions.RENEWALS_PER_TTL", 6000)

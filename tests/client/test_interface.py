@@ -101,7 +101,7 @@ def test_invalid_arguments_delete_nothing(etcd: Client, key: str) -> None:
     with pytest.raises(CallFailed, match="key is not provided"):
         etcd.delete("", b"\0")
     with pytest.raises(ValueError, match="a comparison needs"):
-        etcd.txn([Compare(key, "value", "==", "v")], [Delete(key)])
+        etcd.txn([Compare(key, "value", ">=", "v")], [Delete(key)])
     assert etcd.get(key).value == b"v"
 
 
@@ -162,7 +162,7 @@ def test_transaction_runs_one_branch(etcd: Client, key: str) -> None:
         return etcd.txn([Compare(key, "version", "=", 0)], [Put(key, value)], [Get(key)])
 
     assert create("first").succeeded
-    compared = etcd.txn([Compare(key, "value", "=", "first")])
+    compared = etcd.txn([Compare(key, "value", "==", "first")])
     assert compared.succeeded and not compared.responses
     second = create("second")
     assert not second.succeeded
@@ -179,6 +179,13 @@ def test_lease_outlives_its_ttl_and_ends_with_its_block(etcd: Client, key: str) 
         assert lease.id in [listed.ID for listed in etcd.list_leases().leases]
     assert etcd.get(key) is None
     assert etcd.renew_lease(lease.id).TTL == 0
+
+
+def test_put_accepts_a_lease_instead_of_its_id(etcd: Client, key: str) -> None:
+    with etcd.lease(600) as lease:
+        etcd.put(f"{key}/1", "", lease=lease)
+        etcd.txn(then=[Put(f"{key}/2", "", lease)])
+        assert [kv.lease for kv in etcd.iterate(key)] == [lease.id, lease.id]
 
 
 def test_revoked_lease_is_lost(etcd: Client) -> None:
@@ -287,6 +294,7 @@ def test_lock_that_times_out_leaves_the_queue(etcd: Client, key: str) -> None:
         wait_until(lambda: etcd.range(key, prefix=True).count == 1, SECONDS_MAX, "it leaves")
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_lock_whose_key_is_deleted_is_lost(etcd: Client, key: str) -> None:
     with pytest.raises(LockLost), etcd.lock(key, ttl_seconds=600) as lock:
         assert etcd.txn([lock.guard]).succeeded

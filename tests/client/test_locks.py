@@ -30,6 +30,7 @@ from kvserver.client import (
     call_limits,
 )
 from kvserver.client.concurrency import BEGINNINGS_MAX
+from kvserver.client.resumable_watch import ResumableWatch
 from kvserver.client.sessions import Keeper, Session
 from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Background, Inbox, in_thread, monotonic
@@ -92,6 +93,7 @@ def test_lock_is_acquired_released_and_used_again(etcd: Client, other: Client, n
     assert other.get(lock.key) is None
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_neither_a_lock_nor_its_guard_is_a_boolean(etcd: Client, name: str) -> None:
     with pytest.raises(LockLost), etcd.election(name, "me", ttl_seconds=600) as lock:
         with pytest.raises(TypeError, match="`is_lost`"):
@@ -103,6 +105,7 @@ def test_neither_a_lock_nor_its_guard_is_a_boolean(etcd: Client, name: str) -> N
     assert is_noticed
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_lost_lock_is_acquired_again_only_after_its_release(etcd: Client, name: str) -> None:
     """Otherwise its holder would see the `guard` of the next one."""
     lock = etcd.lock(name, ttl_seconds=600)
@@ -171,6 +174,14 @@ async def test_lease_is_renewed_while_revocations_hang(member: Member, monkeypat
         is_renewed = await renewed.wait(monotonic() + SECONDS_MAX)
         may_revoke.put(None)
     assert is_renewed and all(session.is_lost for session in sessions)
+
+
+def test_held_lock_has_no_watch(etcd: Client, name: str, monkeypatch) -> None:
+    """With an open stream, gRPC can crash a child of `subprocess.run(…, user=…)`."""
+    opened: list[object] = []
+    monkeypatch.setattr(ResumableWatch, "open", lambda watch: opened.append(watch))
+    with etcd.lock(name, ttl_seconds=600):
+        assert not opened
 
 
 def test_only_its_end_releases_a_block(etcd: Client, name: str) -> None:
@@ -535,6 +546,7 @@ async def test_turn_of_cancelled_calls_passes_to_the_newest_and_then_to_the_olde
     assert order == [0, 4, 1, 3, 2]
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 async def test_blocks_behind_one_that_has_lost_the_lock_leave_it_to_others(
     member: Member, other: Client, name: str
 ) -> None:
