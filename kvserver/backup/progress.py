@@ -30,8 +30,6 @@ class Progress:
         """The newest restorable Unix time; 0 if there is none."""
         self.snapshot_time = 0.0
         """The Unix time of the snapshot on which the changes build; 0 if there is none yet."""
-        self.has_users = False
-        """Whether the users and passwords of the newest restorable time are stored."""
         self.gaps = 0
         """How often the backup couldn't be continued without a snapshot."""
         self._errors: dict[str, Exception] = {}

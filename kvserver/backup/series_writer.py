@@ -454,7 +454,6 @@ class SeriesWriter:
 
     async def _write_head(self) -> None:
         head = self._recording.head()  # first, so that it is no newer than the users
-        has_users = self._users.has_copy
         await self._store_users()
         while self._unstored_compactions:
             await in_thread(format.write_compaction, self._target, self._unstored_compactions[0])
@@ -468,7 +467,6 @@ class SeriesWriter:
         if head != self._head:
             await in_thread(format.write_head, self._target, self._origin, head)
             self._head = head
-        self._progress.has_users = has_users
         if self._has_snapshot:
             self._progress.restorable_until = head.time
 

@@ -59,11 +59,22 @@ def backing_up(source: Client | Source, target: Target, **changes: Any) -> Itera
     runner.start()
     try:
         wait_until(lambda: runner.progress.has_begun, SECONDS_MAX, "the first snapshot")
-        wait_until(lambda: runner.progress.has_users, SECONDS_MAX, "the passwords")
+        wait_restorable(runner)
+        wait_until(lambda: has_users(target), SECONDS_MAX, "the passwords")
         wait_restorable(runner)
         yield runner
     finally:
         runner.stop()
+
+
+def has_users(target: Target) -> bool:
+    """Whether the newest series has a copy of the users in their newest state."""
+    series = max(format.list_recorded_series(target), default=None)
+    if series is None:
+        return False
+    files = format.list_users(target, series)
+    newest = max((file.state for file in files), default=None)
+    return any(file.is_copy and file.state == newest for file in files)
 
 
 def run_briefly(runner: Runner) -> None:
