@@ -11,6 +11,7 @@ TIMEOUTS = (
     "cluster_api.writer.WRITE_SECONDS",
     "pages.keys.tree_pane.LEVEL_SECONDS_MAX",
     "monitoring.sampler.LEADER_SECONDS",
+    "monitoring.summary.WAIT_SECONDS",
     "pages.overview.views.WAIT_SECONDS",
     "cluster_api.own_access.COUNT_SECONDS_MAX",
 )

@@ -19,7 +19,6 @@ from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache, health, member
 from tests.console.support.pages import plain, select, states
-from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.members.observations import health_of, silent
 
 
@@ -37,9 +36,8 @@ def dead(cluster: Cluster) -> Cluster:
 
 
 def test_cluster_list_shows_the_least_healthy_cluster_first(
-    cluster: Cluster, dead: Cluster, monkeypatch
+    cluster: Cluster, dead: Cluster
 ) -> None:
-    monkeypatch.setattr("console.monitoring.summary.WAIT_SECONDS", CALL_SECONDS_MAX)
     Snapshot.objects.create(cluster=cluster, state=Snapshot.State.VERIFIED, taken_at=now())
     text = plain(browser_of(make_account("root")).get(reverse("clusters")).text)
     assert text.index("No response.") < text.index("Healthy.")
@@ -110,7 +108,6 @@ def test_cluster_is_not_checked_anonymously_before_the_etcd_sign_in(
         return health(replace(member(1), reached_at=cluster.endpoint_list[0]))
 
     monkeypatch.setattr(Reader, "health", healthy)
-    monkeypatch.setattr("console.monitoring.summary.WAIT_SECONDS", CALL_SECONDS_MAX)
     page = browser_of(make_account("root")).get(reverse("clusters"))
     assert users == [stored_user] * bool(stored_user)
     assert bool(select(page, ".cluster-menu .dot.ok")) == bool(stored_user)
