@@ -15,8 +15,6 @@ REQUEST_BYTES_MAX: Final = 1_572_864
 GRPC_OVERHEAD_BYTES: Final = 524_288
 """Added to `--max-request-bytes` to get the size limit of a received gRPC message."""
 TXN_OPS_MAX: Final = 128
-REPEATED_RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""How much of a transaction's response may come from key ranges that it has already read."""
 COPIED_BYTES_MAX: Final = 32 * 1024 * 1024
 """Maximum size of the values that the puts of a transaction store again (`ignore_value`). Applying
 also waits for a flush after so many of these bytes, because the log doesn't contain them."""
@@ -56,15 +54,11 @@ its list of free pages for each large value, which is slow in a fragmented file.
 UNWRITTEN_BYTES_MAX: Final = 64 * 1024 * 1024
 """A follower takes no entries while this many bytes wait for the WAL, or `UNFLUSHED_BYTES_MAX` for
 LMDB."""
-DEFRAGMENT_STEP_BYTES: Final = 8 * 1024 * 1024
-"""What a defragmentation copies between two flushes, in addition to the new records."""
 FLUSH_SLICE_RECORDS: Final = 1000
 """The number of records that the flush thread writes while the event loop pauses once to let it
 have the GIL (about 0.3 ms)."""
 FLUSH_SLICE_REMOVALS: Final = 200
 """Compacted records that the flush thread removes per pause of the event loop (5 us each)."""
-FLUSH_SLICE_TOMBSTONES: Final = 250
-"""Tombstones of a large deletion that the flush thread writes per pause of the event loop."""
 FLUSH_SLICE_BYTES: Final = 1024 * 1024
 """Bytes that the flush thread writes per pause of the event loop, rounded up to a whole record."""
 LOOP_PAUSE_SECONDS_MAX: Final = 0.01
@@ -85,7 +79,6 @@ slightly less than this to wake up."""
 # Leases (spec/lease.md)
 LEASE_TTL_SECONDS_MAX: Final = 9_000_000_000
 CHECKPOINTS_PER_ENTRY_MAX: Final = 1000
-LEASE_REVOKES_PER_ROUND_MAX: Final = 500
 LEASE_EXPIRY_INTERVAL_SECONDS: Final = 0.5
 
 # Watches (spec/watch.md)
@@ -113,8 +106,6 @@ INFLIGHT_BYTES_MAX: Final = 16 * 1024 * 1024
 APPLY_BYTES_MAX: Final = 1024 * 1024
 SNAPSHOT_ENTRIES: Final = 10_000
 SNAPSHOT_CATCH_UP_ENTRIES: Final = 5000
-LOG_BYTES_PER_ENTRY: Final = 4096
-"""Converts the two numbers above, or larger values of their flags, to limits in bytes."""
 
 # Between members (spec/peer.md §3)
 PEER_FRAME_BYTES_MAX: Final = 512 * 1024 * 1024
@@ -153,7 +144,6 @@ JOIN_SECONDS_MAX: Final = 10.0
 """The timeout of a joining member's requests, and how long it retries the first one."""
 JOIN_RETRY_SECONDS: Final = 0.5
 PRESENCE_SECONDS_MAX: Final = 1.0
-VERSION_POLL_SECONDS: Final = 4.0
 LEADER_ASK_SECONDS: Final = 0.05
 """Interval between two attempts to send an HTTP request to the leader."""
 SNAPSHOT_ENVELOPE_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -233,6 +223,7 @@ class WorkLimits:
     """When a member splits work into steps, and when it defragments. These have no flags. Tests and
     the simulator pass in lower values, because they have too little data to reach the defaults."""
 
+    # Long deletions
     long_delete_keys: int = 500
     """A deletion of more keys than this updates the index in steps (`LongDelete`)."""
     delete_step_keys: int = 100
@@ -242,6 +233,8 @@ class WorkLimits:
     long_deletes_max: int = 64
     """No entry is applied while this many long deletions are unfinished. Each one slows down key
     lookups and delays the responses to its watchers."""
+
+    # Watches
     queued_deletions_max: int = 128
     """A watch stream that waits for the events of this many long deletions takes no more."""
     revision_events_max: int = 500
@@ -252,6 +245,69 @@ class WorkLimits:
     sent_bytes_max: int = 32 * 1024 * 1024
     """When the responses for a revision exceed this size, further watchers get it in steps, because
     sending more at once would block the event loop."""
+    read_events_max: int = 250
+    """The past events in one read from the store, which takes a millisecond or less."""
+    batch_events_max: int = 10_000
+    """The past events that are loaded together for watchers that are catching up."""
+    batch_bytes_max: int = 8 * 1024 * 1024
+    recent_revisions_max: int = 1000
+    """Watchers that are at most so far behind get extra batches. Clients that read a key and then
+    watch it, as for a lock, would otherwise wait until the sweep has passed the whole history."""
+    watch_step_microseconds: int = 1500
+    """The estimated work in one step of sending past events."""
+    matches_max: int = 100_000
+    """The number of pairs of an event and a watched range above which the watchers of a revision
+    get it in steps, like past events."""
+    queued_bytes_max: int = 16 * 1024 * 1024
+    """How much a watch stream may queue while the events of long deletions are being encoded."""
+
+    # Ranges
+    range_step_microseconds: int = 2000
+    """The estimated work after which a Range lets other requests run."""
+    page_keys_max: int = 2000
+    """The keys that a Range reads from the key index at a time."""
+    page_keys_min: int = 200
+    """The keys to examine at a time even if fewer are needed. At a past revision, many of them may
+    not have existed."""
+    first_fetch_records: int = 250
+    """How many records are read first, to estimate the size of the following ones."""
+    records_at_once: int = 50
+    """The records to read between two checks of their size. A record can have megabytes."""
+    sorted_at_once: int = 10_000
+    chunk_keys_max: int = 4096
+    """The keys in one RangeStream response, which is built without a pause."""
+    repeated_response_bytes_max: int = 64 * 1024 * 1024
+    """How much of a transaction's response may come from key ranges that it has already read."""
+
+    # The key index
+    leaf_keys_max: int = 256
+    """A leaf of the key tree that shrinks to a quarter of this is merged with a neighbour."""
+    index_changes_max: int = 32_768
+    """The recent creations and deletions that the index remembers, to count the keys at a past
+    revision without a scan."""
+    skipped_keys: int = 4000
+    """The keys of an unfinished long deletion that `Index.keys` passes over at a time."""
+
+    # One step of a compaction or a hash
+    compaction_step_records: int = 1000
+    compaction_step_keys: int = 10_000
+    """The keys that are examined, `compaction_page_keys` at a time."""
+    compaction_page_keys: int = 250
+    compaction_step_histories: int = 250
+    """The keys whose revision history is searched."""
+    hash_step_records: int = 500
+
+    # Other work of a member
+    near_quota_bytes: int = 512 * 1024 * 1024
+    """Writes are checked against the quota only if less space is left. A batch of entries must be
+    smaller than this."""
+    log_bytes_per_entry: int = 4096
+    """Converts `SNAPSHOT_ENTRIES` and `SNAPSHOT_CATCH_UP_ENTRIES`, or larger values of their flags,
+    to limits in bytes."""
+    lease_revokes_per_round_max: int = 500
+    version_poll_seconds: float = 4.0
+
+    # Automatic defragmentation
     defrag_check_seconds: float = 2.0
     defrag_free_bytes_min: int = 100 * 1024 * 1024
     """The least gain for a defragmentation that isn't urgent."""
@@ -263,7 +319,19 @@ class WorkLimits:
     given the time that a slow disk needs."""
 
 
+@dataclass(frozen=True, slots=True)
+class BackendLimits:
+    """The size of the steps in which an `LmdbBackend` works. Tests pass in lower values."""
+
+    defragment_step_bytes: int = 8 * 1024 * 1024
+    """What a defragmentation copies between two flushes, in addition to the new records."""
+    flush_slice_tombstones: int = 250
+    """Tombstones of a long deletion that the flush thread writes per pause of the event loop."""
+    scrub_step_rows: int = 500
+
+
 WORK_LIMITS: Final = WorkLimits()
+BACKEND_LIMITS: Final = BackendLimits()
 
 assert TXN_OPS_MAX > 0
 assert LEASE_COST_BYTES < PUT_COST_BYTES < REQUEST_BYTES_MAX

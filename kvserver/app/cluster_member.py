@@ -67,6 +67,7 @@ class ClusterMember:
             members=self._membership.members,
             current=lambda: self._membership.version,
             downgrade_target=lambda: self._membership.downgrade_target,
+            poll_seconds=runtime.limits.version_poll_seconds,
             downgrade_check_seconds=self._config.downgrade_check_time,
             is_leader=lambda: member.is_leader and not member.is_stopped,
             update_version=self._update_version,

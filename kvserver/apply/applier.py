@@ -28,10 +28,6 @@ from kvserver.storage.mvcc.store import Result, Store
 from kvserver.storage.mvcc.txn import Choice, execute, run_plain_txn
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
-NEAR_QUOTA_BYTES: Final = 512 * 1024 * 1024
-"""When fewer bytes than this are left under the backend quota, each write is checked against the
-quota. The value exceeds what can be written between two updates of the free space."""
-
 REJECTED_WHEN_CORRUPT: Final = frozenset(
     {
         Kind.PUT,
@@ -135,7 +131,7 @@ class Applier:
         """Recompute the free space under the backend quota. Called after each batch of entries."""
         quota = self.quota_bytes
         used = self._backend.size_bytes + self._backend.pending_bytes
-        self.is_near_quota = 0 <= quota <= used + NEAR_QUOTA_BYTES
+        self.is_near_quota = 0 <= quota <= used + self.store.limits.near_quota_bytes
 
     def has_room_for(self, cost: int) -> bool:
         """Whether `cost` more bytes fit the backend quota; 0 bytes always do (spec/kv.md L4)."""

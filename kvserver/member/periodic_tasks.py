@@ -13,7 +13,6 @@ from kvserver.auth.identity import NOBODY
 from kvserver.limits import (
     CHECKPOINTS_PER_ENTRY_MAX,
     LEASE_EXPIRY_INTERVAL_SECONDS,
-    LEASE_REVOKES_PER_ROUND_MAX,
     PURGE_INTERVAL_SECONDS,
 )
 from kvserver.member.disk.storage import MemberStorage
@@ -93,6 +92,7 @@ class PeriodicTasks:
         self._loop = runtime.loop
         self._clock = runtime.clock
         self._log = runtime.log
+        self._revokes_max = runtime.limits.lease_revokes_per_round_max
         self._member = member
         self._storage = storage
         self._compactor = make_compactor(runtime.config, runtime.clock.monotonic())
@@ -135,7 +135,7 @@ class PeriodicTasks:
         if not member.is_leader or member.is_stopped:
             return
         # None is kept for later, when a new term may have extended it.
-        count_max = LEASE_REVOKES_PER_ROUND_MAX - member.revokes_in_flight
+        count_max = self._revokes_max - member.revokes_in_flight
         for lease_id in member.lessor.due(self._clock.monotonic(), count_max):
             member.revoke_expired(lease_id)
 

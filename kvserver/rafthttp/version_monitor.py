@@ -8,7 +8,6 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 
 from kvserver.errors import KeydeckError
-from kvserver.limits import VERSION_POLL_SECONDS
 from kvserver.membership.member import Member
 from kvserver.platform.json_object import JsonObject
 from kvserver.rafthttp.http_client import HttpClient
@@ -63,6 +62,7 @@ class VersionMonitor:
         members: Callable[[], list[Member]],
         current: Callable[[], str | None],
         downgrade_target: Callable[[], str],
+        poll_seconds: float,
         downgrade_check_seconds: float,
         is_leader: Callable[[], bool],
         update_version: Callable[[Versions], None],
@@ -75,6 +75,7 @@ class VersionMonitor:
         self._is_leader = is_leader
         self._update_version = update_version
         self._downgrade_target = downgrade_target
+        self._poll_seconds = poll_seconds
         self._downgrade_check_seconds = downgrade_check_seconds
         self._end_downgrade = end_downgrade
         self._task: asyncio.Task[None] | None = None
@@ -98,7 +99,7 @@ class VersionMonitor:
             versions = await self.fetch_versions()
             if versions and self._is_leader():
                 self._update_version(versions)
-            await asyncio.sleep(VERSION_POLL_SECONDS)
+            await asyncio.sleep(self._poll_seconds)
 
     def desired_version(self, versions: Iterable[str | None]) -> str | None:
         """Returns the new cluster version, if it should change."""

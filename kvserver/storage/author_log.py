@@ -80,6 +80,7 @@ class AuthorLog:
         clock: Clock | None = None,
         call_later: Callable[[float, Callable[[], None]], Any] | None = None,
         requests: Mapping[Any, str] | None = None,
+        cached_authors_max: int = CACHED_AUTHORS_MAX,
     ) -> None:
         """Open the log. With `bytes_max` 0, nothing is recorded. `seconds_max` is the retention
         time (0: no limit). `requests` maps request types to their names."""
@@ -101,6 +102,7 @@ class AuthorLog:
         """A marker that each flush replaces, which invalidates every cached `KnownAuthor`."""
         self._known_without_peer: KnownAuthor | None = None
         self._numbers: dict[tuple[str, str, str], int] = {}
+        self._cached_authors_max = cached_authors_max
         self._next_number = 0
         self._new_authors: list[tuple[str, str, str]] = []
         self._starts: set[int] = set()
@@ -183,7 +185,7 @@ class AuthorLog:
         entries[1::2] = array("q", authors)
         if self._size >= self._file_bytes_max:
             self._begin_file(entries)
-        if len(self._numbers) >= CACHED_AUTHORS_MAX:
+        if len(self._numbers) >= self._cached_authors_max:
             self._numbers = {}
         start = max(self._starts)
         names = "".join(json.dumps(author) + "\n" for author in self._new_authors)

@@ -61,6 +61,8 @@ class TransportLimits:
 
     # Time
     preface_seconds: float = 10.0
+    linger_seconds: float = 5.0
+    """How long a closed HTTP/2 connection may take to send its last output."""
     handshake_seconds: float = 10.0
     handshakes_max: int = 4096
     """The maximum number of concurrent TLS handshakes per listener. At the limit, an older

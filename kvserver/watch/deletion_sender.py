@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
@@ -16,9 +16,6 @@ from kvserver.watch.encoded_events import History
 from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.unsynced_watchers import READ_WORK
 from kvserver.watch.watcher import Sink, StreamState, Watcher
-
-QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
-"""How much a watch stream may queue while the events of large deletions are being encoded."""
 
 
 class DeletionResponse(NamedTuple):
@@ -32,8 +29,9 @@ class DeletionResponse(NamedTuple):
 class ResponseQueue:
     """Queues a watch stream's responses while the events of a large deletion are being encoded."""
 
-    def __init__(self, output: Sink, fragment_bytes: int, deletions_max: int) -> None:
-        self._deletions_max = deletions_max
+    def __init__(self, output: Sink, fragment_bytes: int, limits: WorkLimits) -> None:
+        self._deletions_max = limits.queued_deletions_max
+        self._bytes_max = limits.queued_bytes_max
         self._output = output
         self.responses: deque[bytes | DeletionResponse] = deque()
         self._fragment_bytes = fragment_bytes
@@ -42,7 +40,7 @@ class ResponseQueue:
 
     @property
     def writable(self) -> bool:
-        return self._bytes < QUEUED_BYTES_MAX and len(self._revisions) < self._deletions_max
+        return self._bytes < self._bytes_max and len(self._revisions) < self._deletions_max
 
     @property
     def batch_bytes_max(self) -> int:
@@ -142,7 +140,7 @@ class DeletionSender:
             stream = watcher.stream
             if stream not in self.queues:
                 stream.sink = self.queues[stream] = ResponseQueue(
-                    stream.output, self._fragment_bytes, self._limits.queued_deletions_max
+                    stream.output, self._fragment_bytes, self._limits
                 )
             response = DeletionResponse(watcher, header, encoder.response(watcher))
             self.queues[stream].add_deletion(response)

@@ -12,14 +12,8 @@ from kvserver.watch.delivery import CachedResponse
 from kvserver.watch.encoded_events import EncodedEvents, History
 from kvserver.watch.watcher import NUL, PREV_KV, Watcher
 
-BATCH_EVENTS_MAX: Final = 10_000
-"""The maximum number of past events that are loaded together for watchers that are catching up."""
-BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The maximum total size of the past watch events that are loaded into memory together."""
 RESPONSE_BYTES_MAX: Final = 4_000_000
 """The maximum size of a response with several revisions. Most gRPC clients accept only 4 MiB."""
-READ_EVENTS_MAX: Final = 250
-"""Maximum number of events in one read from the store, which takes a millisecond or less."""
 READ_BYTES: Final = 192 * 1024
 """The size limit for one read of past events from the store. A single event may exceed it."""
 SHARED_RANGES_MAX: Final = 256
@@ -43,7 +37,7 @@ class HistoryBatch:
         self._history = history
         self._bytes = 0
         self._next_read = limits.first_read_events
-        self._revision_events_max = limits.revision_events_max
+        self._limits = limits
         self._events: list[Event] = []
         self._revisions: list[int] = []
         self._positions: dict[bytes, list[int]] = {}
@@ -62,14 +56,16 @@ class HistoryBatch:
         if len(events) < self._next_read and self._bytes - bytes_before < EVENTS_BYTES_MAX:
             self._complete(self.last)  # nothing more up to `last`
         elif (
-            self._bytes >= BATCH_BYTES_MAX
-            or len(self._events) >= BATCH_EVENTS_MAX
-            or events[-1].sub >= self._revision_events_max
+            self._bytes >= self._limits.batch_bytes_max
+            or len(self._events) >= self._limits.batch_events_max
+            or events[-1].sub >= self._limits.revision_events_max
         ):
             self._complete(events[-1].main - 1)  # the newest revision may have more events
         else:
             bytes_each = (self._bytes - bytes_before) // len(events)
-            self._next_read = max(1, min(READ_EVENTS_MAX, READ_BYTES // (bytes_each + 1)))
+            self._next_read = max(
+                1, min(self._limits.read_events_max, READ_BYTES // (bytes_each + 1))
+            )
         return len(events)
 
     def _add(self, events: Sequence[Event]) -> None:
@@ -121,7 +117,7 @@ class HistoryBatch:
         self, positions: list[int], options: int, end: int, bytes_max: int
     ) -> CachedResponse:
         """Like `response`, but end before the revision that would make the response too large."""
-        if self._encoded.previous_bytes > 2 * BATCH_BYTES_MAX:
+        if self._encoded.previous_bytes > 2 * self._limits.batch_bytes_max:
             self._encoded = EncodedEvents(self._events, self._history)
         entries: list[bytes] = []
         size = revision = earlier = 0

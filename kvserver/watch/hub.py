@@ -24,16 +24,13 @@ from kvserver.watch.deletion_sender import DeletionSender
 from kvserver.watch.delivery import deliver
 from kvserver.watch.encoded_events import EncodedEvents, History, entry_of, is_filtered, prev_kv_of
 from kvserver.watch.synced_watchers import SyncedWatchers
-from kvserver.watch.unsynced_watchers import SERVE_WORK, STEP_WORK_MAX, UnsyncedWatchers
+from kvserver.watch.unsynced_watchers import SERVE_WORK, UnsyncedWatchers
 from kvserver.watch.watcher import NO_DELETE, NO_PUT, PREV_KV, Phase, StreamState, Watcher
 
 FAILED: Final = "keydeck: the events of this watch can't be read; see the member's log"
 EXTRA_STEPS_MAX: Final = 10
 """Under heavy writes, the work limit for one step of sending past events is raised by up to this
 multiple of the normal limit."""
-MATCHES_MAX: Final = 100_000
-"""The number of pairs of an event and a watched range above which the watchers of a revision get it
-in steps, like past events."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 
 
@@ -55,6 +52,8 @@ class WatchHub:
     ) -> None:
         self._report = report
         self._sent_bytes_max = limits.sent_bytes_max
+        self._matches_max = limits.matches_max
+        self._step_work_max = limits.watch_step_microseconds
         self.timer = timer
         self.revision = history.revision
         """The latest revision whose events have been passed to the synced watchers."""
@@ -134,8 +133,9 @@ class WatchHub:
         be sent at once. The limit grows with the work that new events cause, so that watchers catch
         up."""
         added = self._unsynced.work_per_event * self._events_since_step
-        extra = min(2 * added, EXTRA_STEPS_MAX * STEP_WORK_MAX)
-        work_max, self._events_since_step = STEP_WORK_MAX + extra, 0
+        extra = min(2 * added, EXTRA_STEPS_MAX * self._step_work_max)
+        work_max = self._step_work_max + extra
+        self._events_since_step = 0
         work = 0
         deletions = self._deletions
         while (deletions.ready or deletions.encoding) and work < work_max / 2:
@@ -357,7 +357,7 @@ class WatchHub:
     def _send_events(self, events: Sequence[Event]) -> list[Watcher]:
         """Send a revision that has several events, in one response per watcher."""
         blocked: list[Watcher] = []
-        matches = self._synced.match(events, MATCHES_MAX)
+        matches = self._synced.match(events, self._matches_max)
         if matches is None:
             for watcher in self._synced.watching_any(sorted([event.key for event in events]), 0):
                 self._synced.remove(watcher)
@@ -414,7 +414,7 @@ class WatchHub:
         except Exception as error:
             self._unsynced.drop_batch()
             self._fail([next(iter(self._unsynced.ready))], error)
-            return STEP_WORK_MAX
+            return self._step_work_max
 
     def _finish_oldest(self) -> bool:
         """Remove the first watcher from the queue of unsynced watchers if it has caught up or its
@@ -444,7 +444,7 @@ class WatchHub:
             work, is_sent, events = self._unsynced.serve(watcher, self.header, self.revision)
         except Exception as error:
             self._fail([watcher], error)
-            return STEP_WORK_MAX
+            return self._step_work_max
         if events:
             self.events_sent += events
             self.timer.sent(began, 1, events)

@@ -15,12 +15,10 @@ from kvserver.limits import WorkLimits
 from kvserver.platform import failpoints
 from kvserver.watch.delivery import CachedResponse
 from kvserver.watch.encoded_events import History
-from kvserver.watch.history_batch import BATCH_BYTES_MAX, SHARED_RANGES_MAX, HistoryBatch
+from kvserver.watch.history_batch import SHARED_RANGES_MAX, HistoryBatch
 from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.watcher import Watcher
 
-STEP_WORK_MAX: Final = 1500
-"""Work limit for one step of sending past events, in estimated microseconds."""
 READ_WORK: Final = 4
 """Estimated microseconds for reading one past event from the store."""
 SERVE_WORK: Final = 3
@@ -28,9 +26,6 @@ SERVE_WORK: Final = 3
 CACHED_EVENTS_PER_WORK: Final = 16
 """Events are so much cheaper in a response that was already sent to another watcher."""
 BYTES_PER_WORK: Final = 4000
-RECENT_REVISIONS_MAX: Final = 1000
-"""Watchers that are at most so far behind get extra batches. Clients that read a key and then watch
-it, as for a lock, would otherwise wait until the sweep has passed the whole history."""
 
 
 class UnsyncedWatchers:
@@ -58,7 +53,7 @@ class UnsyncedWatchers:
         """An upper bound for the size of `_responses`."""
         self._is_sweep_turn = True
         self._is_extra_turn = False
-        """Whether the batch is for a watcher within `RECENT_REVISIONS_MAX`, between two turns."""
+        """Whether the batch is for a watcher within `recent_revisions_max`, between two turns."""
         self._sweep_first = self._sweep_last = 0
         """The revisions that the current sweep has yet to pass."""
         self._recent_work = self._recent_events = 0
@@ -115,7 +110,7 @@ class UnsyncedWatchers:
 
     def _take_turn(self, revision: int) -> Watcher:
         """Return the watcher at whose next revision a new batch begins."""
-        first = max(revision - RECENT_REVISIONS_MAX, self._history.compact_revision)
+        first = max(revision - self._limits.recent_revisions_max, self._history.compact_revision)
         recent = [one for one in self.ready if first <= one.next_revision <= revision]
         self._is_extra_turn = bool(recent) and not self._is_extra_turn
         if self._is_extra_turn:
@@ -171,7 +166,10 @@ class UnsyncedWatchers:
         bytes_max = watcher.stream.sink.batch_bytes_max
         shared_by = watcher.key, watcher.end, watcher.options, watcher.next_revision, bytes_max
         if shared_by not in self._responses:
-            if len(self._responses) >= SHARED_RANGES_MAX or self._served_bytes > BATCH_BYTES_MAX:
+            if (
+                len(self._responses) >= SHARED_RANGES_MAX
+                or self._served_bytes > self._limits.batch_bytes_max
+            ):
                 self._responses.clear()
                 self._served_bytes = 0
             self._responses[shared_by] = current.response(watcher)

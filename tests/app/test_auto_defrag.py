@@ -13,6 +13,7 @@ import pytest
 
 from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2 as rpc
+from kvserver.storage.backend.defragment import DefragmentJob
 from tests.support.members.in_process import Member, running
 
 VALUE_BYTES = 100_000
@@ -85,7 +86,7 @@ async def test_changes_are_flushed_while_the_database_is_copied(
         await churn(member, kept=10, freed=1)
         before = (await member.maintenance.Status(rpc.StatusRequest())).dbSizeInUse
         with monkeypatch.context() as patch:
-            patch.setattr("kvserver.storage.backend.defragment.DEFRAGMENT_STEP_BYTES", -(10**9))
+            patch.setattr(DefragmentJob, "run", lambda job, pause: None)
             calls = [member.maintenance.Defragment(rpc.DefragmentRequest())]
             await logs(member, "starting defragment")
             await member.kv.Put(rpc.PutRequest(key=b"later", value=bytes(VALUE_BYTES)))

@@ -10,7 +10,6 @@ import pytest
 from kvserver.limits import WorkLimits
 from kvserver.member.disk.worker_thread import WorkerThread
 from kvserver.proto import rpc_pb2
-from kvserver.watch import hub
 from tests.support.members.fake_member import until
 from tests.support.members.in_process import Member, running
 
@@ -19,12 +18,7 @@ ALL = {"key": b"k", "range_end": b"l"}
 DELETE = rpc_pb2.DeleteRangeRequest(**ALL)
 LEASE = 5
 GRANT = rpc_pb2.LeaseGrantRequest(ID=LEASE, TTL=600)
-LIMITS = WorkLimits(delete_pause_seconds=3600, revision_step_events=1)
-
-
-@pytest.fixture(autouse=True)
-def keys_stay_pending(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub, "STEP_WORK_MAX", 1)
+LIMITS = WorkLimits(delete_pause_seconds=3600, revision_step_events=1, watch_step_microseconds=1)
 
 
 async def put_keys(member: Member) -> None:

@@ -15,7 +15,7 @@ from kvserver.apply.auth import AuthApplier
 from kvserver.apply.command import Kind
 from kvserver.apply.quota import put_cost
 from kvserver.lease.lessor import Lessor
-from kvserver.limits import LEASE_COST_BYTES
+from kvserver.limits import LEASE_COST_BYTES, WORK_LIMITS, WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.store import Store
 from kvserver.wire.plain_requests import plain_put, plain_txn
@@ -32,11 +32,11 @@ WRITES = [
 ]
 
 
-def new_applier(quota_bytes: int) -> Applier:
+def new_applier(quota_bytes: int, limits: WorkLimits = WORK_LIMITS) -> Applier:
     """An applier over a store in memory, without auth."""
     lessor = Lessor(ttl_min=1)
     backend: Any = MemoryBackend()
-    store = Store(backend, lessor)
+    store = Store(backend, lessor, limits)
     store.restore()
     membership: Any = SimpleNamespace()
     setup = AuthSetup()
@@ -88,12 +88,12 @@ def test_write_that_exceeds_the_quota_is_applied_and_reported_as_out_of_space(
 
 @pytest.mark.parametrize("seed", range(10))
 def test_skipping_the_check_far_from_the_quota_rejects_the_same_writes_as_checking_each(
-    seed: int, monkeypatch: pytest.MonkeyPatch
+    seed: int,
 ) -> None:
-    """The skipping applier also gets plain requests. A batch is smaller than NEAR_QUOTA_BYTES."""
-    monkeypatch.setattr("kvserver.apply.applier.NEAR_QUOTA_BYTES", 8000)
+    """The skipping applier also gets plain requests. A batch is smaller than near_quota_bytes."""
+    limits = WorkLimits(near_quota_bytes=8000)
     rng = random.Random(seed)
-    skipping, checking = new_applier(30_000), new_applier(30_000)
+    skipping, checking = new_applier(30_000, limits), new_applier(30_000, limits)
 
     def outcome(applier: Applier, kind: Kind, request: Any) -> Any:
         try:

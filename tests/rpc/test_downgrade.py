@@ -7,6 +7,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.rafthttp import version_monitor
 from tests.support.members.in_process import Member, running
@@ -15,10 +16,7 @@ VALIDATE = rpc_pb2.DowngradeRequest.VALIDATE
 ENABLE = rpc_pb2.DowngradeRequest.ENABLE
 CANCEL = rpc_pb2.DowngradeRequest.CANCEL
 
-
-@pytest.fixture(autouse=True)
-def quick_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(version_monitor, "VERSION_POLL_SECONDS", 0.02)
+QUICK_POLLS = WorkLimits(version_poll_seconds=0.02)
 
 
 async def downgrade(member: Member, action: int, version: str = "") -> str:
@@ -48,7 +46,7 @@ async def downgrade_info(member: Member) -> tuple[bool, str]:
 
 
 async def test_downgrade_target_must_be_one_minor_version_lower(tmp_path: Path) -> None:
-    async with running(tmp_path) as member:
+    async with running(tmp_path, QUICK_POLLS) as member:
         assert await downgrade(member, VALIDATE, "3.6") == "3.7"
         assert await downgrade(member, VALIDATE, "3.6.2") == "3.7"
         for text in ("abc", "3", "", "3.6.x", "\u0663.6", "9" * 5000 + ".1"):
@@ -68,7 +66,7 @@ async def test_downgrade_target_must_be_one_minor_version_lower(tmp_path: Path) 
 async def test_downgrade_lowers_the_cluster_version_and_persists_across_a_restart(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path) as member:
+    async with running(tmp_path, QUICK_POLLS) as member:
         await downgrade(member, ENABLE, "3.6.1")
         assert await downgrade_info(member) == (True, "3.6.0")
         await version_becomes(member, "3.6.0")
@@ -78,7 +76,7 @@ async def test_downgrade_lowers_the_cluster_version_and_persists_across_a_restar
                 "FAILED_PRECONDITION",
                 "etcdserver: cluster has a downgrade job in progress",
             )
-    async with running(tmp_path) as member:
+    async with running(tmp_path, QUICK_POLLS) as member:
         assert await downgrade_info(member) == (True, "3.6.0")
         assert await cluster_version(member) == "3.6.0"
         assert await downgrade(member, CANCEL) == "3.6"
@@ -87,14 +85,14 @@ async def test_downgrade_lowers_the_cluster_version_and_persists_across_a_restar
 
 
 async def test_cancelling_a_downgrade_succeeds_if_none_is_in_progress(tmp_path: Path) -> None:
-    async with running(tmp_path) as member:
+    async with running(tmp_path, QUICK_POLLS) as member:
         assert await downgrade(member, CANCEL) == "3.7"
 
 
 async def test_downgrade_ends_automatically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with running(tmp_path, downgrade_check_time=0.02) as member:
+    async with running(tmp_path, QUICK_POLLS, downgrade_check_time=0.02) as member:
         await downgrade(member, ENABLE, "3.6")
         await version_becomes(member, "3.6.0")
         monkeypatch.setattr(version_monitor, "SERVER_VERSION", "3.6.9")  # as if replaced

@@ -13,6 +13,7 @@ import pytest
 
 from kvserver.client import CallFailed
 from kvserver.errors import ResponseTooLarge, TxnTooCostly
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.mvcc.range_cursor import Cursor
 from kvserver.storage.mvcc.txn import Choice, execute
@@ -28,15 +29,18 @@ ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
 
 
 @pytest.fixture
-async def member(tmp_path: Path) -> AsyncIterator[Member]:
-    async with running(tmp_path / "data", memory_budget_bytes=8 * 1024 * 1024) as member:
+def limits() -> WorkLimits:
+    return WORK_LIMITS
+
+
+@pytest.fixture
+async def member(limits: WorkLimits, tmp_path: Path) -> AsyncIterator[Member]:
+    async with running(tmp_path / "data", limits, memory_budget_bytes=8 * 1024 * 1024) as member:
         yield member
 
 
-async def test_response_may_have_all_data_but_not_repeat_much_of_it(
-    member: Member, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.storage.mvcc.txn_response.REPEATED_RESPONSE_BYTES_MAX", 500_000)
+@pytest.mark.parametrize("limits", [WorkLimits(repeated_response_bytes_max=500_000)])
+async def test_response_may_have_all_data_but_not_repeat_much_of_it(member: Member) -> None:
     for key in KEYS[:6]:
         await member.kv.Put(Put(key=key, value=bytes(200_000)))
     halves = Range(key=b"k", range_end=KEYS[3]), Range(key=KEYS[3], range_end=b"l")

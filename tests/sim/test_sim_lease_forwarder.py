@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from kvserver import errors
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rafthttp.http_client import PeerResponse
 from kvserver.rpc.peers.lease_forwarder import LeaseForwarder
@@ -17,8 +18,13 @@ from tests.support.sim.scripted import Scripted
 
 
 @pytest.fixture
-def scripted() -> Iterator[Scripted]:
-    with closing(Scripted()) as cluster:
+def limits() -> WorkLimits:
+    return WORK_LIMITS
+
+
+@pytest.fixture
+def scripted(limits: WorkLimits) -> Iterator[Scripted]:
+    with closing(Scripted(work_limits=limits)) as cluster:
         cluster.ask(cluster.leader.name, rpc.LeaseGrantRequest(ID=1, TTL=60))
         yield cluster
 
@@ -63,10 +69,10 @@ def test_queued_renewals_time_out_together_without_a_leader(scripted: Scripted) 
     assert {type(task.exception()) for task in renewals} == {errors.NoLeader}
 
 
+@pytest.mark.parametrize("limits", [WorkLimits(lease_revokes_per_round_max=0)])
 def test_renewal_of_an_expired_lease_does_not_hold_its_slot_during_a_backlog_of_expiries(
-    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+    scripted: Scripted,
 ) -> None:  # K4
-    monkeypatch.setattr("kvserver.member.periodic_tasks.LEASE_REVOKES_PER_ROUND_MAX", 0)
     scripted.ask(scripted.leader.name, rpc.LeaseGrantRequest(ID=2, TTL=2))
     scripted.run(3.0)
     follower = scripted.followers[0]

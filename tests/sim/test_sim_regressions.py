@@ -12,7 +12,7 @@ import pytest
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.auth.identity import NOBODY
-from kvserver.limits import LEASE_REVOKES_PER_ROUND_MAX
+from kvserver.limits import WORK_LIMITS
 from kvserver.member.proposals import CallbackWaiter
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.types import Message, MessageType
@@ -103,6 +103,24 @@ def test_lease_request_sees_a_grant_or_revoke_that_a_follower_committed_before_t
         assert (left.TTL == -1) is is_revoked
 
 
+@pytest.mark.parametrize("size", [1, 3])
+def test_lease_requests_wait_until_committed_entries_are_applied(make: Make, size: int) -> None:
+    """An unknown lease may be granted by an entry that isn't applied yet (spec/lease.md K7, T3)."""
+    scripted = make(size=size)
+    leader = scripted.leader
+    member = leader.core.member
+    scripted.run(1.0)
+    leader.stall_applying(0.5)
+    scripted.begin(leader.name, rpc.LeaseGrantRequest(ID=7, TTL=60))
+    scripted.until(lambda: member.node.committed > member.applied_index)
+
+    renewals = scripted.renew(leader.name, 7)
+    left = scripted.ask(leader.name, rpc.LeaseTimeToLiveRequest(ID=7))
+    scripted.until(lambda: bool(renewals))
+    assert renewals == [60]
+    assert left.grantedTTL == 60
+
+
 @pytest.mark.parametrize(
     "write", [put(b"v"), rpc.LeaseRevokeRequest(ID=2**40)], ids=["put", "revoke"]
 )
@@ -138,7 +156,7 @@ def test_follower_next_to_an_old_etcd_accepts_a_revision_that_it_has_not_applied
 
 def test_reelected_leader_forgets_the_leases_that_expired_in_its_last_term(make: Make) -> None:
     scripted = make()
-    leader, count = scripted.leader, LEASE_REVOKES_PER_ROUND_MAX + 10
+    leader, count = scripted.leader, WORK_LIMITS.lease_revokes_per_round_max + 10
     member = leader.core.member
     for _ in range(count):
         scripted.begin(leader.name, rpc.LeaseGrantRequest(TTL=5))

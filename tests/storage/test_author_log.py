@@ -42,7 +42,9 @@ def peer(address: str) -> Remote | None:
     return Remote(address) if address else None
 
 
-def opened(directory: Path, time: Time, entries: int = 1000, seconds_max: float = 0.0) -> AuthorLog:
+def opened(
+    directory: Path, time: Time, entries: int = 1000, seconds_max: float = 0.0, **limits: int
+) -> AuthorLog:
     """Open an author log whose files hold up to `entries` entries each."""
     size = entries * ENTRY_BYTES * FILES
     return AuthorLog(
@@ -52,6 +54,7 @@ def opened(directory: Path, time: Time, entries: int = 1000, seconds_max: float 
         time,
         lambda _, call: time.due.append(call),
         {1: "Put", 2: "Txn"},
+        **limits,
     )
 
 
@@ -199,11 +202,10 @@ def test_author_log_keeps_little_memory_for_many_connections(tmp_path: Path, tim
 
 
 def test_cached_authors_give_the_same_records_as_a_list_of_every_write(
-    tmp_path: Path, time: Time, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, time: Time
 ) -> None:
     """Connections change their user and request type, while files fill up and caches are reset."""
-    monkeypatch.setattr("kvserver.storage.author_log.CACHED_AUTHORS_MAX", 8)
-    rng, log = random.Random(1), opened(tmp_path, time, entries=300)
+    rng, log = random.Random(1), opened(tmp_path, time, entries=300, cached_authors_max=8)
     remotes = {address: peer(address) for address in ("", "10.0.0.1:5", "10.0.0.2:5")}
     written, revision = [], 1
     for _ in range(600):

@@ -185,18 +185,16 @@ async def test_silent_client_is_pinged_and_disconnected() -> None:
         await client.close()
 
 
-async def test_client_that_ignores_goaway_is_disconnected(
-    run: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.transport.http2.connection.LINGER_SECONDS", 0.05)
-    run.service.chunks, run.service.chunk = 2000, b"x" * 60_000
-    hello = frames.PREFACE + frames.settings([(4, 2**31 - 1)])
-    grant = frames.window_update(0, 2**31 - 1 - 65_535)
-    reader, writer = await asyncio.open_connection(sock=await slow_socket(run.port), limit=1024)
-    writer.write(hello + grant + opened(1, "Source") + frames.frame(0, 1, 1, message(b"go")))
-    await run.until(lambda: run.service.streams and not run.service.streams[0].writable)
-    (connection,) = run.server.context.connections
-    connection.fault(ENHANCE_YOUR_CALM, "test")
-    await run.until(lambda: run.open_connections == 0)
-    writer.transport.abort()
-    assert not reader.at_eof()
+async def test_client_that_ignores_goaway_is_disconnected() -> None:
+    async with running(TransportLimits(linger_seconds=0.05)) as run:
+        run.service.chunks, run.service.chunk = 2000, b"x" * 60_000
+        hello = frames.PREFACE + frames.settings([(4, 2**31 - 1)])
+        grant = frames.window_update(0, 2**31 - 1 - 65_535)
+        reader, writer = await asyncio.open_connection(sock=await slow_socket(run.port), limit=1024)
+        writer.write(hello + grant + opened(1, "Source") + frames.frame(0, 1, 1, message(b"go")))
+        await run.until(lambda: run.service.streams and not run.service.streams[0].writable)
+        (connection,) = run.server.context.connections
+        connection.fault(ENHANCE_YOUR_CALM, "test")
+        await run.until(lambda: run.open_connections == 0)
+        writer.transport.abort()
+        assert not reader.at_eof()

@@ -11,7 +11,6 @@ import pytest
 import uvloop
 
 from kvserver.platform.scheduler import Scheduler
-from kvserver.transport.grpc import deadlines
 from kvserver.transport.turns import Turns
 from tests.transport.running import H2Client, message, running, wait_for
 
@@ -40,10 +39,7 @@ def test_call_deadline_counts_from_request_arrival_not_from_the_start_of_the_loo
 
 
 @pytest.mark.parametrize("name", ["Never", "Slowly"])
-async def test_write_request_fails_with_unavailable_after_its_deadline(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(deadlines, "WRITE_GRACE_SECONDS", 0.05)
+async def test_write_request_fails_with_unavailable_after_its_deadline(name: str) -> None:
     async with running() as run:
         run.server.context.methods[f"/pkg.Svc/{name}"].write_timeout_text = "timed out"
         client = await H2Client.connect(run.port)

@@ -9,7 +9,8 @@ import ssl
 import time
 import weakref
 from contextlib import ExitStack, suppress
-from itertools import pairwise
+from functools import partial
+from itertools import count, pairwise
 from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import Mock
@@ -530,8 +531,9 @@ async def test_tls_input_is_decrypted_one_record_in_a_turn(
         decrypt(layer, data)
 
     monkeypatch.setattr(TlsLayer, "_decrypt", counted)
-    monkeypatch.setattr("kvserver.transport.turns.STEP_SECONDS", 0)
-    async with running(ssl=server_context(certificates)) as run:
+    # Each reading of this clock is a second later, so that every turn uses up its time.
+    scheduler = Scheduler(asyncio.get_running_loop(), partial(next, count(0.0)))
+    async with running(ssl=server_context(certificates), turns=Turns(scheduler)) as run:
         client = await RawClient.connect(run.port, ssl=client_context(certificates, ["h2"]))
         client.call(1, bytes(60_000))
         assert (await client.answered(1))["grpc-status"] == "0"

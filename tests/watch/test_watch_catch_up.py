@@ -10,7 +10,6 @@ import pytest
 from kvserver.errors import FatalError
 from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
-from kvserver.watch import history_batch, hub, unsynced_watchers
 from kvserver.watch.stream import WatchStream
 from tests.watch.fakes import FakeSink, HubHarness
 
@@ -46,16 +45,14 @@ def test_catch_up_step_does_a_bounded_amount_of_work(harness: HubHarness) -> Non
     steps = 1
     while harness.hub.step():
         steps += 1
-    assert steps >= 5000 // unsynced_watchers.STEP_WORK_MAX
+    assert steps >= 5000 // WorkLimits().watch_step_microseconds
     assert not harness.hub.has_work
     assert revisions(harness.take()) == list(range(2, 5002))
 
 
-def test_response_that_ends_early_claims_no_later_revision(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_response_that_ends_early_claims_no_later_revision() -> None:
     """etcd's gRPC proxy would add the watch to a live one, and drop the events in between."""
-    monkeypatch.setattr("kvserver.watch.history_batch.BATCH_EVENTS_MAX", 1)
+    harness = HubHarness(limits=WorkLimits(batch_events_max=1))
     for _ in range(900):
         harness.put(b"a")
     harness.create(b"a", start_revision=1)
@@ -75,10 +72,8 @@ def test_batch_limit_counts_only_revisions_of_the_watched_range(harness: HubHarn
         assert [len(r.events) for r in of_watcher] == [0, 1000, 500]
 
 
-def test_history_longer_than_a_batch_is_replayed_completely(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(history_batch, "BATCH_EVENTS_MAX", 1500)
+def test_history_longer_than_a_batch_is_replayed_completely() -> None:
+    harness = HubHarness(limits=WorkLimits(batch_events_max=1500))
     for _ in range(4000):
         harness.put(b"a")
     harness.create(b"a", start_revision=1)
@@ -87,10 +82,8 @@ def test_history_longer_than_a_batch_is_replayed_completely(
     assert revisions(batches) == list(range(2, 4002))
 
 
-def test_large_records_make_a_history_batch_end_early(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(history_batch, "BATCH_BYTES_MAX", 25_000)
+def test_large_records_make_a_history_batch_end_early() -> None:
+    harness = HubHarness(limits=WorkLimits(batch_bytes_max=25_000))
     for _ in range(600):
         harness.put(b"a", value=b"x" * 100)
     harness.create(b"a", start_revision=1)
@@ -180,10 +173,8 @@ def test_many_watchers_of_a_busy_range_catch_up_under_heavy_writes(harness: HubH
     assert harness.hub.slow_watcher_count == 0
 
 
-def test_watcher_from_a_recent_revision_does_not_wait_for_long_replays(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(history_batch, "BATCH_EVENTS_MAX", 200)
+def test_watcher_from_a_recent_revision_does_not_wait_for_long_replays() -> None:
+    harness = HubHarness(limits=WorkLimits(batch_events_max=200))
     for _ in range(4000):
         harness.put(b"a")
     harness.put(b"lock")
@@ -232,11 +223,8 @@ def test_one_read_of_the_history_serves_many_watchers(harness: HubHarness) -> No
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_watchers_with_different_start_revisions_share_a_pass_over_the_history(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch, order: int
-) -> None:
-    monkeypatch.setattr(history_batch, "BATCH_EVENTS_MAX", 200)
-    monkeypatch.setattr(unsynced_watchers, "RECENT_REVISIONS_MAX", 20)  # on the same scale
+def test_watchers_with_different_start_revisions_share_a_pass_over_the_history(order: int) -> None:
+    harness = HubHarness(limits=WorkLimits(batch_events_max=200, recent_revisions_max=20))
     for _ in range(4000):
         harness.put(b"a")
     harness.put(b"b")
@@ -246,10 +234,10 @@ def test_watchers_with_different_start_revisions_share_a_pass_over_the_history(
     assert sum(harness.history.read_limits) < 3 * 4000
 
 
-def test_response_header_has_no_revision_that_was_written_after_its_events_were_read(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:  # V5, also when watchers share what was encoded
-    monkeypatch.setattr(hub, "STEP_WORK_MAX", 1)
+def test_response_header_has_no_revision_that_was_written_after_its_events_were_read() -> (
+    None
+):  # V5, also when watchers share what was encoded
+    harness = HubHarness(limits=WorkLimits(watch_step_microseconds=1))
     for _ in range(10):
         harness.put(b"a")
     harness.create(b"a", start_revision=1)
@@ -265,9 +253,9 @@ def test_response_header_has_no_revision_that_was_written_after_its_events_were_
 
 @pytest.mark.parametrize("work", [1, 600, 3000])
 def test_events_written_during_a_history_replay_are_sent_after_the_replayed_events(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch, work: int
+    work: int,
 ) -> None:  # V8: also between reading a slice and sending it
-    monkeypatch.setattr(hub, "STEP_WORK_MAX", work)
+    harness = HubHarness(limits=WorkLimits(watch_step_microseconds=work))
     for _ in range(1500):
         harness.put(b"a")
     harness.create(b"a", start_revision=1)
@@ -429,10 +417,8 @@ def test_compaction_cancels_a_watcher_that_fell_behind_on_a_full_send_buffer(
     assert canceled.header.revision == 0
 
 
-def test_compaction_during_a_replay_cancels_the_watcher(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:  # D3
-    monkeypatch.setattr(hub, "STEP_WORK_MAX", 1)
+def test_compaction_during_a_replay_cancels_the_watcher() -> None:  # D3
+    harness = HubHarness(limits=WorkLimits(watch_step_microseconds=1))
     for _ in range(3000):
         harness.put(b"a")
     harness.create(b"a", start_revision=1)
@@ -447,9 +433,9 @@ def test_compaction_during_a_replay_cancels_the_watcher(
 
 @pytest.mark.parametrize("steps", range(12))
 def test_replay_does_not_read_history_that_is_compacted_in_the_middle_of_a_batch(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch, steps: int
+    steps: int,
 ) -> None:  # D3; the fake history fails on reads of compacted revisions
-    monkeypatch.setattr(hub, "STEP_WORK_MAX", 1)
+    harness = HubHarness(limits=WorkLimits(watch_step_microseconds=1))
     for _ in range(900):
         harness.put(b"a")
     harness.create(b"a", start_revision=1)
@@ -514,10 +500,8 @@ def test_installing_a_snapshot_with_an_older_revision_stops_the_member(harness: 
         harness.hub.history_replaced()
 
 
-def test_revision_that_matches_very_many_ranges_is_sent_in_steps(
-    harness: HubHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.watch.hub.MATCHES_MAX", 3)
+def test_revision_that_matches_very_many_ranges_is_sent_in_steps() -> None:
+    harness = HubHarness(limits=WorkLimits(matches_max=3))
     harness.create(b"a", b"y")
     harness.create(b"a", b"z")
     harness.take()

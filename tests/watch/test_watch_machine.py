@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from copy import copy
 
-import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -12,7 +11,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.watch import deletion_sender as deletion_sender
-from kvserver.watch import history_batch, hub
 from kvserver.watch.stream import WatchStream
 from tests.support.models.watch_checks import StreamLog
 from tests.watch.fakes import FakeHistory, FakeSink, new_hub
@@ -24,22 +22,21 @@ streams = st.integers(0, 2)
 values = st.one_of(st.none(), st.binary(max_size=30))
 
 
-@pytest.fixture(autouse=True)
-def short_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lower the limits, so that reads end within revisions, some revisions are long, and queues
-    fill up."""
-    monkeypatch.setattr(history_batch, "READ_EVENTS_MAX", 5)
-    monkeypatch.setattr(deletion_sender, "QUEUED_BYTES_MAX", 300)
-
-
 class WatchMachine(RuleBasedStateMachine):
     """Three streams with small sinks over one history."""
 
     @initialize(work=st.sampled_from([1, 5, 3000]), fragment_bytes=st.sampled_from([80, 2_000_000]))
     def begin(self, work: int, fragment_bytes: int) -> None:
-        self.work = work
         self.history = FakeHistory()
-        limits = WorkLimits(first_read_events=2, revision_events_max=1, revision_step_events=2)
+        # Reads end within revisions, some revisions are long, and queues fill up.
+        limits = WorkLimits(
+            first_read_events=2,
+            revision_events_max=1,
+            revision_step_events=2,
+            read_events_max=5,
+            queued_bytes_max=300,
+            watch_step_microseconds=work,
+        )
         self.hub = new_hub(self.history, fragment_bytes, limits)
         self.sinks = [FakeSink(room) for room in (2, 5, 1000)]
         self.streams = [WatchStream(self.hub, sink) for sink in self.sinks]
@@ -121,11 +118,7 @@ class WatchMachine(RuleBasedStateMachine):
 
     @rule()
     def step(self) -> None:
-        before, hub.STEP_WORK_MAX = hub.STEP_WORK_MAX, self.work
-        try:
-            self.hub.step()
-        finally:
-            hub.STEP_WORK_MAX = before
+        self.hub.step()
 
     @rule(stream=streams, count=st.integers(1, 8))
     def read(self, stream: int, count: int) -> None:

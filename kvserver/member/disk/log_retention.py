@@ -9,7 +9,6 @@ from functools import partial
 
 from kvserver.limits import (
     CATCH_UP_MEMORY_SHARE,
-    LOG_BYTES_PER_ENTRY,
     LOG_HELD_BYTES_MAX,
     LOG_HELD_ENTRY_BYTES,
     LOG_HELD_MEMORY_SHARE,
@@ -51,6 +50,7 @@ class LogRetention:
         stats: StorageStats,
     ) -> None:
         self._config = runtime.config
+        self._bytes_per_entry = runtime.limits.log_bytes_per_entry
         self._clock = runtime.clock
         self._log = runtime.log
         self._backend = disk.backend
@@ -84,7 +84,7 @@ class LogRetention:
             self._logged_bytes += sum([len(entry.data) for entry in log.slice(first, durable)])
             self._logged_index = durable
         entries_max = self._config.snapshot_count
-        bytes_max = max(entries_max, SNAPSHOT_ENTRIES) * LOG_BYTES_PER_ENTRY
+        bytes_max = max(entries_max, SNAPSHOT_ENTRIES) * self._bytes_per_entry
         if durable - self._snapshot_index <= entries_max and self._logged_bytes <= bytes_max:
             return
         self._logged_bytes = 0
@@ -130,7 +130,7 @@ class LogRetention:
         log = self._node.storage
         kept_entries = self._config.snapshot_catchup_entries
         database_bytes = self._backend.size_in_use_bytes + self._backend.pending_bytes
-        room = max(kept_entries, SNAPSHOT_CATCH_UP_ENTRIES) * LOG_BYTES_PER_ENTRY
+        room = max(kept_entries, SNAPSHOT_CATCH_UP_ENTRIES) * self._bytes_per_entry
         affordable_bytes = int(self._memory_bytes * CATCH_UP_MEMORY_SHARE)
         room = max(room, min(database_bytes, LOG_HELD_BYTES_MAX, affordable_bytes))
         last = index

@@ -18,7 +18,6 @@ import lmdb
 
 from kvserver.errors import DamagedDatabase, FatalError
 from kvserver.limits import (
-    DEFRAGMENT_STEP_BYTES,
     FLUSH_SLICE_BYTES,
     FLUSH_SLICE_RECORDS,
     WAL_SEGMENT_BYTES,
@@ -53,13 +52,16 @@ class DefragmentJob:
     kept. A failure to copy, e.g. on a full disk, doesn't stop the member. Any later error is fatal.
     """
 
-    def __init__(self, environment: Environment, map_size_bytes: int, number: int) -> None:
+    def __init__(
+        self, environment: Environment, map_size_bytes: int, number: int, step_bytes: int
+    ) -> None:
         self.environment = environment
         self.replacement: Environment | None = None
         self.size_bytes = 0
         self.size_in_use_bytes = 0
         self.failure = ""
         self._map_size_bytes = map_size_bytes
+        self._step_bytes = step_bytes
         self._temporary = temporary_path(environment.path, number)
         self._copy: Environment | None = None
         self._tables = [*SMALL_TABLES, KEY]
@@ -104,7 +106,7 @@ class DefragmentJob:
 
     def _step(self, pause: Pause) -> Environment:
         """Copy more than was appended since the last step, and commit it."""
-        room = DEFRAGMENT_STEP_BYTES + self._appended_bytes
+        room = self._step_bytes + self._appended_bytes
         if self._copy is None:
             failpoints.hit("defragBeforeCopy")
             self._copy = Environment(self._temporary, self._map_size_bytes)

@@ -13,7 +13,6 @@ from kvserver.limits import (
     FLUSH_SLICE_BYTES,
     FLUSH_SLICE_RECORDS,
     FLUSH_SLICE_REMOVALS,
-    FLUSH_SLICE_TOMBSTONES,
 )
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import Pair, Pause
@@ -30,7 +29,11 @@ class FlushJob:
     """Writes the changes of one write buffer to the LMDB file, in one transaction."""
 
     def __init__(
-        self, environment: Environment, buffer: WriteBuffer, reads_ahead: bool = False
+        self,
+        environment: Environment,
+        buffer: WriteBuffer,
+        slice_tombstones: int,
+        reads_ahead: bool = False,
     ) -> None:
         """With `reads_ahead`, records are loaded from disk before the job deletes them."""
         self.environment = environment
@@ -42,6 +45,7 @@ class FlushJob:
         self.size_bytes = 0
         self.size_in_use_bytes = 0
         self.is_durable = False
+        self._slice_tombstones = slice_tombstones
 
     def run(self, pause: Pause) -> None:
         with lmdb_errors("the flush of the backend failed", self.environment.path):
@@ -55,7 +59,7 @@ class FlushJob:
 
     def _write_records(self, txn: lmdb.Transaction[bytes], pause: Pause) -> None:
         cursor = txn.cursor(self.environment.tables[KEY])
-        size = FLUSH_SLICE_TOMBSTONES if self.buffer.tombstones else FLUSH_SLICE_RECORDS
+        size = self._slice_tombstones if self.buffer.tombstones else FLUSH_SLICE_RECORDS
         pieces = bounded_slices(self.buffer.pairs(), size, FLUSH_SLICE_BYTES)
         while True:
             with pause:

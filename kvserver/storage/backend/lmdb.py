@@ -17,6 +17,7 @@ from typing import Final, cast
 import lmdb
 
 from kvserver.errors import DamagedDatabase, FatalError
+from kvserver.limits import BACKEND_LIMITS, BackendLimits
 from kvserver.storage.backend import api
 from kvserver.storage.backend.api import (
     AppliedPosition,
@@ -58,11 +59,14 @@ RECORDS: Final = CHECKSUMS[KEY]
 class LmdbBackend:
     """The `Backend` that stores its tables in LMDB. The methods are documented in `api.Backend`."""
 
-    def __init__(self, path: str, map_size_bytes: int) -> None:
+    def __init__(
+        self, path: str, map_size_bytes: int, limits: BackendLimits = BACKEND_LIMITS
+    ) -> None:
         """Create the file, or check all of it and open it. Raises `DamagedDatabase` or another
         `FatalError`. `map_size_bytes` is the quota plus headroom. It reserves address space, not
         disk space or memory."""
         self._map_size_bytes = map_size_bytes
+        self._limits = limits
         self.removed_temporaries = tuple(remove_temporaries(path))
         self._flushing = WriteBuffer()  # empty while no flush is under way
         self._active = WriteBuffer()
@@ -279,7 +283,9 @@ class LmdbBackend:
             return None
         self._flushing, self._active = self._active, WriteBuffer()
         self._records = self._active.records
-        self._job = FlushJob(self._environment, self._flushing, self.reads_ahead)
+        self._job = FlushJob(
+            self._environment, self._flushing, self._limits.flush_slice_tombstones, self.reads_ahead
+        )
         return self._job
 
     def finish_flush(self, job: Job) -> int:
@@ -303,7 +309,9 @@ class LmdbBackend:
             return None
         if self._copy is None:
             self._defragmentations = number = self._defragmentations + 1
-            self._copy = DefragmentJob(self._environment, self._map_size_bytes, number)
+            self._copy = DefragmentJob(
+                self._environment, self._map_size_bytes, number, self._limits.defragment_step_bytes
+            )
         self._job = self._copy
         return self._job
 
@@ -367,7 +375,9 @@ class LmdbBackend:
 
     def scrub(self) -> tuple[int, bool]:
         with self._environment.reading():
-            scrub = self._scrub or Scrub(self._environment, self._reader)
+            scrub = self._scrub or Scrub(
+                self._environment, self._reader, self._limits.scrub_step_rows
+            )
             rows = scrub.step(self._environment, self._reader)
         self._scrub = scrub if scrub.tables else None
         return rows, not scrub.tables

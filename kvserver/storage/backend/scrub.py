@@ -19,14 +19,16 @@ from kvserver.storage.backend.flush import Change
 from kvserver.storage.backend.tables import KEY, TABLES
 from kvserver.storage.backend.write_buffer import bounded_slices
 
-STEP_ROWS: Final = 500
 STEP_BYTES: Final = 1024 * 1024
 
 
 class Scrub:
     """The position of a pass. Used only on the event loop."""
 
-    def __init__(self, environment: Environment, txn: lmdb.Transaction[bytes]) -> None:
+    def __init__(
+        self, environment: Environment, txn: lmdb.Transaction[bytes], step_rows: int
+    ) -> None:
+        self._step_rows = step_rows
         self.tables = list(TABLES)
         """The tables that aren't finished. The first one is being read."""
         self._expected = environment.totals.copy().tables
@@ -37,7 +39,9 @@ class Scrub:
 
     def upcoming(self) -> Span | None:
         """Return the records that the next step reads, if it reads the key table."""
-        return Span(self._after, self._last_record, STEP_ROWS) if self.tables[0] == KEY else None
+        if self.tables[0] != KEY:
+            return None
+        return Span(self._after, self._last_record, self._step_rows)
 
     def step(self, environment: Environment, txn: lmdb.Transaction[bytes]) -> int:
         """Verify the next rows, and return their number. Raises `DamagedDatabase`."""
@@ -47,7 +51,7 @@ class Scrub:
         rows = cursor.iternext() if has_rows else iter(())
         if table == KEY:
             rows = takewhile(lambda row: row[0] <= self._last_record, rows)
-        piece = next(bounded_slices(rows, STEP_ROWS, STEP_BYTES), [])
+        piece = next(bounded_slices(rows, self._step_rows, STEP_BYTES), [])
         if piece:
             CHECKSUMS[table].pairs(piece, self._after)
             self._found.add_rows(piece)

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
-from kvserver.limits import COMPACTION_BATCH_REVISIONS
+from kvserver.limits import COMPACTION_BATCH_REVISIONS, WorkLimits
 from kvserver.platform import failpoints
 from kvserver.storage.backend.api import Backend, Pair, Span
 from kvserver.storage.backend.tables import (
@@ -34,13 +34,6 @@ from kvserver.storage.mvcc.revision import RevisionKey, bound_after, main_of, re
 NEVER_COMPACTED: Final = -1
 HASHES_MAX: Final = 10
 """The number of recent compactions whose KV hash is kept for HashKV requests (X5)."""
-STEP_RECORDS: Final = 1000
-"""The maximum number of records that a compaction handles before other requests can run."""
-PAGE_KEYS: Final = 250
-STEP_KEYS: Final = 10_000
-"""The maximum number of keys that a compaction examines before other requests can run."""
-STEP_HISTORIES: Final = 250
-"""The maximum number of keys whose revision history one compaction step searches."""
 BACKEND_PAGE_BYTES: Final = 4096
 
 
@@ -71,7 +64,8 @@ class _RevisionSet:
 class Compactions:
     """Tracks a store's unfinished compactions and the hashes of the finished ones."""
 
-    def __init__(self, backend: Backend, index: Index) -> None:
+    def __init__(self, backend: Backend, index: Index, limits: WorkLimits) -> None:
+        self.limits = limits
         self.backend = backend
         self.index = index
         self.batch_revisions = COMPACTION_BATCH_REVISIONS
@@ -149,6 +143,7 @@ class CompactionJob:
         "_bound",
         "_compactions",
         "_hashes",
+        "_limits",
         "_next_key",
         "_oldest",
         "_removable",
@@ -165,6 +160,7 @@ class CompactionJob:
         self.is_finished = False
         self.last_step = CompactionStep()
         self._compactions = compactions
+        self._limits = compactions.limits
         self._hashes = hashes
         self._bound = bound_after(revision)
         self._next_key: bytes | None = b""
@@ -174,7 +170,9 @@ class CompactionJob:
         self._oldest = self._bound
         """The oldest revision that this compaction removes. The scan of the backend starts there,
         unless a hash of all records is needed."""
-        step_records = min(STEP_RECORDS, max(compactions.batch_revisions, 1))
+        step_records = min(
+            self._limits.compaction_step_records, max(compactions.batch_revisions, 1)
+        )
         self._scan = HashScan(
             compactions.backend, revision, previous, self._removable.excluding, step_records
         )
@@ -205,17 +203,19 @@ class CompactionJob:
         """The next keys to compact, as (key, history, number of revisions to remove)."""
         found: list[tuple[bytes, KeyHistory, int]] = []
         keys = histories = 0
-        room = STEP_RECORDS
-        while self._next_key is not None and keys < STEP_KEYS:
-            page, self._next_key = self._compactions.index.compactable(self._next_key, PAGE_KEYS)
-            keys += PAGE_KEYS
+        room = self._limits.compaction_step_records
+        while self._next_key is not None and keys < self._limits.compaction_step_keys:
+            page, self._next_key = self._compactions.index.compactable(
+                self._next_key, self._limits.compaction_page_keys
+            )
+            keys += self._limits.compaction_page_keys
             for key, history in page:
                 count = key_history.removable(history, self.revision, self._bound)
                 if count and room:
                     found.append((key, history, min(count, room)))
                 room -= count
                 histories += 1
-                if room < 0 or histories >= STEP_HISTORIES:
+                if room < 0 or histories >= self._limits.compaction_step_histories:
                     self._next_key = key if room < 0 else key + b"\0"
                     return found
         return found

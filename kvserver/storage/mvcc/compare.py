@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.storage.mvcc.range_query import RangeQuery
-from kvserver.storage.mvcc.range_slices import PAGE_KEYS_MIN, Answer, cost_of, fetch, page_of
+from kvserver.storage.mvcc.range_slices import Answer, cost_of, fetch, page_of
 from kvserver.storage.mvcc.revision import main_of
 from kvserver.storage.mvcc.store import Store
 from kvserver.wire.key_value import decode_kv
@@ -64,7 +64,7 @@ class Comparer:
         is_empty = True
         key: bytes | None = query.key
         while key is not None and self.holds:
-            page, key = page_of(self._store, query, key, PAGE_KEYS_MIN)
+            page, key = page_of(self._store, query, key, self._store.limits.page_keys_min)
             is_empty = is_empty and not page
             if compare.target == _MOD:
                 result, given = compare.result, compare.mod_revision
@@ -75,7 +75,7 @@ class Comparer:
                     cost = 2 * cost_of(records)
                     records.clear()
                     yield cost
-            yield KEY_COST + len(page) if key is None else PAGE_KEYS_MIN
+            yield KEY_COST + len(page) if key is None else self._store.limits.page_keys_min
         if is_empty:
             self.holds = compare.target != _VALUE and _holds(compare, _MISSING)
 

@@ -10,7 +10,7 @@ from kvserver.errors import Compacted, FutureRev
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Backend, Pair, Span
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, TABLES, TERM
-from kvserver.storage.mvcc.hash_scan import STEP_RECORDS, HashScan, Kept
+from kvserver.storage.mvcc.hash_scan import HashScan, Kept
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.revision import bound_after
 from kvserver.storage.mvcc.store import Result, Store
@@ -43,7 +43,12 @@ class HashJob:
         kept = _live_at(store.index, bound_after(revision))
         survives = _live_at(store.index, bound_after(compact_revision))
         self._scan = HashScan(
-            store.backend, revision, compact_revision, kept, STEP_RECORDS, survives
+            store.backend,
+            revision,
+            compact_revision,
+            kept,
+            store.limits.hash_step_records,
+            survives,
         )
 
     def step(self) -> bool:

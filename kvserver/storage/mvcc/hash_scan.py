@@ -20,8 +20,6 @@ from kvserver.storage.mvcc.revision import FIRST, bound_after, is_tombstone
 
 SEED = extend_crc(0, b"key")
 """The initial hash value: the CRC of the table's name."""
-STEP_RECORDS = 500
-"""The number of records that are hashed before other requests can run."""
 STEP_BYTES = 2_000_000
 
 Kept = Callable[[list[Pair]], list[Pair]]

@@ -14,20 +14,13 @@ Used only on the event loop."""
 from __future__ import annotations
 
 from bisect import bisect_left
-from typing import Final
 
+from kvserver.limits import WorkLimits
 from kvserver.storage.mvcc import key_history
 from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.key_tree import KeyTree
 from kvserver.storage.mvcc.long_delete import LongDelete
 from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey, main_of, revision_key
-
-CHANGES_MAX: Final = 32_768
-"""The number of recent key creations and deletions that the key index remembers. They are used to
-count the keys at a past revision without a scan."""
-SKIPPED_KEYS: Final = 4000
-"""The number of keys that `Index.keys` skips at a time when it passes over the keys of a large,
-unfinished deletion."""
 
 Page = tuple[list[RevisionKey], bytes | None]
 """One batch of a key range: the revision keys of its records in key order, and the key at which the
@@ -37,11 +30,22 @@ next batch starts (None after the last batch)."""
 class Index:
     """The in-memory index of all keys and their uncompacted revisions."""
 
-    __slots__ = ("_deleted", "changes", "changes_floor", "dead", "deletions", "live")
+    __slots__ = (
+        "_changes_max",
+        "_deleted",
+        "_skipped_keys",
+        "changes",
+        "changes_floor",
+        "dead",
+        "deletions",
+        "live",
+    )
 
-    def __init__(self) -> None:
-        self.live = KeyTree()
-        self.dead = KeyTree()
+    def __init__(self, limits: WorkLimits) -> None:
+        self._changes_max = limits.index_changes_max
+        self._skipped_keys = limits.skipped_keys
+        self.live = KeyTree(limits.leaf_keys_max)
+        self.dead = KeyTree(limits.leaf_keys_max)
         self.deletions: list[LongDelete] = []
         """The large deletions whose keys haven't all been removed from the index yet, oldest first.
         No key is waiting in more than one deletion."""
@@ -75,7 +79,7 @@ class Index:
         """Mark very many keys as deleted. `step_deletions` removes them from the index later."""
         self.deletions.append(deletion)
         self._deleted.append((deletion.main, deletion.keys))
-        while sum([len(keys) for _, keys in self._deleted]) > CHANGES_MAX:
+        while sum([len(keys) for _, keys in self._deleted]) > self._changes_max:
             self.changes_floor = max(self.changes_floor, self._deleted.pop(0)[0])
 
     def step_deletions(self) -> None:
@@ -213,7 +217,7 @@ class Index:
         keys: list[bytes] = []
         first: bytes | None = key
         while first is not None and first != end:
-            stop = self.live.skip(first, end, SKIPPED_KEYS)
+            stop = self.live.skip(first, end, self._skipped_keys)
             if self.count(first, stop):
                 found, pending = self.live.keys(first, stop), self._pending(first, stop)
                 keys += [live for live in found if live not in pending] if pending else found
@@ -305,7 +309,7 @@ class Index:
     def _note_change(self, main: int, key: bytes, growth: int) -> None:
         changes = self.changes
         changes.append((main, key, growth))
-        if len(changes) >= CHANGES_MAX:
+        if len(changes) >= self._changes_max:
             self.forget_changes(changes[len(changes) // 2][0])
 
     def forget_changes(self, revision: int) -> None:

@@ -5,6 +5,7 @@ A member that is already serving requests adds a few records at a time."""
 
 from __future__ import annotations
 
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.revision import RevisionKey, is_tombstone
@@ -17,8 +18,8 @@ class IndexBuilder:
 
     __slots__ = ("index", "leases", "newest_revision")
 
-    def __init__(self) -> None:
-        self.index = Index()
+    def __init__(self, limits: WorkLimits = WORK_LIMITS) -> None:
+        self.index = Index(limits)
         self.leases: dict[bytes, int] = {}
         self.newest_revision: RevisionKey = b""
         """The revision of the last record."""

@@ -14,9 +14,6 @@ from typing import Final, final
 from kvserver.storage.mvcc.key_history import KeyHistory
 from kvserver.storage.mvcc.revision import PUT_LENGTH, RevisionKey
 
-LEAF_KEYS_MAX: Final = 256
-"""Maximum number of keys in a leaf. A leaf that shrinks to a quarter is merged with a neighbour."""
-
 _read_revision: Final = Struct(f"{PUT_LENGTH}s").unpack_from
 _write_revision: Final = Struct(f"{PUT_LENGTH}s").pack_into
 
@@ -47,10 +44,20 @@ class KeyTree:
     To read or change one key, first move the tree's cursor to it with `seek`. Inserting or removing
     a key invalidates the cursor."""
 
-    __slots__ = ("_leaf", "_leaves", "_number", "_position", "_separators", "_sizes", "size")
+    __slots__ = (
+        "_leaf",
+        "_leaf_keys_max",
+        "_leaves",
+        "_number",
+        "_position",
+        "_separators",
+        "_sizes",
+        "size",
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, leaf_keys_max: int) -> None:
         self.size = 0
+        self._leaf_keys_max = leaf_keys_max
         # The cursor: a leaf, its number, and a position in it.
         self._leaf = _Leaf([], bytearray(), [])
         self._number = 0
@@ -94,7 +101,7 @@ class KeyTree:
         leaf.revisions[position * PUT_LENGTH : position * PUT_LENGTH] = revision
         self._sizes[self._number] += 1
         self.size += 1
-        if len(leaf.keys) > LEAF_KEYS_MAX:
+        if len(leaf.keys) > self._leaf_keys_max:
             self._rebalance(self._number, 1, leaf)
 
     def remove(self) -> None:
@@ -104,7 +111,7 @@ class KeyTree:
         del leaf.revisions[position * PUT_LENGTH : (position + 1) * PUT_LENGTH]
         self._sizes[self._number] -= 1
         self.size -= 1
-        if len(leaf.keys) <= LEAF_KEYS_MAX // 4 and self._separators:
+        if len(leaf.keys) <= self._leaf_keys_max // 4 and self._separators:
             number = max(self._number - 1, 0)
             left, right = self._leaves[number : number + 2]
             left.keys += right.keys
@@ -133,7 +140,7 @@ class KeyTree:
         has too many keys."""
         size = len(leaf.keys)
         leaves = [leaf]
-        if size > LEAF_KEYS_MAX:
+        if size > self._leaf_keys_max:
             leaves = [leaf.part(0, size // 2), leaf.part(size // 2, size)]
         self._leaves[number : number + count] = leaves
         self._sizes[number : number + count] = [len(new_leaf.keys) for new_leaf in leaves]

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from kvserver.platform.scheduler import STEP_SECONDS
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.open_reads import OpenRead
 from kvserver.storage.mvcc.range_query import RangeQuery, has_filters
@@ -18,9 +17,6 @@ from kvserver.storage.mvcc.range_slices import Answer, slices
 from kvserver.storage.mvcc.revision import RevisionKey
 from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.responses import range_summary
-
-STEP_COST: Final = int(STEP_SECONDS * 1_000_000)
-"""The estimated microseconds of work after which a Range lets other requests run."""
 
 LARGE_BYTES: Final = 512 * 1024
 """A Range response of at least this size is sent in parts instead of being joined."""
@@ -39,6 +35,7 @@ class Cursor:
         self._oldest_revision = revision
         self._open_reads = store.compactions.open_reads
         self._open_read: OpenRead | None = None
+        self._step_microseconds = store.limits.range_step_microseconds
         self._work = work
         self._slices = work(self.answer)
 
@@ -57,7 +54,7 @@ class Cursor:
         answer.upcoming = []
         for cost in self._slices:
             spent += cost
-            if spent >= STEP_COST or answer.upcoming:
+            if spent >= self._step_microseconds or answer.upcoming:
                 self.hold()
                 return False
         self._open_read = None

@@ -28,18 +28,9 @@ from kvserver.wire.key_value import (
 )
 from kvserver.wire.responses import prev_kvs, range_kvs_parts
 
-PAGE_KEYS: Final = 2000
-"""The maximum number of keys that a Range reads from the key index at a time."""
-PAGE_KEYS_MIN: Final = 200
-"""The minimum number of keys to examine at a time when searching the key index. At a past revision,
-many of them may not have existed."""
-FETCH_RECORDS_MIN: Final = 250
 FETCH_BYTES: Final = 1_000_000
 """The approximate total size of the records that a Range reads from the backend at a time."""
-RECORDS_AT_ONCE: Final = 50
-"""The number of records to read between two checks of their size. A record can have megabytes."""
 BYTES_PER_MICROSECOND: Final = 2000
-SORTED_AT_ONCE: Final = 10_000
 ROW_BYTES: Final = 150
 """The memory for each key while a Range sorts or filters."""
 REVISION_BYTES: Final = 72
@@ -104,7 +95,7 @@ def slices(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
             records[:] = without_values(records, query)
             size = sum(map(len, records))
         answer.held_bytes += size
-        _encode(records, answer)
+        _encode(store, records, answer)
         records.clear()
         yield cost
 
@@ -117,7 +108,8 @@ def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]
     answer.more = left < answer.count
     key: bytes | None = query.key
     while left and key is not None:
-        page, following = page_of(store, query, key, min(max(left, PAGE_KEYS_MIN), PAGE_KEYS))
+        page_keys = min(max(left, store.limits.page_keys_min), store.limits.page_keys_max)
+        page, following = page_of(store, query, key, page_keys)
         del page[left:]
         left -= len(page)
         known = store.index.newest_puts(key, following or query.end)
@@ -142,12 +134,12 @@ def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]
             size += len(encoded[-1])
             if size >= FETCH_BYTES or revision is page[-1]:
                 answer.held_bytes += size
-                _encode(encoded, answer)
+                _encode(store, encoded, answer)
                 yield cost_of(encoded)
                 encoded = []
                 size = 0
         answer.held_bytes -= ROW_BYTES * (len(known) - len(replaced))
-        yield PAGE_KEYS_MIN
+        yield store.limits.page_keys_min
 
 
 def without_values(records: list[bytes], query: RangeQuery) -> list[bytes]:
@@ -194,10 +186,10 @@ def _collect(
         keys_needed = query.limit + 1
     elif query.keys_needed is not None:
         keys_needed = min(keys_needed, query.keys_needed)
-    page, following = index.page(key, end, min(keys_needed, PAGE_KEYS))
+    page, following = index.page(key, end, min(keys_needed, store.limits.page_keys_max))
     revisions += page
     yield len(page) // 2
-    if following is not None and keys_needed > PAGE_KEYS:
+    if following is not None and keys_needed > store.limits.page_keys_max:
         yield from _walk(store, query, following, revisions, answer)
 
 
@@ -209,9 +201,9 @@ def _walk(
     following: bytes | None = key
     keys_needed = query.keys_needed
     while following is not None and (keys_needed is None or len(revisions) < keys_needed):
-        limit = PAGE_KEYS
+        limit = store.limits.page_keys_max
         if keys_needed is not None:
-            limit = min(limit, max(keys_needed - len(revisions), PAGE_KEYS_MIN))
+            limit = min(limit, max(keys_needed - len(revisions), store.limits.page_keys_min))
         page, following = page_of(store, query, following, limit)
         revisions += page
         if query.wants_last:
@@ -244,23 +236,23 @@ def count(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]:
         return
     key: bytes | None = query.key
     while key is not None:
-        page, key = index.page_at(key, query.end, PAGE_KEYS, query.bound)
+        page, key = index.page_at(key, query.end, store.limits.page_keys_max, query.bound)
         answer.count += len(page)
-        yield len(page) if key is None else PAGE_KEYS
+        yield len(page) if key is None else store.limits.page_keys_max
 
 
 def fetch(
     store: Store, revisions: list[RevisionKey], answer: Answer, size: int = 0
 ) -> Iterator[list[bytes]]:
     """Yield the records for `revisions` in lists of limited size. The first list has at most `size`
-    records, by default `FETCH_RECORDS_MIN`. An empty list means that the caller must preload the
+    records, by default `first_fetch_records`. An empty list means that the caller must preload the
     records in `answer.upcoming`.
 
     The caller must clear each list before its own next `yield`. These records don't count against
     the memory budget, and any number of reads can be suspended at once."""
     backend = store.backend
     at = 0
-    size = size or FETCH_RECORDS_MIN
+    size = size or store.limits.first_fetch_records
     total = len(revisions)
     while at < total:
         if backend.reads_ahead:
@@ -270,7 +262,7 @@ def fetch(
         stop = min(at + size, total)
         size_bytes = 0
         while at < stop and size_bytes < 2 * FETCH_BYTES:
-            some = backend.get_many(revisions[at : min(at + RECORDS_AT_ONCE, stop)])
+            some = backend.get_many(revisions[at : min(at + store.limits.records_at_once, stop)])
             records += some
             at += len(some)
             if at < total:  # the size matters only if more records follow
@@ -289,12 +281,12 @@ def _filter_and_sort(
     runs: list[list[Row]] = [[]]
     kept = query.limit + 1 if query.limit else None
     for rows, cost in _rows(store, query, revisions, answer):
-        if len(runs[-1]) >= SORTED_AT_ONCE:
+        if len(runs[-1]) >= store.limits.sorted_at_once:
             runs.append([])
         run = runs[-1]
         run += rows
         answer.held_bytes += ROW_BYTES * len(rows)
-        if len(run) >= SORTED_AT_ONCE or (kept is not None and len(run) > 2 * kept):
+        if len(run) >= store.limits.sorted_at_once or (kept is not None and len(run) > 2 * kept):
             run.sort(key=_field_of, reverse=query.descends)
             cost += len(run) // 4
             runs[-1] = run[:kept]
@@ -304,7 +296,7 @@ def _filter_and_sort(
         runs[0] if len(runs) == 1 else merge(*runs, key=_field_of, reverse=query.descends)
     )
     revisions.clear()
-    while page := list(islice(merged, PAGE_KEYS)):
+    while page := list(islice(merged, store.limits.page_keys_max)):
         revisions += [revision for _, revision in page]
         yield len(page)
 
@@ -316,8 +308,8 @@ def _rows(
     filters = query.filters
     field = _SORT_FIELDS.get(query.target)
     by_mod = query.target == _MOD
-    for first in range(0, len(revisions), PAGE_KEYS):
-        page = revisions[first : first + PAGE_KEYS]
+    for first in range(0, len(revisions), store.limits.page_keys_max):
+        page = revisions[first : first + store.limits.page_keys_max]
         cost = len(page) // 2
         if filters is not None:
             page = [revision for revision in page if filters.pass_revision(revision)]
@@ -350,7 +342,7 @@ def _rows_of(records: list[bytes], revisions: list[RevisionKey], query: RangeQue
     return rows
 
 
-def _encode(records: list[bytes], answer: Answer) -> None:
+def _encode(store: Store, records: list[bytes], answer: Answer) -> None:
     answer.kv_count += len(records)
     parts = answer.parts
     if answer.is_deleted:
@@ -359,6 +351,7 @@ def _encode(records: list[bytes], answer: Answer) -> None:
         parts += range_kvs_parts(records)
     # Slice by slice: joining a whole response of 100 MB would block the event loop.
     if len(parts) - answer.final_parts > UNJOINED_PARTS_MAX:
-        if len(records) >= FETCH_RECORDS_MIN:  # long records are fetched in smaller numbers
+        # Long records are fetched in smaller numbers.
+        if len(records) >= store.limits.first_fetch_records:
             parts[answer.final_parts :] = [b"".join(parts[answer.final_parts :])]
         answer.final_parts = len(parts)

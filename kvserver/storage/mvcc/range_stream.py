@@ -23,7 +23,6 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_cursor import Cursor
 from kvserver.storage.mvcc.range_query import RangeQuery
 from kvserver.storage.mvcc.range_slices import (
-    PAGE_KEYS_MIN,
     Answer,
     count,
     fetch,
@@ -37,9 +36,6 @@ from kvserver.storage.mvcc.validation import check_range_stream
 from kvserver.wire.responses import range_kvs_parts, range_stream_response, range_summary
 
 FIRST_CHUNK_KEYS: Final = 10
-CHUNK_KEYS_MAX: Final = 4096
-"""The maximum number of keys in one RangeStream response. It limits how long building a response
-blocks the event loop."""
 CHUNK_BYTES_MAX: Final = 4 * REQUEST_BYTES_MAX
 """The size of a response's records, apart from the last one."""
 
@@ -107,7 +103,9 @@ def _chunks(
     while left:
         size = min(size, left)
         while len(found) < size and key is not None:
-            page, key = page_of(store, query, key, max(size - len(found), PAGE_KEYS_MIN))
+            page, key = page_of(
+                store, query, key, max(size - len(found), store.limits.page_keys_min)
+            )
             found += page
             if len(found) < size and key is not None:
                 yield b""  # very many deleted keys may lie in between
@@ -124,7 +122,7 @@ def _chunks(
         left -= size
         chunk_bytes = sum(map(len, range_kvs_parts(records)))
         if chunk_bytes < min(REQUEST_BYTES_MAX // 2, chunk_bytes_max):
-            size = min(size * 2, CHUNK_KEYS_MAX)
+            size = min(size * 2, store.limits.chunk_keys_max)
         elif chunk_bytes > REQUEST_BYTES_MAX * 2:
             size = max(size // 2, 1)
         if left:

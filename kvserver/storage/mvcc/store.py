@@ -80,13 +80,13 @@ class Store:
         self.lessor = lessor
         self.limits = limits
         self.counters = Counters()
-        self.index = Index()
+        self.index = Index(limits)
         self.leases: dict[bytes, int] = {}
         """Maps each key that has a lease to its lease ID. Keys of a large deletion remain in this
         map until they are removed from the key index."""
         self.revision = FIRST_REVISION
         self.compact_revision = NEVER_COMPACTED
-        self.compactions = Compactions(backend, self.index)
+        self.compactions = Compactions(backend, self.index, limits)
         self._events: list[Event] = []
         self._long_deletes: list[LongDelete] = []
         self.copied_bytes = 0
@@ -99,7 +99,7 @@ class Store:
         self._long_deletes = []
         self.index.deletions.clear()
         if built is None:
-            built = IndexBuilder()
+            built = IndexBuilder(self.limits)
             for pairs in self.backend.scan_all():
                 built.add(pairs)
         self.index, self.leases = built.index, built.leases

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, Final
 
 from kvserver.errors import ResponseTooLarge
-from kvserver.limits import REPEATED_RESPONSE_BYTES_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_cursor import LARGE_BYTES, Cursor
 from kvserver.storage.mvcc.range_query import RangeQuery
@@ -77,7 +76,7 @@ def _respond(
     store: Store, path: Path, changes: list[int], before: int, answer: Answer
 ) -> Iterator[int]:
     parts: list[bytes] = []
-    repeats = _Repeats()
+    repeats = _Repeats(store.limits.repeated_response_bytes_max)
     size = 0
     # For each open transaction: the index of its first part, and `size` when it began.
     open_txns: list[tuple[int, int]] = []
@@ -150,7 +149,8 @@ class _Repeats:
     """Limits the bytes that overlapping reads repeat in one response. A transaction can return all
     the data once, as a Range can, but not many times."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
         self._reads: list[tuple[RangeQuery, int]] = []
         self._repeated_bytes = 0
 
@@ -160,6 +160,6 @@ class _Repeats:
             return
         shared = sum([size for earlier, size in self._reads if earlier.overlaps(query)])
         self._repeated_bytes += min(size_bytes, shared)
-        if self._repeated_bytes > REPEATED_RESPONSE_BYTES_MAX:
+        if self._repeated_bytes > self._bytes_max:
             raise ResponseTooLarge
         self._reads.append((query, size_bytes))

@@ -10,7 +10,7 @@ import click
 
 from kvserver import errors
 from kvserver.app.convert import Limits, from_etcd, to_etcd
-from kvserver.limits import QUOTA_BYTES_DEFAULT
+from kvserver.limits import QUOTA_BYTES_DEFAULT, WORK_LIMITS
 from kvserver.platform.clock import SystemClock
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import KEY, META, SCHEDULED_COMPACT_REVISION
@@ -23,7 +23,7 @@ from kvserver.storage.datadir import (
     replacing_database,
 )
 from kvserver.storage.filesystem import RealFileSystem
-from kvserver.storage.mvcc.hash_scan import STEP_RECORDS, HashScan, KVHash
+from kvserver.storage.mvcc.hash_scan import HashScan, KVHash
 from kvserver.storage.mvcc.revision import bound_after, is_tombstone, main_of
 from kvserver.tools.cli.arguments import INTEGER, CommandFailed
 from kvserver.tools.cli.output import Output
@@ -152,7 +152,7 @@ def hash_history(database: Database, revision: int) -> KVHash:
         revision,
         compact_revision,
         LiveRecordFilter(database, revision),
-        STEP_RECORDS,
+        WORK_LIMITS.hash_step_records,
         LiveRecordFilter(database, compact_revision),
     )
     while not scan.step():

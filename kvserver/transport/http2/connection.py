@@ -35,8 +35,6 @@ from kvserver.transport.remote import Remote
 from kvserver.transport.sockets import undelivered_bytes
 from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES, TASK_SECONDS
 
-LINGER_SECONDS: Final = 5.0
-"""How long a closed connection may take to send its last output."""
 STREAMS_CANCELLED_PER_TURN: Final = 128
 STREAM_BYTES: Final = 4096
 """The typical memory of an open call with its handler, without headers and messages."""
@@ -319,7 +317,9 @@ class Http2Connection(asyncio.Protocol):
             if not self.writer.is_thread_sending:
                 transport.close()
             # A client that reads nothing would keep the socket and its buffer for ever.
-            self._linger = self._context.loop.call_later(LINGER_SECONDS, transport.abort)
+            self._linger = self._context.loop.call_later(
+                self._context.limits.linger_seconds, transport.abort
+            )
 
     def _cancel_streams(self) -> None:
         """Cancel all open streams, a few at a time, so that the event loop isn't blocked."""

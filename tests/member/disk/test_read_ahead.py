@@ -65,7 +65,6 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
         run(job)
 
     monkeypatch.setattr(read_ahead, "major_faults", found.major_faults)
-    monkeypatch.setattr(read_ahead, "FAULT_CHECK_SECONDS", 0.01)
     monkeypatch.setattr(ReadAheadJob, "run", record_job)
     return found
 

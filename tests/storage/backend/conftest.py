@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.limits import BACKEND_LIMITS, BackendLimits
 from kvserver.storage.backend.lmdb import LmdbBackend
 from tests.storage.backend.backends import (
     MAP_SIZE_BYTES,
@@ -28,8 +29,10 @@ def open_lmdb(tmp_path: Path) -> Iterator[Callable[..., LmdbBackend]]:
     """Yield a function that opens a backend at `tmp_path / "db"`. All are closed after the test."""
     opened: list[LmdbBackend] = []
 
-    def open_one(map_size_bytes: int = MAP_SIZE_BYTES) -> LmdbBackend:
-        opened.append(LmdbBackend(str(tmp_path / "db"), map_size_bytes))
+    def open_one(
+        map_size_bytes: int = MAP_SIZE_BYTES, limits: BackendLimits = BACKEND_LIMITS
+    ) -> LmdbBackend:
+        opened.append(LmdbBackend(str(tmp_path / "db"), map_size_bytes, limits))
         return opened[-1]
 
     yield open_one

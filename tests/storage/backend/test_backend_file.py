@@ -14,6 +14,7 @@ import lmdb
 import pytest
 
 from kvserver.errors import FatalError
+from kvserver.limits import BackendLimits
 from kvserver.storage.backend.api import NO_PAUSE, Defragmented, Pair
 from kvserver.storage.backend.environment import Environment, lmdb_errors
 from kvserver.storage.backend.flush import FlushJob
@@ -32,6 +33,7 @@ from tests.storage.backend.backends import (
 from tests.support.members.servers import wait_until
 
 Open = Callable[..., LmdbBackend]
+SHORT_STEPS = BackendLimits(defragment_step_bytes=300)
 
 
 def test_database_file_is_accessible_to_its_owner_only(open_lmdb: Open, tmp_path: Path) -> None:
@@ -151,7 +153,7 @@ def test_database_whose_applied_index_is_ahead_of_the_raft_log_is_fatal(
     buffer = WriteBuffer()
     buffer.records[revision_key(4)] = b"record"
     with pytest.raises(FatalError, match="do not belong together"):
-        FlushJob(environment, buffer).run(NO_PAUSE)
+        FlushJob(environment, buffer, slice_tombstones=1).run(NO_PAUSE)
     environment.close()
 
 
@@ -266,11 +268,10 @@ def test_defragmentation_without_space_keeps_the_old_file(open_lmdb: Open, tmp_p
 
 @pytest.mark.parametrize("seed", range(8))
 def test_defragmentation_in_steps_keeps_what_is_flushed_between_them(
-    open_lmdb: Open, monkeypatch: pytest.MonkeyPatch, seed: int
+    open_lmdb: Open, seed: int
 ) -> None:
     """More is appended between two steps than one of them would copy."""
-    monkeypatch.setattr("kvserver.storage.backend.defragment.DEFRAGMENT_STEP_BYTES", 300)
-    backend, random, mains = open_lmdb(), Random(seed), count(1)
+    backend, random, mains = open_lmdb(limits=SHORT_STEPS), Random(seed), count(1)
     records: dict[bytes, bytes] = {}
     leases: dict[bytes, bytes] = {}
 
@@ -305,14 +306,13 @@ def test_defragmentation_in_steps_keeps_what_is_flushed_between_them(
 
 @pytest.mark.parametrize("ending", ["close", "adopt"])
 def test_unfinished_copy_is_deleted_with_the_file_that_it_copies(
-    open_lmdb: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
+    open_lmdb: Open, tmp_path: Path, ending: str
 ) -> None:
-    monkeypatch.setattr("kvserver.storage.backend.defragment.DEFRAGMENT_STEP_BYTES", 300)
     with closing(LmdbBackend(received := str(tmp_path / "received"), MAP_SIZE_BYTES)) as other:
         fill(other, 500, 599)
         flush(other)
         expected = list(chain(*other.scan_all()))
-    backend = open_lmdb()
+    backend = open_lmdb(limits=SHORT_STEPS)
     fill(backend, 1, 100)
     flush(backend)
     job = backend.begin_defragment()
@@ -331,9 +331,8 @@ def test_unfinished_copy_is_deleted_with_the_file_that_it_copies(
 def test_defragmentation_gives_up_before_it_takes_the_space_that_writes_need(
     open_lmdb: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvserver.storage.backend.defragment.DEFRAGMENT_STEP_BYTES", 300)
     monkeypatch.setattr(RealFileSystem, "free_bytes", lambda *_: 10_000_000)
-    backend = open_lmdb()
+    backend = open_lmdb(limits=SHORT_STEPS)
     fill(backend, 1, 100)
     flush(backend)
     assert "no space left on the disk" in defragment(backend).failure

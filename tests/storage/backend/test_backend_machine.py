@@ -10,7 +10,6 @@ import shutil
 import tempfile
 from pathlib import Path
 
-import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -20,7 +19,7 @@ from hypothesis.stateful import (
     rule,
 )
 
-from kvserver.storage.backend import defragment, flush
+from kvserver.limits import BackendLimits
 from kvserver.storage.backend.api import NO_PAUSE, Backend, BackendSnapshot, Job
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import SMALL_TABLES
@@ -29,12 +28,7 @@ from tests.support.storage.memory_backend import MemoryBackend
 
 small_tables = st.sampled_from(["lease", "alarm", "authUsers", "meta"])
 small_keys = st.sampled_from([b"a", b"b", b"scheduledCompactRev", b"\0\0\0\0\0\0\0\1"])
-
-
-@pytest.fixture(autouse=True)
-def small_flush_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flush, "FLUSH_SLICE_TOMBSTONES", 7)
-    monkeypatch.setattr(defragment, "DEFRAGMENT_STEP_BYTES", 3000)
+LIMITS = BackendLimits(defragment_step_bytes=3000, flush_slice_tombstones=7)
 
 
 class BackendMachine(RuleBasedStateMachine):
@@ -44,7 +38,7 @@ class BackendMachine(RuleBasedStateMachine):
         super().__init__()
         self.directory = tempfile.mkdtemp()
         self.path = str(Path(self.directory) / "db")
-        self.lmdb = LmdbBackend(self.path, MAP_SIZE_BYTES)
+        self.lmdb = LmdbBackend(self.path, MAP_SIZE_BYTES, LIMITS)
         self.memory = MemoryBackend()
         self.jobs: tuple[Job, Job] | None = None
         self.has_run = self.is_defragmentation = False
@@ -146,7 +140,7 @@ class BackendMachine(RuleBasedStateMachine):
             lmdb_snapshot.close()
         self.snapshots = []
         self.lmdb.close()
-        self.lmdb = LmdbBackend(self.path, MAP_SIZE_BYTES)
+        self.lmdb = LmdbBackend(self.path, MAP_SIZE_BYTES, LIMITS)
         self.memory = self.memory.after_crash()
         self.jobs, self.has_run = None, False
         self.live = [key for key, _ in self.memory.scan(b"", b"\xff", 10**9)]

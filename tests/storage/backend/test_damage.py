@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvserver.errors import DamagedDatabase
-from kvserver.storage.backend import scrub
+from kvserver.limits import BackendLimits
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.check import check_file
 from kvserver.storage.backend.file_reader import open_file
@@ -233,12 +233,10 @@ def test_damaged_name_of_the_totals_is_not_taken_for_an_older_format(
         LmdbBackend(str(tmp_path / "db"), MAP_SIZE_BYTES)
 
 
-def test_scrub_follows_flushes_and_defragmentations_between_its_steps(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(scrub, "STEP_ROWS", 3)
+def test_scrub_follows_flushes_and_defragmentations_between_its_steps(tmp_path: Path) -> None:
+    limits = BackendLimits(scrub_step_rows=3)
     chance, passes = random.Random(3), 0
-    with closing(LmdbBackend(str(tmp_path / "db"), MAP_SIZE_BYTES)) as backend:
+    with closing(LmdbBackend(str(tmp_path / "db"), MAP_SIZE_BYTES, limits)) as backend:
         while passes < 3:
             passes += backend.scrub()[1]
             change(backend, chance, 4 if chance.random() < 0.2 else 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import NO_PAUSE
 from kvserver.storage.mvcc.compaction import CompactionJob
@@ -48,10 +49,10 @@ class MemoryStore:
     """An in-memory store whose methods return decoded responses, with the revision in the
     header."""
 
-    def __init__(self, *leases: int) -> None:
+    def __init__(self, *leases: int, limits: WorkLimits = WORK_LIMITS) -> None:
         self.backend = MemoryBackend()
         self.leases = Leases(*leases)
-        self.store = Store(self.backend, self.leases)
+        self.store = Store(self.backend, self.leases, limits)
         self.store.restore()
 
     def put(self, key: bytes, value: bytes = b"", **fields: Any) -> rpc_pb2.PutResponse:
@@ -88,12 +89,13 @@ class MemoryStore:
         """The revision keys that are stored."""
         return [key for pairs in self.backend.scan_all() for key, _ in pairs]
 
-    def reopen(self) -> CompactionJob | None:
-        """Flush and restart the store. Return the interrupted compaction, if any."""
+    def reopen(self, limits: WorkLimits | None = None) -> CompactionJob | None:
+        """Flush and restart the store, by default with the same limits. Return the interrupted
+        compaction, if any."""
         flush(self.backend)
         self.backend = self.backend.after_crash()
         self.leases = Leases(*self.leases.keys)
-        self.store = Store(self.backend, self.leases)
+        self.store = Store(self.backend, self.leases, limits or self.store.limits)
         return self.store.restore()
 
 

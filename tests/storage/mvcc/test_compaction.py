@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.errors import Compacted, FutureRev
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.storage.mvcc import compaction
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import STEP_BYTES
@@ -159,14 +160,11 @@ def test_compacting_everything_keeps_the_current_revision(kv_store: MemoryStore)
     assert kv_store.put(b"z").header.revision == 11
 
 
-def test_unfinished_compaction_is_repeated_after_a_restart(
-    kv_store: MemoryStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unfinished_compaction_is_repeated_after_a_restart(kv_store: MemoryStore) -> None:
     """The process is killed after each step of the removal (Z5)."""
-    monkeypatch.setattr(compaction, "COMPACTION_BATCH_REVISIONS", 1)
     kv_store.store.compact(6)
     stored = []
-    while job := kv_store.reopen():
+    while job := kv_store.reopen(WorkLimits(compaction_step_records=1)):
         assert (kv_store.store.compact_revision, kv_store.store.revision) == (6, 7)
         remove_some(job)
         stored.append(len(kv_store.records()))
@@ -251,9 +249,9 @@ def test_key_recreated_while_a_compaction_removes_it_is_kept(kv_store: MemorySto
     assert (a.create_revision, a.version) == (8, 1)
 
 
-def frequently_written() -> MemoryStore:
+def frequently_written(limits: WorkLimits = WORK_LIMITS) -> MemoryStore:
     """Two keys with 50 puts each. The first is deleted."""
-    kv_store = MemoryStore()
+    kv_store = MemoryStore(limits=limits)
     for _ in range(50):
         kv_store.put(b"a")
         kv_store.put(b"b")
@@ -262,13 +260,13 @@ def frequently_written() -> MemoryStore:
     return kv_store
 
 
-def test_long_history_is_removed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_history_is_removed_in_batches() -> None:
     """The hash, which needs all removable revisions first, doesn't depend on the batches."""
-    at_once, kv_store = frequently_written(), frequently_written()
+    at_once = frequently_written()
+    kv_store = frequently_written(WorkLimits(compaction_step_records=7))
     for candidate in (at_once, kv_store):
         finish(candidate.store.compact(3))
     finish(at_once.store.compact(103))
-    monkeypatch.setattr(compaction, "STEP_RECORDS", 7)
     kv_store.store.compactions.batch_revisions = 7
     job = kv_store.store.compact(103)
     while not job.is_finished:
@@ -279,14 +277,11 @@ def test_long_history_is_removed_in_batches(monkeypatch: pytest.MonkeyPatch) -> 
     assert kv_store.store.compactions.hashes == at_once.store.compactions.hashes
 
 
-def test_restart_in_the_middle_of_a_compaction_changes_neither_keys_nor_hash(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(compaction, "COMPACTION_BATCH_REVISIONS", 1)
+def test_restart_in_the_middle_of_a_compaction_changes_neither_keys_nor_hash() -> None:
     kv_store = frequently_written()
     kv_store.store.compact(103)
     expected = kv_store.all(), kv_store.hash_kv()
-    while job := kv_store.reopen():
+    while job := kv_store.reopen(WorkLimits(compaction_step_records=1)):
         assert (kv_store.all(), kv_store.hash_kv()) == expected
         remove_some(job)
     assert mains(kv_store) == ["101", "103"]

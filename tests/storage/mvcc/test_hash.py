@@ -6,8 +6,8 @@ import pytest
 from google_crc32c import extend as extend_crc
 
 from kvserver.errors import Compacted, FutureRev
+from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc import compaction, hash_job
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import KVHash
 from tests.storage.mvcc.fakes import ALL, Delete, MemoryStore, Put, finish, flush, run_txn, txn
@@ -18,11 +18,10 @@ BARE = 1084519789
 
 
 @pytest.fixture(params=[1, 2, 1000], ids=lambda n: f"steps-of-{n}")
-def kv_store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
+def kv_store(request: pytest.FixtureRequest) -> MemoryStore:
     """A store with the history of case 40."""
-    monkeypatch.setattr(hash_job, "STEP_RECORDS", request.param)
-    monkeypatch.setattr(compaction, "STEP_RECORDS", request.param)
-    kv_store = MemoryStore(LEASE)
+    limits = WorkLimits(hash_step_records=request.param, compaction_step_records=request.param)
+    kv_store = MemoryStore(LEASE, limits=limits)
     kv_store.put(b"a", b"1")
     kv_store.put(b"a", b"2", lease=LEASE)
     run_txn(kv_store.store, txn(Put(key=b"b", value=b"x"), Put(key=b"c"), Delete(key=b"a")))

@@ -6,7 +6,6 @@ import random
 
 import pytest
 
-from kvserver.storage.mvcc import key_tree
 from kvserver.storage.mvcc.key_history import KeyHistory, created_by
 from kvserver.storage.mvcc.key_tree import KeyTree
 from kvserver.storage.mvcc.revision import RevisionKey, revision_key
@@ -27,11 +26,8 @@ def check_interval(tree: KeyTree, model: Model, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("leaf_keys", [2, 5, 16])
-def test_key_tree_holds_the_same_items_as_a_dict_after_inserts_and_deletes(
-    monkeypatch: pytest.MonkeyPatch, leaf_keys: int
-) -> None:
-    monkeypatch.setattr(key_tree, "LEAF_KEYS_MAX", leaf_keys)
-    rng, tree = random.Random(leaf_keys), KeyTree()
+def test_key_tree_holds_the_same_items_as_a_dict_after_inserts_and_deletes(leaf_keys: int) -> None:
+    rng, tree = random.Random(leaf_keys), KeyTree(leaf_keys)
     model: Model = {}
     key = b""
     for number in range(9000):

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from kvserver.errors import Compacted, EmptyKey, FatalError, FutureRev, InvalidSortOption
+from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc import range_slices
 from kvserver.storage.mvcc.range_cursor import open_range
@@ -321,13 +322,9 @@ def test_abandoned_read_does_not_delay_the_removal_of_compacted_records(many: Me
     finish(job)
 
 
-def test_count_at_an_old_revision_is_correct_after_many_changes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_count_at_an_old_revision_is_correct_after_many_changes() -> None:
     """The creations and deletions since that revision are no longer remembered (R4)."""
-    monkeypatch.setattr("kvserver.storage.mvcc.index.CHANGES_MAX", 10)
-    monkeypatch.setattr(range_slices, "PAGE_KEYS", 7)
-    kv_store = MemoryStore()
+    kv_store = MemoryStore(limits=WorkLimits(index_changes_max=10, page_keys_max=7))
     for number in range(30):
         kv_store.put(b"k%02d" % number)
     for number in range(0, 30, 2):
@@ -350,12 +347,9 @@ def test_range_returns_very_long_records() -> None:
 
 
 @pytest.mark.parametrize("revision", [0, 31])
-def test_descending_range_with_a_limit_returns_the_last_keys(
-    monkeypatch: pytest.MonkeyPatch, revision: int
-) -> None:
+def test_descending_range_with_a_limit_returns_the_last_keys(revision: int) -> None:
     """A descending range by key examines only the last keys (R9)."""
-    monkeypatch.setattr(range_slices, "PAGE_KEYS", 2)
-    kv_store = MemoryStore()
+    kv_store = MemoryStore(limits=WorkLimits(page_keys_max=2))
     for number in range(30):
         kv_store.put(b"k%02d" % number)
     if revision:
@@ -424,11 +418,8 @@ def test_large_response_is_never_copied_into_a_single_buffer(count: int, value_b
     assert keys(response) == [b"k%05d" % number for number in range(count)]
 
 
-def test_last_keys_of_a_past_revision_are_found_without_keeping_the_others(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(range_slices, "PAGE_KEYS", 10)
-    kv_store = MemoryStore()
+def test_last_keys_of_a_past_revision_are_found_without_keeping_the_others() -> None:
+    kv_store = MemoryStore(limits=WorkLimits(page_keys_max=10))
     for number in range(101):
         kv_store.put(b"k%03d" % number)
     query = RangeQuery(Range(**ALL, limit=2, sort_order=DESCEND), 101)

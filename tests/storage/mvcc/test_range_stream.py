@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from kvserver.errors import Code, Compacted, EmptyKey, FutureRev, RequestError
+from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.range_stream import CHUNK_BYTES_MAX, RangeStream
 from tests.storage.mvcc.fakes import ALL, MemoryStore, Range
@@ -190,10 +191,8 @@ def test_range_stream_handles_its_options_like_unary_range(kv_store: MemoryStore
         stream(kv_store, revision=49)
 
 
-def test_range_stream_limits_the_number_of_keys_per_chunk(
-    kv_store: MemoryStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvserver.storage.mvcc.range_stream.CHUNK_KEYS_MAX", 30)
+def test_range_stream_limits_the_number_of_keys_per_chunk(kv_store: MemoryStore) -> None:
+    kv_store.reopen(WorkLimits(chunk_keys_max=30))
     assert [len(chunk.kvs) for chunk in stream(kv_store)] == [10, 20, 30, 30, 10]
 
 

@@ -3,7 +3,7 @@ crashes. Every response must be equal byte for byte."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any
@@ -16,15 +16,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from kvserver.errors import DuplicateKey, RequestError
 from kvserver.limits import WorkLimits
 from kvserver.proto import rpc_pb2
-from kvserver.storage.mvcc import (
-    compaction,
-    compare,
-    hash_job,
-    index,
-    key_tree,
-    range_cursor,
-    range_slices,
-)
 from kvserver.storage.mvcc.compaction import CompactionJob
 from kvserver.storage.mvcc.deletion_history import DeletionHistory
 from kvserver.storage.mvcc.hash_job import HashJob
@@ -131,29 +122,25 @@ def _txns(children: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 txns = st.recursive(_txns(puts), _txns, max_leaves=3)
 
 
-LIMITS = WorkLimits(long_delete_keys=1, delete_step_keys=2)
-
-
-@pytest.fixture(autouse=True)
-def small_slices(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Lower the limits, so that sliced work takes many steps and few changes are remembered."""
-    monkeypatch.setattr(range_cursor, "STEP_COST", 1)
-    monkeypatch.setattr(range_slices, "PAGE_KEYS", 2)
-    monkeypatch.setattr(range_slices, "PAGE_KEYS_MIN", 1)
-    monkeypatch.setattr(range_slices, "FETCH_RECORDS_MIN", 1)
-    monkeypatch.setattr(range_slices, "RECORDS_AT_ONCE", 2)
-    monkeypatch.setattr(range_slices, "SORTED_AT_ONCE", 3)
-    monkeypatch.setattr(compare, "PAGE_KEYS_MIN", 1)
-    monkeypatch.setattr(index, "SKIPPED_KEYS", 2)
-    monkeypatch.setattr(index, "CHANGES_MAX", 6)
-    monkeypatch.setattr(hash_job, "STEP_RECORDS", 3)
-    monkeypatch.setattr(compaction, "STEP_RECORDS", 2)
-    monkeypatch.setattr(compaction, "STEP_KEYS", 2)
-    monkeypatch.setattr(compaction, "PAGE_KEYS", 1)
-    monkeypatch.setattr(compaction, "STEP_HISTORIES", 2)
-    monkeypatch.setattr(compaction, "COMPACTION_BATCH_REVISIONS", 2)
-    monkeypatch.setattr(key_tree, "LEAF_KEYS_MAX", 2)
-    yield
+LIMITS = WorkLimits(
+    long_delete_keys=1,
+    delete_step_keys=2,
+    range_step_microseconds=1,
+    page_keys_max=2,
+    page_keys_min=1,
+    first_fetch_records=1,
+    records_at_once=2,
+    sorted_at_once=3,
+    leaf_keys_max=2,
+    index_changes_max=6,
+    skipped_keys=2,
+    compaction_step_records=2,
+    compaction_step_keys=2,
+    compaction_page_keys=1,
+    compaction_step_histories=2,
+    hash_step_records=3,
+)
+"""With these, sliced work takes many steps and few changes are remembered."""
 
 
 class StoreMachine(RuleBasedStateMachine):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
+from kvserver.limits import WORK_LIMITS, WorkLimits
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.sim.calls import StreamPipe
 from tests.support.sim.clients import Caller, ClientContext
@@ -23,11 +25,18 @@ class Scripted:
     step."""
 
     def __init__(
-        self, size: int = 3, seed: int = 1, *, is_restored: bool = False, **settings: Any
+        self,
+        size: int = 3,
+        seed: int = 1,
+        *,
+        is_restored: bool = False,
+        work_limits: WorkLimits = WORK_LIMITS,
+        **settings: Any,
     ) -> None:
         profile = Profile(
             size, (), Settings(**settings), 1, 3, 1.0, False, bump=0 if is_restored else None
         )
+        profile = replace(profile, work_limits=work_limits)
         self.cluster = Cluster(seed, profile=profile, keeps_trace=True)
         self.world = self.cluster.world
         self.fabric = self.cluster.fabric
