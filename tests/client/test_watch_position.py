@@ -70,8 +70,9 @@ def test_quiet_watch_advances_although_a_new_watch_follows_each_write(etcd: Clie
         shared = events._updates._shared
         wait_until(lambda: shared._by_id, SECONDS_MAX, "the watch is created")
         shared._trusts_progress, shared._tick_at = True, math.inf
-        with etcd.lock(f"{key}-lock", ttl_seconds=600) as lock:
-            wait_until(lambda: events.revision == lock.revision, SECONDS_MAX, "the watch advances")
+        revision = etcd.put(f"{key}-other", "").header.revision
+        with etcd.watch(f"{key}-other"):
+            wait_until(lambda: events.revision == revision, SECONDS_MAX, "the watch advances")
 
 
 @pytest.mark.parametrize(
