@@ -150,10 +150,8 @@ SNAPSHOT_ENVELOPE_BYTES_MAX: Final = 64 * 1024 * 1024
 PEER_SNAPSHOTS_MAX: Final = 16
 """Maximum number of concurrent database transfers to members that lag."""
 SNAPSHOT_RESPONSE_SECONDS: Final = 300.0
-"""How long the leader waits for a member's response after sending it a database. The member
-converts the database before it responds."""
-SNAPSHOT_CONVERTED_BYTES_PER_SECOND: Final = 5 * 1024 * 1024
-"""The leader waits longer if the conversion would need that at this speed."""
+"""How long the leader waits for a member's response after sending it a database. etcd syncs the
+whole file before it responds."""
 SNAPSHOT_STALL_SECONDS: Final = 30.0
 """Sender and receiver abort a database transfer that makes no progress for this long. TCP alone
 would take 15 minutes to detect lost packets."""

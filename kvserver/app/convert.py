@@ -246,11 +246,10 @@ def _import(
     )
     used = PageMap(image.meta.high_water)
     for name, slices in image.tables(used):
-        if name != KEY.encode():
-            importer.small_table(name, slices)
-            continue
-        for pairs in importer.record_slices(slices):
-            progress.add(len(pairs), used)
+        for rows in slices:
+            importer.add(name, rows)
+            if name == KEY.encode():
+                progress.add(len(rows), used)
             if importer.is_flush_due:
                 importer.flush()
     index = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))

@@ -33,6 +33,7 @@ from kvserver.limits import (
     METRICS_PORT_BYTES_MAX,
     PEER_ACCEPTS_PER_ITERATION,
     PEER_PORT_BYTES_MAX,
+    SNAPSHOT_READ_BYTES,
 )
 from kvserver.member.password_hasher import PasswordHasher
 from kvserver.observability.logs import Logger
@@ -194,6 +195,7 @@ class Services:
                 connections_max=shares.peers,
                 accepts_per_iteration=PEER_ACCEPTS_PER_ITERATION,
                 memory_ceiling_bytes=PEER_PORT_BYTES_MAX,
+                http_stream_parse_bytes=SNAPSHOT_READ_BYTES,
             ),
             self._transport_log,
             wants_body_stream=wants_body_stream,

@@ -43,7 +43,7 @@ MODULES = {
         leader log plan progress quorum rawnode read_only ready reconfigure replication
         state status step storage tracker types
     """,
-    "rafthttp": "frames",
+    "rafthttp": "frames row_frames",
     "rpc": "access interceptor",
     "rpc/diagnostics": "read_times",
     "rpc/peers": "lease_forwarder",

@@ -181,10 +181,10 @@ class HttpConnection(asyncio.Protocol):
             raise PeerUnreachable("the connection was closed")
         self.transport.write(data)
 
-    async def write(self, data: bytes, stall_seconds: float) -> None:
-        """Write data, and wait while the write buffer is full. Raises `TimeoutError` after
-        `stall_seconds`."""
-        self.send(data)
+    async def write_chunk(self, chunk: bytes, stall_seconds: float) -> None:
+        """Write a chunk of a request's body, and wait while the write buffer is full. An empty
+        chunk ends the body. Raises `PeerUnreachable`, or `TimeoutError` after `stall_seconds`."""
+        self.send(b"%x\r\n%b\r\n" % (len(chunk), chunk))
         if self._is_paused:
             self._drained = self._loop.create_future()
             async with asyncio.timeout(stall_seconds):
@@ -436,15 +436,17 @@ class HttpClient:
         response_seconds: float,
         stall_seconds: float = SNAPSHOT_STALL_SECONDS,
     ) -> PeerResponse:
-        """POST a body from an iterator. `headers` must contain its `Content-Length`, because a
-        member parses a chunked body only a kilobyte at a time. Raises `PeerUnreachable`."""
+        """POST a chunked body. No chunk may be empty. Raises `PeerUnreachable`."""
+        head = request_head(url, "POST", path, {**headers, "Transfer-Encoding": "chunked"})
         connection = await self.open(url)
         try:
-            await connection.write(request_head(url, "POST", path, headers), stall_seconds)
+            connection.send(head)
             async for chunk in chunks:
                 if connection.response.done():  # the peer may reject the request at any time
                     break
-                await connection.write(chunk, stall_seconds)
+                await connection.write_chunk(chunk, stall_seconds)
+            if not connection.response.done():
+                await connection.write_chunk(b"", stall_seconds)
             async with asyncio.timeout(response_seconds):
                 return await connection.response
         except TimeoutError:

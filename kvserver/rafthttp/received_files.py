@@ -1,9 +1,9 @@
 """The temporary files for a database received from the leader (spec/peer.md §4.2).
 
-One holds the bbolt image as it arrives, the other the LMDB backend built from it. After a crash,
-the next start removes them by their prefix `tmp` (storage/datadir.py). The image shrinks while the
-backend grows, so both together need about the space of one. Everything except `SpooledImage()` and
-its `read` runs in the thread of `SnapshotReceiver`, while the transfer waits."""
+One is the new LMDB backend. If the leader is etcd, another holds its bbolt image as it arrives. The
+image shrinks while the backend grows, so both together need about the space of one. After a crash,
+the next start removes them by their prefix `tmp` (storage/datadir.py). Everything except
+`SpooledImage()` and its `read` runs in the thread of `SnapshotReceiver`."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ class SpooledImage:
     def __init__(self, fs: FileSystem, directory: str, number: int) -> None:
         """Create the file. `number` makes its name unique in this process."""
         self.size_bytes = 0
+        self.freeable_bytes = 0
         self._fs = fs
         self._directory = directory
         self._read: list[tuple[int, int]] = []
@@ -38,18 +39,19 @@ class SpooledImage:
         self.size_bytes += len(data)
 
     def read(self, handle: int, size: int, offset: int) -> bytes:
-        """Read like `os.pread`, and remember the range for `make_room`."""
+        """Read like `os.pread`, and remember the range for `free_read_pages`."""
         data = self._fs.read(handle, size, offset)
         start = self._read.pop()[0] if self._read and self._read[-1][1] == offset else offset
         self._read.append((start, offset + len(data)))
+        self.freeable_bytes += len(data)
         return data
 
-    def make_room(self, size_bytes: int) -> None:
-        """Free the space of all bytes that were read. Raise ENOSPC unless `size_bytes` then fit."""
+    def free_read_pages(self) -> None:
+        """Free the disk space of all bytes that were read."""
         for start, end in self._read:
             self._fs.deallocate(self.handle, start, end - start)
         self._read.clear()
-        require_space(self._fs, self._directory, size_bytes)
+        self.freeable_bytes = 0
 
     def remove(self) -> None:
         self._fs.close(self.handle)
@@ -60,17 +62,17 @@ class ReceivedBackend:
     """The LMDB file built from the leader's database. It has a temporary name until `rename`."""
 
     def __init__(
-        self, fs: FileSystem, directory: str, index: int, open_backend: OpenBackend
+        self, fs: FileSystem, directory: str, index: int, number: int, open_backend: OpenBackend
     ) -> None:
+        """`index` is the snapshot's. `number` makes the temporary name unique in this process."""
         self._fs = fs
         self._directory = directory
         self._open_backend = open_backend
-        self._temporary = os.path.join(directory, f"{TEMPORARY_PREFIX}{index:016x}")
+        self._temporary = os.path.join(directory, f"{TEMPORARY_PREFIX}{index:016x}-{number}")
         self._final = os.path.join(directory, snapshot_db_name(index))
         self._backend: FileBackend | None = None
 
     def open(self, map_bytes: int) -> FileBackend:
-        self._remove(self._temporary, self._temporary + LOCK)
         self._backend = self._open_backend(self._temporary, map_bytes)
         return self._backend
 

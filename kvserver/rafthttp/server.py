@@ -12,6 +12,7 @@ from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.peer import KINDS
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
+from kvserver.rafthttp.transfer import IMAGE_PATH, PROBING_PATH, ROWS_HEADER, ROWS_PATH
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import TEXT_HEADERS
 
@@ -21,7 +22,7 @@ STREAM_ROOT = "/raft/stream/"
 def wants_body_stream(method: str, path: str) -> bool:
     """Whether the body of this peer request must be streamed instead of buffered. That is the case
     for snapshots, which can be gigabytes long."""
-    return method == "POST" and path == "/raft/snapshot"
+    return method == "POST" and path in (IMAGE_PATH, ROWS_PATH)
 
 
 class RaftHttp:
@@ -35,12 +36,12 @@ class RaftHttp:
     async def __call__(self, request: HttpRequest) -> HttpResponse | None:
         """Handle a request. Return None if its path is not a /raft endpoint."""
         path = request.path
-        if path == "/raft/probing":
+        if path == PROBING_PATH:
             return self._probing()
         try:
             if path == "/raft":
                 return self._message(request)
-            if path == "/raft/snapshot":
+            if path in (IMAGE_PATH, ROWS_PATH):
                 return await self._snapshot(request)
             if path.startswith(STREAM_ROOT):
                 return self._stream(request)
@@ -54,7 +55,8 @@ class RaftHttp:
     def _probing(self) -> HttpResponse:
         now = timestamp(self._clock.wall())
         body = f'{{"OK":true,"Now":"{now}"}}\n'.encode()
-        return HttpResponse(200, {"Content-Type": "text/plain; charset=utf-8"}, body)
+        headers = {"Content-Type": "text/plain; charset=utf-8", ROWS_HEADER: "1"}
+        return HttpResponse(200, headers, body)
 
     def _stream(self, request: HttpRequest) -> HttpResponse:
         network = self._network

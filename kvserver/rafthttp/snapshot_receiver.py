@@ -1,8 +1,9 @@
-"""Receives a database from the leader, converts it into a backend file and passes the snapshot to
-raft (spec/peer.md §4.2).
+"""Receives a database from the leader, stores it as a backend file and passes the snapshot to raft
+(spec/peer.md §4.2, §4.3).
 
-The image is written to a temporary file and from there, in slices, into `<index>.snap.db`: a
-complete LMDB file whose applied index is the snapshot's. Only then is the message passed to raft.
+The rows of a Keydeck leader are stored as they arrive. etcd's image is first written to a temporary
+file, and its rows are read from there. Either way the result is `<index>.snap.db`: a complete LMDB
+file whose applied index is the snapshot's. Only then is the message passed to raft.
 After raft has persisted it, `SnapshotInstaller` replaces the running database by the file
 and its key index, which is built here in advance to keep that step short. A crash at any time
 leaves a `tmp*` file, which the next start removes, or a complete `.snap.db`, which the next start
@@ -15,12 +16,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+import re
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from kvserver.errors import FatalError, KeydeckError
-from kvserver.limits import SNAPSHOT_READ_BYTES
+from kvserver.limits import FLUSH_BYTES_MAX, SNAPSHOT_READ_BYTES
 from kvserver.membership.codec import encode_conf_state
 from kvserver.membership.ids import format_id
 from kvserver.membership.legacy_image import decode_legacy_image, store_legacy_membership
@@ -28,25 +31,38 @@ from kvserver.observability.histogram import Histogram, exponential
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft.types import Snapshot
+from kvserver.rafthttp import row_frames
 from kvserver.rafthttp.identity import PeerRequestRejected
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.received_files import OpenBackend, ReceivedBackend, SpooledImage
 from kvserver.rafthttp.stats import PeerStats
-from kvserver.rafthttp.transfer import TimeoutReader, TransferLimits, read_envelope, submit_cleanup
-from kvserver.storage.backend.api import FileBackend, Job, Pause
+from kvserver.rafthttp.transfer import (
+    ROWS_PATH,
+    SIZE_HEADER,
+    BodyReader,
+    ProgressLog,
+    TransferLimits,
+    read_envelope,
+    submit_cleanup,
+)
+from kvserver.storage.backend.api import FileBackend, Job, Pair, Pause
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import KEY
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.datadir import DataDir, make_room
-from kvserver.storage.filesystem import FileSystem
+from kvserver.storage.filesystem import FileSystem, require_space
 from kvserver.storage.mvcc.index_builder import IndexBuilder, ReceivedIndex
 from kvserver.transport import HttpRequest, HttpResponse
 
 T = TypeVar("T")
+Rows = AsyncIterator[tuple[bytes, list[Pair]]]
+"""A database in small parts, each with the name of a table and some of its rows."""
 INDEX_KEPT_SECONDS = 120.0
 RETRY_SECONDS = 3.0
 """The delay of the response if the database can't be stored. etcd sends the next one at once."""
+FREED_BYTES = 4 * 1024 * 1024
+"""How much of a received image is read before its disk space is freed."""
 LEAVES_PER_SLICE = 16
 """Leaf pages of a received database that are copied before yielding to the event loop (< 1 ms)."""
 
@@ -61,14 +77,55 @@ class _Attempt:
     """Runs a flush of the received database. Its failure ends the transfer, not the member."""
 
     def __init__(self, job: Job) -> None:
-        self._job = job
+        self.job = job
         self.error: FatalError | None = None
 
     def run(self, pause: Pause) -> None:
         try:
-            self._job.run(pause)
+            self.job.run(pause)
         except FatalError as error:
             self.error = error
+
+
+class _Flushes:
+    """Flushes a received database while its next rows arrive, one flush at a time."""
+
+    def __init__(self, backend: FileBackend, flusher: Flusher, seconds: Histogram) -> None:
+        self._backend = backend
+        self._flusher = flusher
+        self._seconds = seconds
+        self._running: asyncio.Future[_Attempt] | None = None
+
+    def start(self) -> None:
+        """Start to write the buffered rows. The previous flush must be finished."""
+        job = self._backend.begin_flush()
+        assert job is not None
+        loop = asyncio.get_running_loop()
+        running = self._running = loop.create_future()
+        attempt = _Attempt(job)
+        began = loop.time()
+
+        def done(_: Job) -> None:
+            self._seconds.observe(loop.time() - began)
+            running.set_result(attempt)
+
+        self._flusher.submit(attempt, done)
+
+    async def finish(self) -> None:
+        """Wait for the running flush, if any. Raises `FatalError` if it has failed."""
+        if self._running is not None:
+            attempt = await asyncio.shield(self._running)
+            self._running = None
+            if attempt.error is not None:
+                raise attempt.error
+            self._backend.finish_flush(attempt.job)
+
+    def when_idle(self, callback: Callable[[], None]) -> None:
+        """Call `callback` as soon as the flush thread doesn't use the file."""
+        if self._running is None or self._running.done():
+            callback()
+        else:
+            self._running.add_done_callback(lambda _: callback())
 
 
 class SnapshotReceiver:
@@ -102,7 +159,7 @@ class SnapshotReceiver:
         self._limits = limits
         self._thread = thread or ThreadPoolExecutor(1, thread_name_prefix="peer-receive")
         self._lock = asyncio.Lock()
-        self._images = 0
+        self._transfers = 0
         self.flush_seconds = Histogram(exponential(0.001, 2, 14))
         """The time to write and sync each part of a received database."""
 
@@ -114,8 +171,8 @@ class SnapshotReceiver:
         Raises `PeerRequestRejected` for an invalid request; other errors become status 500. After a
         failure, the leader sends a new snapshot."""
         assert request.chunks is not None
-        body = TimeoutReader(request.chunks, self._limits.stall_seconds)
-        message, first = await read_envelope(body)
+        body = BodyReader(request.chunks, self._limits.stall_seconds)
+        message = await read_envelope(body)
         network = self._network
         network.check_sender(message.from_)
         if message.to and message.to != network.identity.member_id:
@@ -127,7 +184,7 @@ class SnapshotReceiver:
         is_received = False
         try:
             async with self._lock:
-                await self._store(body, first, message.from_, snapshot)
+                await self._store(request, body, message.from_, snapshot)
             is_received = True
         except (OSError, FatalError) as error:
             self._log.error(
@@ -137,7 +194,7 @@ class SnapshotReceiver:
             )
             root = os.path.dirname(os.path.dirname(self._directory))
             make_room(self._fs, DataDir.at(root), error, self._log)
-            async for _ in body:  # the sender may read the response only afterwards
+            while await body.read(SNAPSHOT_READ_BYTES):  # the sender may not read before the end
                 pass
             await asyncio.sleep(RETRY_SECONDS)
             raise KeydeckError(str(error)) from None
@@ -149,90 +206,122 @@ class SnapshotReceiver:
         return HttpResponse(204, {"X-Etcd-Cluster-ID": cluster})
 
     async def _store(
-        self, body: TimeoutReader, first: bytes, sender: int, snapshot: Snapshot
+        self, request: HttpRequest, body: BodyReader, sender: int, snapshot: Snapshot
     ) -> None:
-        self._images += 1
-        file = SpooledImage(self._fs, self._directory, self._images)
-        try:
-            await self._write(file, first, body, self._network.stats_of(sender))
-            self._log.info(
-                "received a database snapshot",
-                sender=format_id(sender),
-                snapshot_index=snapshot.index,
-                size=file.size_bytes,
-            )
-            await self._convert(file, snapshot)
-        finally:
-            submit_cleanup(self._thread, file.remove)
+        self._transfers += 1
+        started = self._loop.time()
+        stats = self._network.stats_of(sender)
+        fields = {"sender": format_id(sender), "snapshot_index": snapshot.index}
+        self._log.info("receiving a database snapshot", **fields)
+        if request.path == ROWS_PATH:
+            rows = self._rows_of_frames(body, stats)
+            size = await self._write_backend(rows, _announced_bytes(request), snapshot)
+        else:
+            file = SpooledImage(self._fs, self._directory, self._transfers)
+            try:
+                await self._write_image(file, body, stats)
+                rows = self._rows_of_image(file)
+                size = await self._write_backend(rows, file.size_bytes, snapshot)
+            finally:
+                submit_cleanup(self._thread, file.remove)
+        took = self._loop.time() - started
+        self._log.info("received a database snapshot", **fields, size=size, took=took)
 
-    async def _write(
-        self, file: SpooledImage, first: bytes, body: TimeoutReader, stats: PeerStats
-    ) -> None:
-        buffered, size = [first], len(first)
-        async for chunk in body:
-            buffered.append(chunk)
-            size += len(chunk)
-            stats.received_bytes += len(chunk)
-            if size >= SNAPSHOT_READ_BYTES:
-                await self._in_thread(file.write, b"".join(buffered))
-                buffered, size = [], 0
-        await self._in_thread(file.write, b"".join(buffered))
+    # -- the two formats
+
+    async def _rows_of_frames(self, body: BodyReader, stats: PeerStats) -> Rows:
+        head_bytes = row_frames.FRAME_HEAD.size
+        while (head := await body.read_exactly(head_bytes)) != row_frames.LAST_FRAME:
+            frame = await body.read_exactly(row_frames.body_size(head))
+            stats.received_bytes += head_bytes + len(frame)
+            yield row_frames.decode_frame(head, frame)
+            await self._queue.next_turn()
+        if await body.read(1):
+            raise KeydeckError("there is data after the last frame of rows")
+
+    async def _write_image(self, file: SpooledImage, body: BodyReader, stats: PeerStats) -> None:
+        progress = self._progress_log("still receiving the database snapshot")
+        while data := await body.read(SNAPSHOT_READ_BYTES):
+            stats.received_bytes += len(data)
+            await self._in_thread(file.write, data)
+            progress.update(file.size_bytes)
+
+    async def _rows_of_image(self, file: SpooledImage) -> Rows:
+        for table, leaves in Image(file.handle, file.size_bytes, file.read).tables():
+            for number, rows in enumerate(leaves):
+                yield table, rows
+                if file.freeable_bytes >= FREED_BYTES:
+                    await self._in_thread(file.free_read_pages)
+                elif number % LEAVES_PER_SLICE == 0:
+                    await self._queue.next_turn()
 
     # -- into a backend file
 
-    async def _convert(self, file: SpooledImage, snapshot: Snapshot) -> None:
-        image = Image(file.handle, file.size_bytes, file.read)
-        received = ReceivedBackend(self._fs, self._directory, snapshot.index, self._open_backend)
+    async def _write_backend(self, rows: Rows, expected_bytes: int, snapshot: Snapshot) -> int:
+        """Make the file `<index>.snap.db` and its key index. Return the file's size in bytes."""
+        received = ReceivedBackend(
+            self._fs, self._directory, snapshot.index, self._transfers, self._open_backend
+        )
+        flushes = None
         try:
-            backend = await self._in_thread(received.open, self._map_bytes(image.size_bytes))
-            builder = await self._fill(backend, file, image, snapshot)
+            backend = await self._in_thread(received.open, self._map_bytes(expected_bytes))
+            flushes = _Flushes(backend, self._flusher, self.flush_seconds)
+            builder = await self._fill(backend, flushes, rows, expected_bytes)
+            # Up to etcd 3.5, the database's own table of members may be outdated.
+            store_legacy_membership(backend, decode_legacy_image(snapshot.data))
+            conf_state = encode_conf_state(snapshot.conf_state)
+            backend.set_applied_position(snapshot.index, snapshot.term, conf_state)
+            await self._start_flush(backend, flushes)
+            await flushes.finish()
+            size = backend.size_bytes
             await self._in_thread(received.rename)
         except BaseException:
-            submit_cleanup(self._thread, received.discard)
+            discard = partial(submit_cleanup, self._thread, received.discard)
+            if flushes is None:
+                discard()
+            else:
+                flushes.when_idle(discard)
             raise
         self._index.put(snapshot.index, builder)
         # If the log has overtaken the snapshot, raft ignores it, and its key index is never used.
         self._loop.call_later(INDEX_KEPT_SECONDS, self._index.discard, builder)
+        return size
+
+    async def _fill(
+        self, backend: FileBackend, flushes: _Flushes, rows: Rows, expected_bytes: int
+    ) -> IndexBuilder:
+        importer = Importer(backend)
+        builder = IndexBuilder()
+        progress = self._progress_log("still storing the database snapshot")
+        flushing_bytes = 0
+        async for table, pairs in rows:
+            importer.add(table, pairs)
+            if table == KEY.encode():
+                builder.add(pairs)
+            if (
+                backend.pending_bytes - flushing_bytes >= FLUSH_BYTES_MAX
+                or backend.pending_records >= self._limits.flush_records
+            ):
+                await self._start_flush(backend, flushes)
+                flushing_bytes = backend.pending_bytes
+            progress.update(backend.size_bytes + backend.pending_bytes, expected_bytes)
+        return builder
+
+    async def _start_flush(self, backend: FileBackend, flushes: _Flushes) -> None:
+        await flushes.finish()
+        await self._in_thread(require_space, self._fs, self._directory, backend.pending_bytes)
+        flushes.start()
+
+    def _progress_log(self, message: str) -> ProgressLog:
+        return ProgressLog(self._log, self._limits.progress_seconds, message)
 
     def _in_thread(self, work: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
         return self._loop.run_in_executor(self._thread, work, *arguments)
 
-    async def _fill(
-        self, backend: FileBackend, file: SpooledImage, image: Image, snapshot: Snapshot
-    ) -> IndexBuilder:
-        importer, builder = Importer(backend), IndexBuilder()
-        members = decode_legacy_image(snapshot.data)
-        for table, slices in image.tables():
-            if table != KEY.encode():
-                importer.small_table(table, slices)
-                continue
-            for number, pairs in enumerate(importer.record_slices(slices)):
-                builder.add(pairs)
-                if importer.is_flush_due:
-                    await self._flush(backend, file)
-                elif number % LEAVES_PER_SLICE == 0:
-                    await self._queue.next_turn()
-        store_legacy_membership(backend, members)  # up to 3.5, the image's table may be outdated
-        conf_state = encode_conf_state(snapshot.conf_state)
-        backend.set_applied_position(snapshot.index, snapshot.term, conf_state)
-        await self._flush(backend, file)
-        return builder
 
-    async def _flush(self, backend: FileBackend, file: SpooledImage) -> None:
-        await self._in_thread(file.make_room, backend.pending_bytes)
-        job = backend.begin_flush()
-        if job is None:
-            return
-        ended: asyncio.Future[None] = self._loop.create_future()
-        attempt = _Attempt(job)
-        began = self._loop.time()
-        self._flusher.submit(attempt, lambda _: ended.set_result(None))
-        try:
-            await asyncio.shield(ended)
-            self.flush_seconds.observe(self._loop.time() - began)
-        except asyncio.CancelledError:
-            await asyncio.shield(ended)  # don't close the file while the flush thread uses it
-            raise
-        if attempt.error is not None:
-            raise attempt.error
-        backend.finish_flush(job)
+def _announced_bytes(request: HttpRequest) -> int:
+    """Return the size of the sender's database. Raises `PeerRequestRejected`."""
+    size = request.headers.get(SIZE_HEADER, "")
+    if not re.fullmatch("[0-9]{1,13}", size):
+        raise PeerRequestRejected(400, f"invalid {SIZE_HEADER}")
+    return int(size)

@@ -1,26 +1,26 @@
 """Sends the whole database to a member that lags too far behind (spec/peer.md §4.2).
 
 Raft's SNAPSHOT message only starts this: the state as of the last applied entry is sent, because a
-joining member ignores a snapshot whose configuration doesn't contain it. The image is built into a
-temporary file in slices, then streamed. Without room for that file, it is built twice: first for
-its size, then while it is sent. That keeps LMDB from reusing pages until the transfer ends. Each
-result is reported to raft exactly once, and the log is not compacted during a transfer and for a
-while after.
+joining member ignores a snapshot whose configuration doesn't contain it. Each result is reported to
+raft exactly once, and the log is not compacted during a transfer and for a while after.
 
-Used only on the event loop; files are read and written in a separate thread."""
+A Keydeck member gets the rows as they are read (row_frames.py). etcd gets a bbolt image, which is
+built twice, because its first pages are known last. Neither needs a file. As in etcd, the database
+can't reuse the pages that it frees meanwhile, so a transfer ends if the disk fills up.
+
+Used only on the event loop."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import closing
-from typing import Any, Protocol, TypeVar
+from typing import Protocol
 
 from kvserver.errors import KeydeckError
 from kvserver.limits import (
-    SNAPSHOT_CONVERTED_BYTES_PER_SECOND,
     SNAPSHOT_READ_BYTES,
     WAL_SEGMENT_BYTES,
 )
@@ -28,17 +28,27 @@ from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.platform.scheduler import Scheduler
 from kvserver.raft.types import Message, Snapshot
+from kvserver.rafthttp import row_frames
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.peer import Peer, RaftHandler
-from kvserver.rafthttp.transfer import TransferLimits, encode_envelope, submit_cleanup
-from kvserver.storage.bbolt.spool import ClosableView, ImageBuilder, SpoolFile
+from kvserver.rafthttp.transfer import (
+    IMAGE_PATH,
+    PROBING_PATH,
+    ROWS_HEADER,
+    ROWS_PATH,
+    SIZE_HEADER,
+    ProgressLog,
+    TransferLimits,
+    encode_envelope,
+)
+from kvserver.storage.backend.tables import TABLES
+from kvserver.storage.backend.write_buffer import slices
+from kvserver.storage.bbolt.spool import CHECK_SECONDS, ClosableView, ImageBuilder
 from kvserver.storage.filesystem import FileSystem, RealFileSystem
 
-T = TypeVar("T")
-
 FREE_BYTES_MIN = 3 * WAL_SEGMENT_BYTES
-"""The disk space that transfers without a temporary file leave free, if there was that much."""
+"""The disk space that transfers leave free, if there was that much."""
 
 
 class AppliedState(Protocol):
@@ -67,11 +77,9 @@ class SnapshotSender:
         log: Logger,
         limits: TransferLimits = TransferLimits(),
         thread: Executor | None = None,
-        open_spool: Callable[[str, int], SpoolFile] = SpoolFile,
         fs: FileSystem | None = None,
     ) -> None:
-        """`thread` is a single-threaded executor for file I/O. `open_spool` creates the temporary
-        file for a snapshot. The test simulator replaces them and `fs`."""
+        """`thread` is an executor for calls to `fs`. The simulator replaces both."""
         self._loop = scheduler.loop
         self._queue = scheduler.maintenance
         self._client = client
@@ -82,7 +90,6 @@ class SnapshotSender:
         self._log = log
         self._limits = limits
         self._thread = thread or ThreadPoolExecutor(1, thread_name_prefix="peer-snapshot")
-        self._open_spool = open_spool
         self._fs = fs or RealFileSystem()
         self._tasks: set[asyncio.Task[None]] = set()
         self._failures: Counter[int] = Counter()
@@ -137,78 +144,69 @@ class SnapshotSender:
             await asyncio.sleep(min(2 ** (failures - 1), self._limits.stall_seconds))
 
     async def _send(self, peer: Peer, message: Message) -> None:
-        try:
-            await self._send_from_file(peer, message)
-        except OSError as error:
-            self._log.warn("sending a database snapshot without a temporary file", error=str(error))
-            await self._send_directly(peer, message)
-
-    async def _send_from_file(self, peer: Peer, message: Message) -> None:
-        file = self._open_spool(self._directory, self._state.database_bytes)
-        try:
-            snapshot, view = self._state.applied_state()
-            with closing(ImageBuilder(view)) as builder:
-                async for pages in self._pages(builder):
-                    await self._in_thread(file.write, pages)
-            await self._in_thread(file.complete, builder.metas)
-            message = message._replace(snapshot=snapshot)
-            await self._upload(peer, message, builder.size_bytes, self._read(file))
-        finally:
-            submit_cleanup(self._thread, file.close)
-
-    async def _send_directly(self, peer: Peer, message: Message) -> None:
-        snapshot, view = self._state.applied_state()
-        with closing(ImageBuilder(view, keeps_view=True)) as first:
-            async for _ in self._until_disk_fills(self._pages(first)):
-                pass
-            pages = self._until_disk_fills(self._pages(ImageBuilder(view), first.metas))
-            await self._upload(peer, message._replace(snapshot=snapshot), first.size_bytes, pages)
-
-    async def _until_disk_fills(self, image: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        """Yield `image`, unless the database, which grows meanwhile, takes half the free space or
-        what the member's own writes need."""
-        before = await self._require_free(self._free_bytes_min)
-        self._free_bytes_min = max(self._free_bytes_min, min(before * 7 // 8, FREE_BYTES_MIN))
-        async for pages in image:
-            await self._require_free(max(before // 2, self._free_bytes_min))
-            yield pages
-
-    async def _require_free(self, needed: int) -> int:
-        if (free := await self._in_thread(self._fs.free_bytes, self._directory)) < needed:
-            raise KeydeckError(
-                f"too little space left in {self._directory}: "
-                f"{free} bytes are free, {needed} are needed"
+        with peer.urls.attempt() as url:
+            probe = await self._client.request(
+                url, "GET", PROBING_PATH, timeout_seconds=self._limits.stall_seconds
             )
-        return free
+            snapshot, view = self._state.applied_state()
+            with closing(view):
+                started = self._loop.time()
+                fields = {"to": format_id(peer.id), "snapshot_index": snapshot.index}
+                size = self._state.database_bytes
+                self._log.info("sending a database snapshot", **fields, size=size)
+                if ROWS_HEADER in probe.headers:
+                    path = ROWS_PATH
+                    database = self._frames(view)
+                else:
+                    path = IMAGE_PATH
+                    database = self._pages(ImageBuilder(view), await self._meta_pages(view))
+                body = self._body(message._replace(snapshot=snapshot), database)
+                await self._upload(url, path, body, size)
+        self._log.info("sent a database snapshot", **fields, took=self._loop.time() - started)
 
-    async def _upload(
-        self, peer: Peer, message: Message, size_bytes: int, image: AsyncIterator[bytes]
-    ) -> None:
-        assert message.snapshot is not None
-        envelope, index = encode_envelope(message), message.snapshot.index
-        self._log.info(
-            "sending a database snapshot",
-            to=format_id(peer.id),
-            snapshot_index=index,
-            size=size_bytes,
-        )
+    async def _upload(self, url: str, path: str, body: AsyncIterator[bytes], size: int) -> None:
         headers = {
             "Content-Type": "application/octet-stream",
-            "Content-Length": str(len(envelope) + size_bytes),
+            SIZE_HEADER: str(size),
             **self._identity.request_headers(),
         }
-        conversion_seconds = size_bytes / SNAPSHOT_CONVERTED_BYTES_PER_SECOND
-        with peer.urls.attempt() as url:
-            response = await self._client.upload(
-                url,
-                "/raft/snapshot",
-                headers,
-                _prepend(envelope, image),
-                max(self._limits.response_seconds, conversion_seconds),
-                self._limits.stall_seconds,
-            )
-            if response.status != 204:
-                raise KeydeckError(f"{response.status} {response.text}")
+        limits = self._limits
+        response = await self._client.upload(
+            url, path, headers, body, limits.response_seconds, limits.stall_seconds
+        )
+        if response.status != 204:
+            raise KeydeckError(f"{response.status} {response.text}")
+
+    async def _body(self, message: Message, database: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        yield encode_envelope(message)
+        progress = ProgressLog(
+            self._log,
+            self._limits.progress_seconds,
+            "still sending the database snapshot",
+            to=format_id(message.to),
+        )
+        sent_bytes = 0
+        async for part in self._until_disk_fills(database):
+            yield part
+            sent_bytes += len(part)
+            progress.update(sent_bytes)
+
+    async def _frames(self, view: ClosableView) -> AsyncIterator[bytes]:
+        """Yield the database as frames of rows."""
+        for table in TABLES:
+            for rows in view.items(table):
+                for some in slices(rows, row_frames.ROWS_MAX):
+                    for part in row_frames.encode_frame(table.encode(), some):
+                        yield part
+                await self._queue.next_turn()
+        yield row_frames.LAST_FRAME
+
+    async def _meta_pages(self, view: ClosableView) -> bytes:
+        """Build and discard the whole image, and return its first two pages."""
+        builder = ImageBuilder(view, keeps_view=True)
+        async for _ in self._until_disk_fills(self._pages(builder)):
+            pass
+        return builder.metas
 
     async def _pages(self, builder: ImageBuilder, metas: bytes = b"") -> AsyncIterator[bytes]:
         """Yield the image in parts. `metas` replaces the placeholders at its start."""
@@ -220,15 +218,23 @@ class SnapshotSender:
                 yield metas + builder.take()[len(metas) :]
                 metas = b""
 
-    async def _read(self, file: SpoolFile) -> AsyncIterator[bytes]:
-        while data := await self._in_thread(file.read, SNAPSHOT_READ_BYTES):
-            yield data
+    async def _until_disk_fills(self, parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Yield `parts`. Raises `KeydeckError` if the database, which grows meanwhile, takes the
+        space that the member's own writes need."""
+        before = await self._require_free()
+        self._free_bytes_min = max(self._free_bytes_min, min(before * 7 // 8, FREE_BYTES_MIN))
+        checked_at = self._loop.time()
+        async for part in parts:
+            if self._loop.time() - checked_at >= CHECK_SECONDS:
+                await self._require_free()
+                checked_at = self._loop.time()
+            yield part
 
-    def _in_thread(self, work: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
-        return self._loop.run_in_executor(self._thread, work, *arguments)
-
-
-async def _prepend(first: bytes, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    yield first
-    async for chunk in chunks:
-        yield chunk
+    async def _require_free(self) -> int:
+        free = await self._loop.run_in_executor(self._thread, self._fs.free_bytes, self._directory)
+        if free < self._free_bytes_min:
+            raise KeydeckError(
+                f"too little space left in {self._directory}: "
+                f"{free} bytes are free, {self._free_bytes_min} are needed"
+            )
+        return free

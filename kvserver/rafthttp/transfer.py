@@ -1,7 +1,8 @@
 """What the sender and the receiver of databases share: limits and the format (spec/peer.md §4.2).
 
 The body of a snapshot request starts with an envelope: a length (8 bytes, big-endian) and the
-marshalled SNAPSHOT message. The rest is the database image."""
+marshalled SNAPSHOT message. The rest is the database: a bbolt image at `IMAGE_PATH`, or frames of
+rows (row_frames.py) at `ROWS_PATH`."""
 
 from __future__ import annotations
 
@@ -12,17 +13,27 @@ from typing import NamedTuple
 
 from kvserver.errors import KeydeckError
 from kvserver.limits import (
+    FLUSH_RECORDS_MAX,
     PEER_SNAPSHOTS_MAX,
     SNAPSHOT_ENVELOPE_BYTES_MAX,
     SNAPSHOT_LOG_HOLD_SECONDS,
     SNAPSHOT_RESPONSE_SECONDS,
     SNAPSHOT_STALL_SECONDS,
 )
+from kvserver.observability.logs import Logger
 from kvserver.raft.codec import decode_message, encode_message
 from kvserver.raft.errors import MalformedMessage
 from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.frames import LENGTH
 from kvserver.rafthttp.identity import PeerRequestRejected
+
+IMAGE_PATH = "/raft/snapshot"
+ROWS_PATH = "/raft/snapshot/rows"
+PROBING_PATH = "/raft/probing"
+ROWS_HEADER = "x-keydeck-accepts-rows"
+"""The header with which a member that serves `ROWS_PATH` responds at `PROBING_PATH`."""
+SIZE_HEADER = "x-keydeck-database-bytes"
+"""The size of the sender's database without free pages. The receiver's will be similar."""
 
 
 class TransferLimits(NamedTuple):
@@ -33,6 +44,34 @@ class TransferLimits(NamedTuple):
     """Time without progress after which a database transfer is aborted."""
     response_seconds: float = SNAPSHOT_RESPONSE_SECONDS
     log_hold_seconds: float = SNAPSHOT_LOG_HOLD_SECONDS
+    flush_records: int = FLUSH_RECORDS_MAX
+    """The number of rows at which the receiver starts a flush."""
+    progress_seconds: float = 5.0
+    """The interval at which both sides log the progress."""
+
+
+class ProgressLog:
+    """Logs a line at regular intervals while a transfer makes progress."""
+
+    def __init__(
+        self, log: Logger, interval_seconds: float, message: str, **fields: object
+    ) -> None:
+        self._log = log
+        self._interval_seconds = interval_seconds
+        self._message = message
+        self._fields = fields
+        self._loop = asyncio.get_running_loop()
+        self._logged_at = self._loop.time()
+
+    def update(self, done_bytes: int, expected_bytes: int = 0) -> None:
+        """Log the progress if that is due. `expected_bytes` is an estimate, or 0 if unknown."""
+        if self._loop.time() - self._logged_at < self._interval_seconds:
+            return
+        self._logged_at = self._loop.time()
+        fields = {**self._fields, "bytes": done_bytes}
+        if expected_bytes:
+            fields["percent"] = min(100 * done_bytes // expected_bytes, 99)
+        self._log.info(self._message, **fields)
 
 
 def submit_cleanup(thread: Executor, work: Callable[[], object]) -> None:
@@ -44,22 +83,41 @@ def submit_cleanup(thread: Executor, work: Callable[[], object]) -> None:
         work()
 
 
-class TimeoutReader:
-    """Iterates over the chunks of an HTTP body, with a timeout for each chunk. The timeout detects
-    a sender that has vanished without closing its connection."""
+class BodyReader:
+    """Reads an HTTP body, with a timeout for each chunk. The timeout detects a sender that has
+    vanished without closing its connection."""
 
     def __init__(self, chunks: AsyncIterator[bytes], stall_seconds: float) -> None:
         self._chunks = chunks
         self._stall_seconds = stall_seconds
+        self._unread = memoryview(b"")
 
-    def __aiter__(self) -> TimeoutReader:
-        return self
+    async def read(self, size: int) -> bytes:
+        """Return the next `size` bytes, or fewer at the end of the body. Raises `KeydeckError`
+        after a timeout or a disconnect."""
+        parts = []
+        while size:
+            if not self._unread:
+                self._unread = memoryview(await self._next_chunk())
+                if not self._unread:
+                    break
+            part = self._unread[:size]
+            self._unread = self._unread[size:]
+            parts.append(part)
+            size -= len(part)
+        return b"".join(parts)
 
-    async def __anext__(self) -> bytes:
-        """Return the next chunk. Raises `KeydeckError` after a timeout or a disconnect."""
+    async def read_exactly(self, size: int) -> bytes:
+        """Like `read`, but also raises `KeydeckError` at the end of the body."""
+        data = await self.read(size)
+        if len(data) < size:
+            raise KeydeckError("unexpected EOF")
+        return data
+
+    async def _next_chunk(self) -> bytes:
         try:
             async with asyncio.timeout(self._stall_seconds):
-                return await anext(self._chunks)
+                return await anext(self._chunks, b"")
         except TimeoutError:
             raise KeydeckError("read timeout") from None
         except ConnectionResetError as error:
@@ -71,25 +129,15 @@ def encode_envelope(message: Message) -> bytes:
     return LENGTH.pack(len(body)) + body
 
 
-async def read_envelope(chunks: AsyncIterator[bytes]) -> tuple[Message, bytes]:
-    """Read the raft message at the start of a snapshot request's body. Return it and any database
-    bytes that were read beyond it. Raises `PeerRequestRejected`."""
-    buffered = b""
-    envelope_bytes = LENGTH.size
-    async for chunk in chunks:
-        buffered += chunk
-        if len(buffered) >= LENGTH.size:
-            envelope_bytes = LENGTH.size + LENGTH.unpack_from(buffered)[0]
-            if envelope_bytes > SNAPSHOT_ENVELOPE_BYTES_MAX:
-                raise PeerRequestRejected(400, "failed to decode raft message (it is too long)")
-        if len(buffered) >= LENGTH.size and len(buffered) >= envelope_bytes:
-            break
-    else:
-        raise PeerRequestRejected(400, "failed to decode raft message (unexpected EOF)")
+async def read_envelope(body: BodyReader) -> Message:
+    """Read the raft message at the start of a snapshot request. Raises `PeerRequestRejected`."""
     try:
-        message = decode_message(buffered[LENGTH.size : envelope_bytes])
-    except MalformedMessage as error:
+        (size,) = LENGTH.unpack(await body.read_exactly(LENGTH.size))
+        if size > SNAPSHOT_ENVELOPE_BYTES_MAX:
+            raise MalformedMessage("it is too long")
+        message = decode_message(await body.read_exactly(size))
+    except KeydeckError as error:
         raise PeerRequestRejected(400, f"failed to decode raft message ({error})") from None
     if message.type is not MessageType.SNAPSHOT or message.snapshot is None:
         raise PeerRequestRejected(400, "wrong raft message type")
-    return message, buffered[envelope_bytes:]
+    return message

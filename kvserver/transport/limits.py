@@ -78,6 +78,9 @@ class TransportLimits:
 
     # HTTP/1.1, and plain HTTP over HTTP/2
     http_body_bytes_max: int = 64 * 1024 * 1024
+    http_stream_parse_bytes: int = 1024
+    """How much of a streamed, chunked body is parsed at once. Tiny chunks make parsing slow, so a
+    larger value is only for trusted senders."""
     http_idle_seconds: float = 300.0
     http_pipelined_max: int = 16
     http_half_closed_seconds: float = 2.0

@@ -24,6 +24,7 @@ from kvserver.app import server
 from kvserver.config.complete import complete
 from kvserver.errors import Code, KeydeckError
 from kvserver.observability.logs import Level, Logger
+from kvserver.rafthttp.transfer import SIZE_HEADER
 from kvserver.storage.backend.api import NO_PAUSE
 from kvserver.transport.http2 import frames
 from tests.fuzz.loop import Wire, until, virtual_loop
@@ -192,7 +193,8 @@ class Member:
     async def post(self, path: str, body: bytes, seconds: float = 0.05) -> bytes:
         """Send a request as another member would. Returns the whole response."""
         wire = self.connect("peer")
-        wire.send(http_request("POST", path, self.core.network.identity.request_headers(), body))
+        headers = {**self.core.network.identity.request_headers(), SIZE_HEADER: str(len(body))}
+        wire.send(http_request("POST", path, headers, body))
         await until(lambda: wire.output, seconds)
         wire.close()
         return bytes(wire.output)

@@ -133,10 +133,7 @@ async def test_snapshot_upload_that_the_peer_does_not_read_times_out() -> None:
     try:
         async with asyncio.timeout(WAIT_SECONDS):
             with pytest.raises(PeerUnreachable):
-                headers = {"Content-Length": str(1 << 50)}
-                await client.upload(
-                    url, "/raft/snapshot", headers, endless(), 60.0, stall_seconds=0.2
-                )
+                await client.upload(url, "/raft/snapshot", {}, endless(), 60.0, stall_seconds=0.2)
     finally:
         finished.set()
         client.stop()

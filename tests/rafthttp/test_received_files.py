@@ -18,7 +18,7 @@ def test_image_frees_the_space_of_the_parts_that_were_read_and_keeps_the_others(
     image.write(b"x" * 4 * PART_BYTES)
     for part in (3, 0, 1):
         image.read(image.handle, PART_BYTES, part * PART_BYTES)
-    image.make_room(0)
+    image.free_read_pages()
     assert os.fstat(image.handle).st_blocks * 512 < 2 * PART_BYTES
     assert image.read(image.handle, PART_BYTES, 2 * PART_BYTES) == b"x" * PART_BYTES
     image.remove()

@@ -243,7 +243,7 @@ def database_of_a_sender_without_power(scripted: Scripted) -> bool:
     old, (receiver, other, *_) = scripted.leader, scripted.followers
     scripted.ask(old.name, rpc.PutRequest(key=b"k", value=bytes(1_000_000)))
     send_database(old, receiver)
-    scripted.until(lambda: has_received(receiver, "image"))
+    scripted.until(lambda: has_received(receiver))
     scripted.fabric.close_notice_chance = 0.0
     old.machine.crash()
     scripted.run(receiver.machine.settings.transfer_limits.stall_seconds + 1.0)

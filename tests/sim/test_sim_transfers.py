@@ -3,8 +3,10 @@ streams, threads and files that fail (spec/peer.md §4.2). See also schedules.py
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
 
 import pytest
 
@@ -13,6 +15,7 @@ from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rafthttp import snapshot_sender
+from kvserver.rafthttp.row_frames import LAST_FRAME
 from tests.sim.schedules import has_received, send_database
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import DATABASE, focused, profile_of
@@ -24,10 +27,13 @@ from tests.support.sim.world import Death
 SECONDS = 30.0
 
 
-@pytest.fixture
-def scripted() -> Iterator[Scripted]:
+@pytest.fixture(params=["rows", "image"])
+def scripted(request: pytest.FixtureRequest) -> Iterator[Scripted]:
     cluster = Scripted(
-        snapshot_entries=10, catch_up_entries=1, transfer_limits=LIMITS._replace(transfers_max=1)
+        snapshot_entries=10,
+        catch_up_entries=1,
+        transfer_limits=LIMITS._replace(transfers_max=1),
+        sends_images=request.param == "image",
     )
     yield cluster
     cluster.close()
@@ -103,15 +109,41 @@ def test_leader_resends_the_database_if_the_receiver_does_not_respond(scripted: 
     wait_until_caught_up(scripted, process.name)
 
 
-def test_leader_waits_longer_for_the_conversion_of_a_large_database(
+def test_receiver_needs_a_file_for_the_image_only_in_a_mixed_cluster(scripted: Scripted) -> None:
+    process = lag(scripted)
+    scripted.until(lambda: has_received(process, "0"))  # the backend file
+    assert has_received(process, "image") == process.machine.settings.sends_images
+
+
+def test_slow_transfer_logs_its_start_progress_and_end(scripted: Scripted) -> None:
+    process = lag(scripted)
+    process.machine.fsync_seconds = 0.1
+    receiver = process.transfers.http._snapshots
+    receiver._limits = LIMITS._replace(progress_seconds=0.01)
+    wait_until_caught_up(scripted, process.name)
+    for words in ("receiving a database", "percent", "received a database"):
+        assert has_logged(scripted, process.name, words)
+    assert has_logged(scripted, scripted.leader.name, "sent a database")
+
+
+@pytest.mark.parametrize("scripted", ["rows"], indirect=True)
+def test_rows_that_end_before_the_last_frame_are_discarded(
     scripted: Scripted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshot_sender, "SNAPSHOT_CONVERTED_BYTES_PER_SECOND", 100)
-    process = lag(scripted)
-    scripted.until(lambda: has_received(process))
-    scripted.fabric.set_cut({(process.name, scripted.leader.name)})
-    scripted.run(2 * LIMITS.response_seconds)
-    assert not scripted.cluster.invariants.transfers.ended[False]
+    frames = snapshot_sender.SnapshotSender._frames
+
+    async def without_last(*arguments: Any) -> AsyncIterator[bytes]:
+        async for part in frames(*arguments):
+            if part != LAST_FRAME:
+                yield part
+
+    with monkeypatch.context() as patch:
+        patch.setattr(snapshot_sender.SnapshotSender, "_frames", without_last)
+        process = lag(scripted)
+        scripted.until(lambda: has_logged(scripted, scripted.leader.name, "unexpected EOF"))
+    assert not has_logged(scripted, process.name, "received a database")
+    wait_until_caught_up(scripted, process.name)
+    assert not has_received(process)
 
 
 def test_concurrent_database_transfers_are_limited(scripted: Scripted) -> None:
@@ -206,28 +238,33 @@ def test_follower_with_a_slow_disk_takes_no_more_entries_until_it_has_written_so
     assert scripted.leader is leader
 
 
-def test_leader_without_room_for_a_temporary_file_sends_the_database(scripted: Scripted) -> None:
+def test_leader_with_a_nearly_full_disk_sends_the_database(scripted: Scripted) -> None:
     scripted.leader.machine.disk.fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
     process = lag(scripted)
     wait_until_caught_up(scripted, process.name)
-    assert has_logged(scripted, scripted.leader.name, "without a temporary file")
     scripted.cluster.invariants.check_hash(process)
 
 
-def test_repeated_transfers_without_a_temporary_file_leave_the_leader_some_space(
+def test_repeated_transfers_leave_the_leader_some_space(
     scripted: Scripted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The database grows during each attempt, and doesn't shrink afterwards."""
-    fs, step = scripted.leader.machine.disk.fs, snapshot_sender.ImageBuilder.step
+    fs = scripted.leader.machine.disk.fs
+    guarded = snapshot_sender.SnapshotSender._until_disk_fills
 
-    def grow(builder: snapshot_sender.ImageBuilder) -> bool:
-        if is_complete := step(builder):
-            fs.capacity //= 3
-        return is_complete
+    async def growing(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        fs.capacity //= 3
+        await asyncio.sleep(0.1)
+        async for part in parts:
+            yield part
 
     fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
     with monkeypatch.context() as patch:
-        patch.setattr(snapshot_sender.ImageBuilder, "step", grow)
+        patch.setattr(
+            snapshot_sender.SnapshotSender,
+            "_until_disk_fills",
+            lambda sender, parts: guarded(sender, growing(parts)),
+        )
         process = lag(scripted)
         scripted.run(5.0)
     assert SNAPSHOT_DISK_RESERVE_BYTES // 4 < fs.capacity < SNAPSHOT_DISK_RESERVE_BYTES // 2
@@ -238,7 +275,7 @@ def test_repeated_transfers_without_a_temporary_file_leave_the_leader_some_space
     wait_until_caught_up(scripted, lag(scripted).name)
 
 
-@pytest.mark.parametrize("step", ["image", "flush"])
+@pytest.mark.parametrize("step", ["check", "flush"])
 def test_receiver_without_room_keeps_running_and_both_sides_log_the_cause(
     scripted: Scripted, step: str
 ) -> None:
@@ -248,7 +285,7 @@ def test_receiver_without_room_keeps_running_and_both_sides_log_the_cause(
 
     process = lag(scripted)
     fs, snap = process.machine.disk.fs, f"{process.machine.disk.root}/data/member/snap"
-    if step == "image":
+    if step == "check":
         fs.capacity = SNAPSHOT_DISK_RESERVE_BYTES
     else:
         failpoints.arm_call("beforeCommit", fail_flush)

@@ -75,13 +75,17 @@ class FlushJob:
 
     def _sealed(self, records: list[Pair]) -> list[Pair]:
         """Number the records and add their checksums."""
-        checksum, first = CHECKSUMS[KEY], self.totals.appended + 1
-        sealed = [
-            (pair[0], checksum.seal(pair[0], pair[1], first + at))
-            for at, pair in enumerate(records)
-        ]
-        self.totals.appended += len(sealed)
-        self.totals.tables[KEY].add_rows(sealed)
+        checksum = CHECKSUMS[KEY]
+        number = self.totals.appended
+        digest = 0
+        sealed: list[Pair] = []
+        for key, record in records:
+            number += 1
+            stored = checksum.seal(key, record, number)
+            digest += crc_of(stored)
+            sealed.append((key, stored))
+        self.totals.appended = number
+        self.totals.tables[KEY].add(len(sealed), digest)
         return sealed
 
     def _write_changes(self, txn: lmdb.Transaction[bytes], pause: Pause) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 from kvserver.storage.backend.file_reader import FileReader, is_lmdb_file, open_file
 from kvserver.storage.bbolt.digest import NO_DIGEST, open_snapshot_file
@@ -25,11 +25,13 @@ class _MemberDatabase:
 @contextmanager
 def open_backup(path: str, *, needs_digest: bool) -> Iterator[Contents]:
     """Open a snapshot file or a member's database. Raises `ImageError` or `FatalError` if the file
-    is damaged. `needs_digest` requires the SHA-256 that ends a snapshot file."""
+    is damaged. `needs_digest` requires the SHA-256 that ends a snapshot file. It is verified
+    meanwhile, so the contents can be trusted only once the block has ended."""
     if not is_lmdb_file(path):
-        with open_snapshot_file(path) as file:
-            if needs_digest:
-                file.verify_digest()
+        with (
+            open_snapshot_file(path) as file,
+            file.verifying_digest() if needs_digest else nullcontext(),
+        ):
             yield file.image
         return
     if needs_digest:

@@ -9,6 +9,7 @@ import fcntl
 import hashlib
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from kvserver.errors import FatalError
@@ -32,6 +33,24 @@ class SnapshotFile:
         self.has_digest = size % SECTOR_BYTES == DIGEST_BYTES
         self._image_bytes = size - DIGEST_BYTES if self.has_digest else size
         self.image = Image(descriptor, self._image_bytes)
+        self._is_abandoned = False
+
+    @contextmanager
+    def verifying_digest(self) -> Iterator[None]:
+        """Run `verify_digest` in a thread during the block, and raise its error at the end. That
+        error also replaces one of the block, because a damaged file explains it."""
+        if not self.has_digest:
+            raise ImageError(NO_DIGEST)
+        with ThreadPoolExecutor(1, thread_name_prefix="digest") as thread:
+            verification = thread.submit(self.verify_digest)
+            try:
+                yield
+                verification.result()
+            except ImageError:
+                verification.result()
+                raise
+            finally:
+                self._is_abandoned = True  # so that Ctrl-C doesn't wait for the thread
 
     def verify_digest(self) -> None:
         """Raise ImageError with etcd's message if the digest is missing or wrong."""
@@ -39,7 +58,7 @@ class SnapshotFile:
             raise ImageError(NO_DIGEST)
         found = hashlib.sha256()
         offset = 0
-        while offset < self._image_bytes:
+        while offset < self._image_bytes and not self._is_abandoned:
             size = min(SNAPSHOT_READ_BYTES, self._image_bytes - offset)
             data = os.pread(self._descriptor, size, offset)
             if not data:

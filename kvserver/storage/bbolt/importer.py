@@ -7,7 +7,7 @@ stop the server are rejected here, with a message that names them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError, Message
@@ -66,29 +66,38 @@ class Importer:
         """`extra_tables` names tables to import that are normally skipped as cluster-specific."""
         self._backend = backend
         self._tables = (*PASSED_TABLES, *extra_tables)
-        self._last_main = 0
+        self._last_revision = b""
 
-    def run(self, tables: Tables, bump: Bump | None) -> None:
+    def run(
+        self, tables: Tables, bump: Bump | None, on_flush: Callable[[], object] = lambda: None
+    ) -> None:
         """Import all tables. Raises ImageError for a record that is invalid in its table."""
+        unflushed_rows = 0
         for name, slices in tables:
-            if name == KEY.encode():
-                for _ in self.record_slices(slices):
-                    self._flush_when_due()
-            else:
-                self.small_table(name, slices)
+            for rows in slices:
+                self.add(name, rows)
+                unflushed_rows += len(rows)  # cheaper than `is_flush_due`
+                if (
+                    unflushed_rows >= FLUSH_RECORDS_MAX
+                    or self._backend.pending_bytes >= FLUSH_BYTES_MAX
+                ):
+                    self.flush()
+                    unflushed_rows = 0
+                    on_flush()
         if bump is not None:
             self._bump(bump)
 
-    def small_table(self, name: bytes, slices: Iterable[list[Pair]]) -> None:
-        """Import a bucket other than the key bucket."""
+    def add(self, name: bytes, rows: list[Pair]) -> None:
+        """Put the next rows of the table `name` into the backend's buffer. Raises ImageError."""
         table = name.decode(errors="replace")
-        for rows in slices:
-            if table in self._tables:
-                self._rows(table, rows)
-            elif table == META:
-                self._meta(rows)
-            elif table == CLUSTER:
-                self._cluster(rows)
+        if table == KEY:
+            self._records(rows)
+        elif table in self._tables:
+            self._rows(table, rows)
+        elif table == META:
+            self._meta(rows)
+        elif table == CLUSTER:
+            self._cluster(rows)
 
     def flush(self) -> None:
         job = self._backend.begin_flush()
@@ -103,31 +112,21 @@ class Importer:
             backend.pending_bytes >= FLUSH_BYTES_MAX or backend.pending_records >= FLUSH_RECORDS_MAX
         )
 
-    def _flush_when_due(self) -> None:
-        if self.is_flush_due:
-            self.flush()
-
-    def record_slices(self, slices: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
-        """Import the MVCC records in `slices`, one list at a time. Yield after each list, so that
-        the caller can flush."""
+    def _records(self, rows: list[Pair]) -> None:
         append = self._backend.append
-        revision = b""
-        for pairs in slices:
-            for revision, record in pairs:
-                if len(revision) not in (PUT_LENGTH, TOMBSTONE_LENGTH) or revision[8:9] != b"_":
-                    raise ImageError(f"the key bucket holds {_short(revision)}: no revision")
-                try:
-                    create_revision, version, _ = numbers_of(record)
-                except DecodeError:
-                    raise ImageError(
-                        f"the record of revision {main_of(revision)} is no KeyValue"
-                    ) from None
-                if revision[0] >> 7 or create_revision >> 63 or version >> 62:
-                    raise ImageError(f"the record at {_short(revision)} has a number out of range")
-                append(revision, record)
-            yield pairs
-        if revision:
-            self._last_main = main_of(revision)
+        for revision, record in rows:
+            if not PUT_LENGTH <= len(revision) <= TOMBSTONE_LENGTH or revision[8] != ord("_"):
+                raise ImageError(f"the key bucket holds {_short(revision)}: no revision")
+            try:
+                create_revision, version, _ = numbers_of(record)
+            except DecodeError:
+                raise ImageError(
+                    f"the record of revision {main_of(revision)} is no KeyValue"
+                ) from None
+            if revision[0] >> 7 or create_revision >> 63 or version >> 62:
+                raise ImageError(f"the record at {_short(revision)} has a number out of range")
+            append(revision, record)
+            self._last_revision = revision
 
     def _rows(self, table: str, rows: Iterable[Pair]) -> None:
         for key, value in rows:
@@ -135,7 +134,6 @@ class Importer:
                 raise ImageError(f"{table} holds a key of {len(key)} bytes that is no name")
             _check_row(table, key, value)
             self._backend.put(table, key, value)
-        self._flush_when_due()
 
     def _meta(self, rows: Iterable[Pair]) -> None:
         for key, value in rows:
@@ -153,7 +151,7 @@ class Importer:
             self._rows(CLUSTER, [(key, value)])
 
     def _bump(self, bump: Bump) -> None:
-        revision = revision_key(self._last_main + bump.revisions, 0)
+        revision = revision_key(main_of(self._last_revision) + bump.revisions, 0)
         self._backend.append(revision, b"")
         self._backend.put(META, SCHEDULED_COMPACT_REVISION, revision)
 

@@ -35,8 +35,8 @@ from kvserver.storage.bbolt.format import (
     decode_meta,
 )
 
-Element = tuple[int, bytes, bytes]
-"""An element of a leaf page: flags, key, value."""
+Leaf = tuple[list[Pair], list[Pair]]
+"""The elements of a leaf page: its keys with their values, and its nested buckets."""
 DEPTH_MAX = 32
 """The maximum depth of a tree and of nested buckets. A billion records need four levels."""
 BUCKETS_MAX = 1000
@@ -73,6 +73,8 @@ class Image:
         `os.pread`; the simulator passes its own."""
         self._descriptor = descriptor
         self._pread = pread
+        self.read_bytes = 0
+        """How much of the file has been read, for a progress bar."""
         self.meta = self._newest_meta(size_bytes)
         self.page_bytes = self.meta.page_bytes
         self.size_bytes = self.meta.high_water * self.page_bytes
@@ -119,6 +121,7 @@ class Image:
             if not more:
                 raise ImageError(f"corrupt image: the file ends at byte {offset + len(data)}")
             data += more
+        self.read_bytes += size
         return data
 
     def page(self, number: int) -> tuple[bytes, int, int, int]:
@@ -185,23 +188,20 @@ class Bucket:
 
     def items(self, used: PageMap | None = None) -> Iterator[list[Pair]]:
         """Yield the bucket's key-value pairs in ascending order, one list per leaf page."""
-        for elements in self.elements(used):
-            yield [(key, value) for flags, key, value in elements if not flags & IS_BUCKET]
+        for pairs, _ in self._leaves(used):
+            yield pairs
 
     def descending(self) -> Iterator[Pair]:
         """Yield the bucket's key-value pairs in descending key order."""
-        for elements in self.elements(backwards=True):
-            for flags, key, value in reversed(elements):
-                if not flags & IS_BUCKET:
-                    yield key, value
+        for pairs, _ in self._leaves(backwards=True):
+            yield from reversed(pairs)
 
     def buckets(self, used: PageMap | None = None) -> list[Bucket]:
         """Return the nested buckets, sorted by name."""
         return [
-            self._child_bucket(key, value)
-            for elements in self.elements(used)
-            for flags, key, value in elements
-            if flags & IS_BUCKET
+            self._child_bucket(name, value)
+            for _, buckets in self._leaves(used)
+            for name, value in buckets
         ]
 
     def _child_bucket(self, name: bytes, value: bytes) -> Bucket:
@@ -223,12 +223,10 @@ class Bucket:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None if the bucket doesn't contain the key."""
-        for flags, found, value in self._leaf_of(key):
-            if found == key and not flags & IS_BUCKET:
-                return value
-        return None
+        pairs, _ = self._leaf_of(key)
+        return dict(pairs).get(key)
 
-    def _leaf_of(self, key: bytes) -> list[Element]:
+    def _leaf_of(self, key: bytes) -> Leaf:
         if self.inline is not None:
             return _inline_elements(self.name, self.inline)
         number, low, high = self.root_page, b"", None
@@ -240,7 +238,7 @@ class Bucket:
             children = branch_elements(page, count, where, low, high)
             position = bisect_right(children, key, key=itemgetter(0)) - 1
             if position < 0:
-                return []
+                return [], []
             if position + 1 < len(children):
                 high = children[position + 1][0]
             low, number = children[position]
@@ -248,9 +246,7 @@ class Bucket:
 
     # -- the tree
 
-    def elements(
-        self, used: PageMap | None = None, *, backwards: bool = False
-    ) -> Iterator[list[Element]]:
+    def _leaves(self, used: PageMap | None = None, *, backwards: bool = False) -> Iterator[Leaf]:
         """Yield the elements of each leaf in key order. `backwards` starts with the last leaf."""
         if self.inline is not None:
             yield _inline_elements(self.name, self.inline)
@@ -261,7 +257,7 @@ class Bucket:
 
     def _walk(
         self, used: PageMap | None, backwards: bool
-    ) -> Iterator[tuple[list[Element] | None, int, int]]:
+    ) -> Iterator[tuple[Leaf | None, int, int]]:
         """Yield (elements, length in pages, depth) for each node of the bucket's B+ tree. A branch
         has None as elements. `used` detects cycles by rejecting a page that is read twice."""
         image = self._image
@@ -288,7 +284,7 @@ class Bucket:
             waiting += below if backwards else reversed(below)
 
 
-def _inline_elements(name: bytes, page: bytes) -> list[Element]:
+def _inline_elements(name: bytes, page: bytes) -> Leaf:
     where = f"inline bucket {name[:64]!r}"
     if len(page) < HEADER_BYTES:
         raise ImageError(f"corrupt image, {where}: cut off")
@@ -298,29 +294,30 @@ def _inline_elements(name: bytes, page: bytes) -> list[Element]:
     return leaf_elements(page, count, where, b"", None)
 
 
-def leaf_elements(
-    page: bytes, count: int, where: str, low: bytes, high: bytes | None
-) -> list[Element]:
+def leaf_elements(page: bytes, count: int, where: str, low: bytes, high: bytes | None) -> Leaf:
     """Parse the elements of a leaf page, and check their bounds and their order."""
     data_at = HEADER_BYTES + count * ELEMENT_BYTES
     if data_at > len(page):
         raise ImageError(f"corrupt image, {where}: {count} elements")
     # Hot: once per record; one unpack for the whole array.
-    numbers = struct.unpack_from(f"<{4 * count}I", page, HEADER_BYTES)
-    elements: list[Element] = []
-    at = HEADER_BYTES
-    end_of_page = len(page)
-    for flags, position, key_bytes, value_bytes in zip(*[iter(numbers)] * 4, strict=True):
-        start = at + position
-        middle = start + key_bytes
-        end = middle + value_bytes
-        if start < data_at or end > end_of_page:
+    numbers: tuple[int, ...] = struct.unpack_from(f"<{4 * count}I", page, HEADER_BYTES)
+    keys: list[bytes] = []
+    pairs: list[Pair] = []
+    buckets: list[Pair] = []
+    for number in range(count):
+        at = 4 * number
+        start = HEADER_BYTES + number * ELEMENT_BYTES + numbers[at + 1]
+        key_end = start + numbers[at + 2]
+        value_end = key_end + numbers[at + 3]
+        if start < data_at or value_end > len(page):
             raise ImageError(f"corrupt image, {where}: an element lies outside")
-        elements.append((flags, page[start:middle], page[middle:end]))
-        data_at = end  # elements that overlap could fill the memory
-        at += ELEMENT_BYTES
-    _check_order([key for _, key, _ in elements], where, low, high)
-    return elements
+        key = page[start:key_end]
+        keys.append(key)
+        elements = buckets if numbers[at] & IS_BUCKET else pairs
+        elements.append((key, page[key_end:value_end]))
+        data_at = value_end  # elements that overlap could fill the memory
+    _check_order(keys, where, low, high)
+    return pairs, buckets
 
 
 def branch_elements(

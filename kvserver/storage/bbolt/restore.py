@@ -33,6 +33,7 @@ from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import MEMBERS
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.importer import Bump, Importer
+from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.bbolt.tables import Contents
 from kvserver.storage.datadir import LOCK_NAME, STAGING_NAME, DataDir, make_directory, prepare
 from kvserver.storage.filesystem import LOST_AND_FOUND, FileSystem, closing_handle
@@ -41,6 +42,8 @@ from kvserver.storage.wal.payload import WalMetadata, encode_metadata
 from kvserver.storage.wal.wal import Wal
 
 FIRST_TERM = 1
+OnProgress = Callable[[int, int], object]
+"""Is called with the number of the snapshot's bytes that are restored, and their total."""
 
 
 class RestoreRefused(KeydeckError):
@@ -78,21 +81,21 @@ def restore(
     log: Logger = NULL_LOGGER,
     open_backend: Callable[[str, int], FileBackend] = LmdbBackend,
     segment_bytes: int = WAL_SEGMENT_BYTES,
+    on_progress: OnProgress = lambda done, total: None,
 ) -> None:
     """Restore a snapshot into the data directory `target`. Raises `RestoreRefused`, `ImageError`
     for an invalid snapshot, or `OSError`; the target is then unchanged."""
     refuse_used_target(fs, target)
-    with (
-        open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents,
-        _locked_staging_root(fs, target) as root,
-        ExitStack() as on_error,
-    ):
+    with _locked_staging_root(fs, target) as root, ExitStack() as on_error:
         staging = _staging(target, root)
         _remove(fs, staging.member)  # of a restore that was killed
         on_error.callback(_remove, fs, staging.member)
         lock = prepare(fs, staging, log)
         try:
-            snapshot = _fill_backend(staging, contents, cluster, bump, open_backend)
+            with open_backup(snapshot_path, needs_digest=not skip_hash_check) as contents:
+                snapshot = _fill_backend(
+                    staging, contents, cluster, bump, open_backend, on_progress
+                )
             if _has_separate_wal_directory(target):
                 _refuse_used_wal(fs, target)  # again, because the lock doesn't cover it
                 existed = fs.exists(target.wal)
@@ -151,7 +154,7 @@ def _locked_staging_root(fs: FileSystem, target: DataDir) -> Iterator[str]:
         raise RestoreRefused(f'another restore into "{target.root}" is running')
     try:
         with closing_handle(fs, handle):  # NFS can't delete a directory that has an open file
-            refuse_used_target(fs, target)  # again, because verifying a snapshot takes long
+            refuse_used_target(fs, target)  # again, now that no other restore can finish
             yield root
     finally:
         _remove(fs, root)
@@ -186,6 +189,7 @@ def _fill_backend(
     cluster: NewCluster,
     bump: Bump | None,
     open_backend: Callable[[str, int], FileBackend],
+    on_progress: OnProgress,
 ) -> RaftSnapshot:
     """Import the tables into a new backend and flush it. Return the matching raft snapshot."""
     members = cluster.members()
@@ -193,8 +197,13 @@ def _fill_backend(
     conf_state = ConfState(voters=tuple(member.id for member in members))
     map_bytes = max(BACKEND_MAP_BYTES_MIN, 2 * contents.size_bytes + BACKEND_HEADROOM_BYTES)
     with closing(open_backend(layout.database, map_bytes)) as backend:
+
+        def report() -> None:
+            done = contents.read_bytes if isinstance(contents, Image) else backend.size_bytes
+            on_progress(done, contents.size_bytes)
+
         importer = Importer(backend)
-        importer.run(contents.tables(), bump)
+        importer.run(contents.tables(), bump, report)
         for member in members:
             backend.put(MEMBERS, format_id(member.id).encode(), encode_member(member))
         backend.set_applied_position(index, FIRST_TERM, encode_conf_state(conf_state))

@@ -24,6 +24,7 @@ from kvserver.tools.cli.arguments import INTEGER, CommandFailed, Group, Switch
 from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.private_files import unwinding_on_signals
+from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.backup import find_moment, moment_options, report
 from kvserver.tools.kvctl.snapshot import save
 from kvserver.tools.kvutl.check import check_records
@@ -143,8 +144,8 @@ def restore(
         if at or rev or timeline:
             text = "--timeline needs" if timeline else "--at and --rev need"
             raise CommandFailed(f"{text} a continuous backup, and {path} is none")
-        with unwinding_on_signals():
-            write(path, skip_hash_check=skip_hash_check)
+        with unwinding_on_signals(), progress_bar(counts_bytes=True) as update:
+            write(path, skip_hash_check=skip_hash_check, on_progress=update)
         print(f"restored {path} to {root}", file=sys.stderr)
         return _warn_of_growth(os.path.getsize(path), target)
     if len(cluster.peer_urls) > 1:  # even one revision can differ in TTLs and passwords
@@ -154,8 +155,8 @@ def restore(
         )
     moment = find_moment(path, at, rev, timeline)
     with snapshot_file(moment, drops_history=mark_compacted) as (file, restored):
-        with unwinding_on_signals():
-            write(file)
+        with unwinding_on_signals(), progress_bar(counts_bytes=True) as update:
+            write(file, on_progress=update)
         done = f"restored revision {moment.revision} of {moment.target.url} to {root}"
         print(done, *report(moment, restored), sep="\n", file=sys.stderr)
     _warn_of_growth(restored.size_bytes, target)

@@ -120,10 +120,12 @@ class Http1Connection(asyncio.Protocol):
         limits = self.context.limits
         if len(self._queue) >= limits.http_pipelined_max:
             return 0
-        if self._stream is not None and self._stream.held_bytes > limits.stream_window_bytes:
-            return 0
+        if self._stream is not None:
+            if self._stream.held_bytes > limits.stream_window_bytes:
+                return 0
+            return max(self._body_left, limits.http_stream_parse_bytes)
         is_large = len(self._body) + self._body_left > SMALL_BYTES
-        if is_large and self._stream is None and not self._refused and not self._reserve_body():
+        if is_large and not self._refused and not self._reserve_body():
             return 0
         return max(self._body_left, CLOCK_CHECK_BYTES)
 

@@ -6,10 +6,14 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import google_crc32c
+
 from kvserver.proto import lease_pb2, raft_pb2, rpc_pb2
 from kvserver.raft.codec import decode_message, encode_message
 from kvserver.raft.types import ConfState, Entry, EntryType, Message, MessageType, Snapshot
+from kvserver.rafthttp import row_frames
 from kvserver.rafthttp.frames import LENGTH, AppendWriter, EntryCache
+from kvserver.rafthttp.transfer import ROWS_PATH
 from tests.fuzz import api, files
 from tests.fuzz.choices import Choices, field
 from tests.fuzz.loop import Wire, until, virtual_loop
@@ -149,6 +153,15 @@ class Peers:
         body = choose.damaged(LENGTH.pack(len(head)) + head, 16) + image
         await self.member.post("/raft/snapshot", body)
 
+    async def post_rows(self) -> None:
+        choose, head = self.choose, self.encoded(self.message(MessageType.SNAPSHOT))
+        body = LENGTH.pack(len(head)) + head
+        for name, rows in files.tables(choose if choose.one_in(4) else Choices(b"")).items():
+            _, frame = row_frames.encode_frame(name, sorted(rows.items()))
+            frame = choose.damaged(frame, 16)
+            body += row_frames.FRAME_HEAD.pack(len(frame), google_crc32c.value(frame)) + frame
+        await self.member.post(ROWS_PATH, choose.damaged(body + row_frames.LAST_FRAME, 16))
+
     async def use_http_api(self) -> None:
         choose, wire = self.choose, self.member.connect("peer")
         path = choose.one_of(PATHS).format(choose.text(f"{self.ids[0]:x}", str(self.ids[0]), "5"))
@@ -188,7 +201,8 @@ async def run(choose: Choices, directory: Path) -> None:
             assert await until(lambda: "client:0" in virtual_loop().listeners, 5)
             peers.choose, peers.following = choose, peers.ids[: choose.below(3)]
             steps = [peers.post_message] * 4 + [peers.stream_messages] * 3 + [peers.use_http_api]
-            steps += [peers.post_snapshot, peers.change_leader, peers.act_as_client, peers.wait]
+            steps += [peers.post_snapshot, peers.post_rows]
+            steps += [peers.change_leader, peers.act_as_client, peers.wait]
             for _ in choose.up_to(50):
                 await choose.one_of(steps)()
         async with running(directory, initial_cluster=THREE_MEMBERS):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
@@ -10,10 +9,9 @@ import pytest
 from kvserver.errors import KeydeckError
 from kvserver.rafthttp.peer import RaftHandler
 from kvserver.rafthttp.received_files import ReceivedBackend
-from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
+from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver, _Flushes
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
-from kvserver.rafthttp.transfer import TimeoutReader
-from kvserver.storage.backend.api import FileBackend, Job
+from kvserver.rafthttp.transfer import BodyReader
 from tests.sim import schedules
 from tests.sim.mutants.mutant import Mutant, by_name
 from tests.support.sim.faults import DATABASE
@@ -40,10 +38,7 @@ def reports_a_snapshot_before_its_file_name_is_on_disk(monkeypatch: pytest.Monke
 
 
 def reports_a_snapshot_before_its_last_flush(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def begin_only(self: SnapshotReceiver, backend: FileBackend, file: Any) -> None:
-        """Start the flush without waiting for it."""
-
-    monkeypatch.setattr(SnapshotReceiver, "_flush", begin_only)
+    monkeypatch.setattr(_Flushes, "start", lambda self: None)
 
 
 def reports_a_failed_transfer_as_a_success(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,31 +91,15 @@ def waits_forever_for_a_sender_without_power(monkeypatch: pytest.MonkeyPatch) ->
     """Bug: the receiver has no read timeout. It accepts one database at a time, so it stays
     blocked."""
 
-    async def read_without_timeout(self: TimeoutReader) -> bytes:
-        return await anext(self._chunks)
+    async def read_without_timeout(self: BodyReader) -> bytes:
+        return await anext(self._chunks, b"")
 
-    monkeypatch.setattr(TimeoutReader, "__anext__", read_without_timeout)
+    monkeypatch.setattr(BodyReader, "_next_chunk", read_without_timeout)
 
 
 def closes_a_file_that_the_flush_thread_uses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: the receiver cleans up after a dead sender while a flush is still running."""
-
-    async def flush_and_close_early(
-        self: SnapshotReceiver, backend: FileBackend, file: Any
-    ) -> None:
-        job = backend.begin_flush()
-        assert job is not None
-        ended: asyncio.Future[None] = self._loop.create_future()
-
-        def done(job: Job) -> None:
-            backend.finish_flush(job)
-            if not ended.done():
-                ended.set_result(None)
-
-        self._flusher.submit(job, done)
-        await ended
-
-    monkeypatch.setattr(SnapshotReceiver, "_flush", flush_and_close_early)
+    monkeypatch.setattr(_Flushes, "when_idle", lambda self, callback: callback())
 
 
 def _at_databases(plant: Any, seed: int, words: str) -> Mutant:

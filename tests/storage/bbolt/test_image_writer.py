@@ -75,7 +75,7 @@ def first_key(image: Image, number: int) -> bytes:
     page, flags, count, _ = image.page(number)
     if flags == BRANCH:
         return branch_elements(page, count, "", b"", None)[0][0]
-    return leaf_elements(page, count, "", b"", None)[0][1]
+    return leaf_elements(page, count, "", b"", None)[0][0][0]
 
 
 @pytest.mark.parametrize("children", range(1, 12))

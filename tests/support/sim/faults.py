@@ -144,6 +144,7 @@ def profile_of(seed: int, name: str = "basic") -> Profile:
         stutter_seconds=extra.choice((0.0, 0.0, 0.0, 0.002)),
         quota_bytes=extra.choice((0,) * 7 + (30_000,)),
         transfer_limits=LIMITS._replace(transfers_max=1) if tiny else LIMITS,
+        sends_images=random.Random(f"{seed}/images").random() < 0.25,
     )
     if "damage" in allowed and random.Random(f"{seed}/damage share").random() < DAMAGE_SHARE:
         settings = replace(settings, has_damage=True)

@@ -95,6 +95,8 @@ class Settings:
     quota_bytes: int = 0
     """The backend quota. 0 selects etcd's default, which no run reaches."""
     transfer_limits: TransferLimits = LIMITS
+    sends_images: bool = False
+    """Whether databases are sent in etcd's format, as in a mixed cluster."""
     has_damage: bool = False
     """Whether files are damaged, which the members must repair themselves (damage.py)."""
     may_need_damaged: bool = False
@@ -242,7 +244,6 @@ class Process:
         self.log = Log(self.world, machine.name)
         self.steps_left: int | None = None
         """The number of Raft steps until this process crashes, or None if no crash is scheduled."""
-        self.spools = 0
         """Number of received databases that were stored in files."""
         self.on_end: list[Callable[[], None]] = []
         """Callbacks that break this process's connections when it ends."""

@@ -25,6 +25,7 @@ from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.pipeline import AT_MOST_ONCE
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.stats import PeerStats
+from kvserver.rafthttp.transfer import ROWS_HEADER
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.remote import Remote
 from tests.support.sim import old_reads
@@ -384,6 +385,8 @@ class SimHttpClient(HttpClient):
             def reply(response: HttpResponse) -> None:
                 assert isinstance(response.body, bytes)
                 fields = {key.lower(): value for key, value in response.headers.items()}
+                if process.machine.settings.sends_images:
+                    fields.pop(ROWS_HEADER, None)
                 answer = PeerResponse(response.status, fields, response.body)
                 fabric.answer(inbound, process.loop, settle, answer)
 

@@ -27,8 +27,6 @@ from kvserver.rafthttp.server import RaftHttp, wants_body_stream
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.rafthttp.transfer import TransferLimits
-from kvserver.storage.bbolt.spool import TEMPORARY_PREFIX
-from kvserver.storage.filesystem import require_space
 from kvserver.transport import Server
 from kvserver.transport.acceptor import Acceptor
 from kvserver.transport.limits import TransportLimits
@@ -40,8 +38,14 @@ from tests.support.storage.sim_fs import Crash, SimFs
 if TYPE_CHECKING:
     from tests.support.sim.machine import Process
 
-LIMITS = TransferLimits(stall_seconds=3.0, response_seconds=5.0, log_hold_seconds=5.0)
-"""Timeouts that fit a run of one minute. The real ones are several minutes."""
+LIMITS = TransferLimits(
+    stall_seconds=3.0,
+    response_seconds=5.0,
+    log_hold_seconds=5.0,
+    flush_records=20,
+    progress_seconds=1.0,
+)
+"""Limits that fit a run of one minute with a small database."""
 PORT_LIMITS = TransportLimits(stream_window_bytes=8192)
 """A small flow-control window, so that a request body has to wait for its reader."""
 
@@ -71,7 +75,6 @@ class Transfers:
             process.log,  # type: ignore[arg-type]
             process.machine.settings.transfer_limits,
             self._reading,
-            lambda directory, size: SimSpool(fs, directory, size, process),  # type: ignore[arg-type,return-value]
             fs,
         )
 
@@ -168,32 +171,3 @@ class SimThread(Executor):
             fs.crash_at = fs.calls + rng.randint(1, 4)
             with suppress(Crash, Death, Exception):
                 self._jobs[0][0]()
-
-
-class SimSpool:
-    """Replaces `SpoolFile`, an unnamed file that disappears in a crash. This one has a name, as on
-    file systems without unnamed files, so the next start must remove it."""
-
-    def __init__(self, fs: SimFs, directory: str, size_bytes: int, process: Process) -> None:
-        require_space(fs, directory, size_bytes)
-        process.spools += 1
-        self._fs = fs
-        self._path = f"{directory}/{TEMPORARY_PREFIX}{process.spools}"
-        self._handle = fs.create(self._path)
-        self._written_bytes = self._read_bytes = 0
-
-    def write(self, pages: bytes) -> None:
-        self._fs.write(self._handle, pages, self._written_bytes, sync=False)
-        self._written_bytes += len(pages)
-
-    def complete(self, metas: bytes) -> None:
-        self._fs.write(self._handle, metas, 0, sync=False)
-
-    def read(self, size: int) -> bytes:
-        data = self._fs.read(self._handle, size, self._read_bytes)
-        self._read_bytes += len(data)
-        return data
-
-    def close(self) -> None:
-        self._fs.close(self._handle)
-        self._fs.unlink(self._path)
