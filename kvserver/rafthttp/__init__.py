@@ -14,7 +14,7 @@ kinds of streams in each direction make four long-lived connections for each pai
     identity.py         identity of members in headers, and its checks
     server.py           the peer port's /raft endpoints
     snapshot_sender.py, snapshot_receiver.py   whole databases
-    row_frames.py   their format between Keydeck members
+    row_frames.py       their format between Keydeck members
     joining.py          the requests of a member that starts without data
     health_checker.py, version_monitor.py      periodic requests for the time and the version
 

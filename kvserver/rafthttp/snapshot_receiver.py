@@ -224,7 +224,7 @@ class SnapshotReceiver:
                 size = await self._write_backend(rows, file.size_bytes, snapshot)
             finally:
                 submit_cleanup(self._thread, file.remove)
-        took = self._loop.time() - started
+        took = round(self._loop.time() - started, 3)
         self._log.info("received a database snapshot", **fields, size=size, took=took)
 
     # -- the two formats

@@ -162,7 +162,8 @@ class SnapshotSender:
                     database = self._pages(ImageBuilder(view), await self._meta_pages(view))
                 body = self._body(message._replace(snapshot=snapshot), database)
                 await self._upload(url, path, body, size)
-        self._log.info("sent a database snapshot", **fields, took=self._loop.time() - started)
+        took = round(self._loop.time() - started, 3)
+        self._log.info("sent a database snapshot", **fields, took=took)
 
     async def _upload(self, url: str, path: str, body: AsyncIterator[bytes], size: int) -> None:
         headers = {

@@ -146,6 +146,23 @@ def test_rows_that_end_before_the_last_frame_are_discarded(
     assert not has_received(process)
 
 
+def test_new_member_does_not_warn_of_reads_while_it_receives_the_database(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = snapshot_sender.SnapshotSender._send
+
+    async def send_late(*arguments: Any) -> None:
+        await asyncio.sleep(2.0)
+        await send(*arguments)
+
+    monkeypatch.setattr(snapshot_sender.SnapshotSender, "_send", send_late)
+    put_many(scripted)
+    scripted.run(6.0)  # members can be added once the connections have this age
+    learner = scripted.add_learner()
+    assert has_logged(scripted, learner.name, "received a database")
+    assert not has_logged(scripted, learner.name, "ReadIndex")
+
+
 def test_concurrent_database_transfers_are_limited(scripted: Scripted) -> None:
     first, second = scripted.followers
     send_database(scripted.leader, first)

@@ -41,6 +41,8 @@ from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, main_of
 from kvserver.version import CLUSTER_VERSION
 from kvserver.wire.key_value import numbers_of
 
+FLUSH_ROWS = 50_000
+"""`Importer.run` waits for the syncs of each flush, so it flushes less often than a member."""
 PASSED_TABLES = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, LEASE)
 ROW_MESSAGES: dict[str, type[Message]] = {
     AUTH_ROLES: auth_pb2.Role,
@@ -76,11 +78,8 @@ class Importer:
         for name, slices in tables:
             for rows in slices:
                 self.add(name, rows)
-                unflushed_rows += len(rows)  # cheaper than `is_flush_due`
-                if (
-                    unflushed_rows >= FLUSH_RECORDS_MAX
-                    or self._backend.pending_bytes >= FLUSH_BYTES_MAX
-                ):
+                unflushed_rows += len(rows)
+                if unflushed_rows >= FLUSH_ROWS or self._backend.pending_bytes >= FLUSH_BYTES_MAX:
                     self.flush()
                     unflushed_rows = 0
                     on_flush()
