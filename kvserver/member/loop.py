@@ -229,10 +229,10 @@ class MemberLoop:
             return
         if self.inbox.received:
             self.messages.step_received(
-                self._pauses.ran_at,
-                leads=self.is_leader,
-                drops_appends=self._storage.is_disk_behind,
+                leads=self.is_leader, drops_appends=self._storage.is_disk_behind
             )
+        if self.messages.forwarded:
+            self.messages.step_forwarded(self._pauses.ran_at, may_append=self._storage.may_append)
         if self.proposals.new:
             self.proposals.give_to_raft(self._storage.may_append)
         if self.reads.waiting and self.leader:

@@ -209,12 +209,16 @@ def _last_number(body: bytes, position: int, end: int) -> int:
 
 def extent(data: bytes, position: int) -> tuple[int, int]:
     """Return the start and end offsets of a protobuf field's content, given the `position` of its
-    length. Return (0, 0) if the length is 16 kB or more, or isn't minimally encoded. `position`
+    length. Return (0, 0) if the length is 64 kB or more, or isn't minimally encoded. `position`
     must not be the last byte of `data`."""
-    length = data[position]
-    if length < 0x80:
-        return position + 1, position + 1 + length
-    high = data[position + 1]
-    if 0 < high < 0x80:
-        return position + 2, position + 2 + length - 0x80 + (high << 7)
+    first = data[position]
+    if first < 0x80:
+        return position + 1, position + 1 + first
+    second = data[position + 1]
+    length = (first & 0x7F) | (second & 0x7F) << 7
+    if 0 < second < 0x80:
+        return position + 2, position + 2 + length
+    if second and position + 2 < len(data) and 0 < data[position + 2] < 4:
+        length |= data[position + 2] << 14
+        return position + 3, position + 3 + length
     return 0, 0

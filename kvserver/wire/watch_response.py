@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from kvserver.wire.varint import length_delimited, number_field, varint
+from kvserver.wire.varint import number_field, varint
 
 _FRAGMENT: Final = b"\x38\x01"
 _DELETE_TYPE: Final = b"\x08\x01"
@@ -22,10 +22,13 @@ def watch_id_field(watch_id: int) -> bytes:
 
 def event_entry(is_delete: bool, kv: bytes, prev_kv: bytes | None) -> bytes:
     """Encode one element of `WatchResponse.events`."""
-    body = b"%b\x12%b%b" % (_DELETE_TYPE if is_delete else b"", varint(len(kv)), kv)
-    if prev_kv is not None:
-        body = b"%b\x1a%b%b" % (body, varint(len(prev_kv)), prev_kv)
-    return length_delimited(b"\x5a", body)
+    kv_head = b"%b\x12%b" % (_DELETE_TYPE if is_delete else b"", varint(len(kv)))
+    size = len(kv_head) + len(kv)
+    if prev_kv is None:
+        return b"\x5a%b%b%b" % (varint(size), kv_head, kv)
+    prev_head = b"\x1a" + varint(len(prev_kv))
+    size += len(prev_head) + len(prev_kv)
+    return b"\x5a%b%b%b%b%b" % (varint(size), kv_head, kv, prev_head, prev_kv)
 
 
 def fragments(prefix: bytes, entries: Sequence[bytes], limit_bytes: int) -> list[list[bytes]]:

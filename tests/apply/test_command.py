@@ -110,7 +110,13 @@ def test_reused_header_encoder_writes_the_same_bytes_as_protobuf(
         assert encoder.encode(request_id, name, revision) == expected.SerializeToString()
 
 
-@given(request_ids, names, auth_revisions, st.sampled_from([0, 1, 120, 16_360]), st.booleans())
+@given(
+    request_ids,
+    names,
+    auth_revisions,
+    st.sampled_from([0, 1, 120, 16_360, 16_384, 65_510]),
+    st.booleans(),
+)
 def test_txn_entry_is_decoded_to_the_same_request_and_user_as_by_the_protobuf_library(
     request_id: int, name: str, revision: int, value_bytes: int, prev_kv: bool
 ) -> None:

@@ -11,7 +11,7 @@ from kvserver.wire.plain_requests import PlainPut, plain_get, plain_keep_alive, 
 
 KEYS = st.binary(min_size=1, max_size=300)
 LEASES = st.one_of(st.just(0), st.integers(1, 2**63 - 1))
-SIZES = (1, 127, 128, 16_383)
+SIZES = (1, 127, 128, 16_383, 16_384, 65_535)
 
 
 @given(KEYS, st.binary(min_size=1, max_size=300), LEASES)
@@ -25,10 +25,10 @@ def test_put_without_options_takes_the_fast_path(key: bytes, value: bytes, lease
 
 def test_fast_path_decodes_a_put_of_any_size() -> None:
     for key_size in SIZES:
-        for value_size in (0, *SIZES, 16_384):
+        for value_size in (0, *SIZES, 65_536):
             request = rpc_pb2.PutRequest(key=b"k" * key_size, value=b"v" * value_size)
             put = plain_put(request.SerializeToString())
-            assert (put is None) == (value_size == 16_384), "left to protobuf"
+            assert (put is None) == (value_size == 65_536), "left to protobuf"
             assert put is None or put.message() == request
 
 
@@ -114,11 +114,11 @@ def test_compare_and_swap_transaction_takes_the_fast_path(
 
 def test_fast_path_decodes_a_compare_and_swap_transaction_of_any_size() -> None:
     for key_size in SIZES:
-        for value_size in (0, *SIZES, 16_384):
+        for value_size in (0, *SIZES, 65_536):
             request = txn(5, key=b"k" * key_size, value=b"v" * value_size, get=b"k" * key_size)
             plain = plain_txn(request.SerializeToString())
             assert plain is None or plain.message() == request
-            assert plain is not None or key_size + value_size > 16_300, "left to protobuf"
+            assert plain is not None or key_size + value_size > 65_400, "left to protobuf"
 
 
 def variants() -> Iterator[rpc_pb2.TxnRequest]:
@@ -204,3 +204,9 @@ def test_keep_alive_with_a_positive_lease_id_takes_the_fast_path(lease: int) -> 
 def test_fast_path_decodes_a_keep_alive_like_the_protobuf_library(rest: bytes) -> None:
     if lease := plain_keep_alive(b"\x08" + rest):
         assert lease == rpc_pb2.LeaseKeepAliveRequest.FromString(b"\x08" + rest).ID
+
+
+def test_length_of_three_bytes_that_is_cut_off_or_not_minimal_is_left_to_protobuf() -> None:
+    assert plain_put(b"\x0a\x81\x80") is None
+    assert plain_put(b"\x0a\x81\x80\x00k") is None
+    assert plain_put(b"\x0a\x81\x00\x01" + bytes(16_385)) is None

@@ -104,6 +104,8 @@ class RaftMessageQueue:
     def __init__(self, runtime: Runtime, node: RawNode, inbox: RaftInbox, network: Network) -> None:
         self.pending_persist: deque[SendAfterPersist | InstallSnapshot] = deque()
         """Message sends and snapshot installations that wait for a WAL write, oldest first."""
+        self.forwarded: list[Message] = []
+        """Proposals of other members that wait for `step_forwarded`."""
         self._node = node
         self._inbox = inbox
         self._network = network
@@ -119,18 +121,17 @@ class RaftMessageQueue:
 
     # -- in
 
-    def step_received(self, now: float, *, leads: bool, drops_appends: bool) -> None:
-        """Pass the queued messages from other members to raft. `leads` says whether this member was
-        the leader when its loop last ran. Dropped appends are sent again, like lost ones."""
+    def step_received(self, *, leads: bool, drops_appends: bool) -> None:
+        """Pass the queued messages from other members to raft, except proposals. `leads` says
+        whether this member was the leader when its loop last ran. Dropped appends are sent again,
+        like lost ones."""
         inbox = self._inbox
         received, inbox.received = inbox.received, []
         step = self._node.step
         for message in received:
             kind = message.type
             if kind is MessageType.PROPOSE:
-                self._step_proposal(message, now)
-                supports_early_commit = message.context == SUPPORTS_EARLY_COMMIT
-                self._commits.expect(message.from_, supports_early_commit=supports_early_commit)
+                self.forwarded.append(message)
             elif not (drops_appends and kind is MessageType.APPEND):
                 if kind is MessageType.READ_INDEX:
                     self._commits.expect(message.from_)
@@ -138,22 +139,34 @@ class RaftMessageQueue:
         if leads:
             self._commits.check_commit()
 
-    def _step_proposal(self, message: Message, now: float) -> None:
-        """Pass a proposal from another member to raft. While there is no leader, or during a
-        leadership transfer, keep the proposal for the next leader (spec/raft.md §8). Raft hasn't
-        accepted it then, so it can't be applied twice.
+    def step_forwarded(self, now: float, *, may_append: bool) -> None:
+        """Pass the proposals of other members to raft. A leader does so only if `may_append`, and
+        as one batch, like its own proposals. It drops entries that it can't decode: once committed,
+        they would stop every member."""
+        messages = self.forwarded
+        if not self._node.is_leader:
+            self.forwarded = []
+            for message in messages:
+                self._propose(message, [message], now)
+        elif may_append:
+            self.forwarded = []
+            entries = [entry for m in messages for entry in m.entries if _is_readable(entry)]
+            if entries:
+                self._propose(messages[0]._replace(entries=tuple(entries)), messages, now)
+            for message in messages:
+                supports_early_commit = message.context == SUPPORTS_EARLY_COMMIT
+                self._commits.expect(message.from_, supports_early_commit=supports_early_commit)
 
-        The leader drops entries that it can't decode: once committed, they would stop every member.
-        """
-        if self._node.is_leader and not all(map(_is_readable, message.entries)):
-            message = message._replace(entries=tuple(filter(_is_readable, message.entries)))
-            if not message.entries:
-                return
+    def _propose(self, batch: Message, originals: list[Message], now: float) -> None:
+        """Pass `batch`, which has the entries of `originals`, to raft. While there is no leader, or
+        during a leadership transfer, keep them for the next leader (spec/raft.md §8). Raft hasn't
+        accepted them then, so they can't be applied twice."""
         try:
-            self._node.step(message)
+            self._node.step(batch)
         except ProposalDropped as dropped:
-            if dropped.reason in TEMPORARY and len(self._held) < PEER_FOREIGN_PROPOSALS_MAX:
-                self._held.append((now, message))
+            for message in originals:
+                if dropped.reason in TEMPORARY and len(self._held) < PEER_FOREIGN_PROPOSALS_MAX:
+                    self._held.append((now, message))
 
     def release_held(self) -> None:
         """Pass to raft the proposals of other members that have waited for a leader."""

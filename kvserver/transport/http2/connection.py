@@ -35,7 +35,11 @@ from kvserver.transport.remote import Remote
 from kvserver.transport.sockets import undelivered_bytes
 from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES, TASK_SECONDS
 
-STREAMS_CANCELLED_PER_TURN: Final = 128
+LINGER_SECONDS: Final = 5.0
+"""How long a closed connection may take to send its last output."""
+COUNTED_DATA_BYTES: Final = 256
+"""How much of a DATA frame counts towards `SLICE_BYTES`. Large requests that arrive together are
+then proposed together. The clock still limits their time."""
 STREAM_BYTES: Final = 4096
 """The typical memory of an open call with its handler, without headers and messages."""
 STREAM_TABLES: Final = 3
@@ -226,6 +230,7 @@ class Http2Connection(asyncio.Protocol):
                 requests.on_headers(stream_id, flags, payload)
             elif kind == frames.DATA:
                 requests.on_data(stream_id, flags, payload)
+                slice_end += max(length - COUNTED_DATA_BYTES, 0)
                 if writer.pending_bytes > writer.limits.flush_bytes:
                     writer.flush()
                 if writer.is_congested:
