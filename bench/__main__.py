@@ -5,8 +5,9 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 
-from bench import operations, size, sizing, throughput
+from bench import apiserver, operations, size, sizing, throughput
 from bench.clusters import WrongResult
 from bench.throughput import Setup
 from kvserver.platform.compiled import SWITCH, compiled_directory
@@ -21,13 +22,19 @@ TABLES: dict[str, tuple[str, Callable[[int, float], str]]] = {
         "Three members with mutual TLS and a user",
         lambda rounds, scale: throughput.compare(rounds, scale, Setup(has_user=True)),
     ),
+    "apiserver": ("Three members under a load like Kubernetes'", apiserver.compare),
     "operations": ("Restore, save, restart and join", operations.compare),
     "sizing": ("Processor time of the busiest member for each call", sizing.compare),
-    "size": ("Values of 15 kB, in gigabytes", size.compare),
+    "small": ("Millions of small values", partial(size.compare, data=size.SMALL_VALUES)),
+    "large": ("Gigabytes of large values", partial(size.compare, data=size.LARGE_VALUES)),
+    "cold": (
+        "Gigabytes of large values that aren't in the page cache",
+        partial(size.compare, data=size.LARGE_VALUES, is_cold=True),
+    ),
 }
 """The title of each table, and the function that measures it."""
-ONLY_BY_NAME = {"size"}
-"""It needs root and 40 GB of disk space."""
+ONLY_BY_NAME = {"small", "large", "cold"}
+"""Each round of these takes ten minutes or more, and up to 30 GB of disk space."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

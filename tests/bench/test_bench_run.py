@@ -18,10 +18,14 @@ def test_benchmark_prints_a_row_for_every_load(capsys: pytest.CaptureFixture[str
 
 @pytest.mark.system("bench")
 def test_size_benchmark_runs_every_operation(capsys: pytest.CaptureFixture[str]) -> None:
-    main(["--only=size", "--rounds=1", "--scale=0.0001"])
-    table = capsys.readouterr().out
-    assert table.count("warm: ") == table.count("cold: ") == 9
-    assert "three members: " in table
+    main(["--only=small", "--only=cold", "--rounds=1", "--scale=0.0001"])
+    assert capsys.readouterr().out.count("| add a member |") == 2
+
+
+@pytest.mark.system("bench")
+def test_apiserver_benchmark_runs_both_sizes(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--only=apiserver", "--rounds=1", "--scale=0.01"])
+    assert capsys.readouterr().out.count(" kB |") == 2
 
 
 @pytest.mark.system("bench")

@@ -11,6 +11,7 @@ from tests.support.programs import tools
 from tests.support.programs.etcd_binaries import (
     SOURCE_TOOLS,
     VERSIONS,
+    apiserver_load,
     etcd_release,
     go_load,
     robustness_suite,
@@ -41,6 +42,7 @@ def install_programs(tier: Tier) -> None:
             etcd_release(name)
         for name in SOURCE_TOOLS:
             source_tool(name)
+        apiserver_load()
         robustness_suite()
         tools.go_program()
         tools.kubernetes_programs()

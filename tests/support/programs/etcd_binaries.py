@@ -94,12 +94,21 @@ def source_tool(name: str) -> Path:
 
 
 def go_load() -> Path:
-    """Return the path of the program in `go_load/`, which uses etcd's Go client."""
-    source = Path(__file__).with_name("go_load") / "main.go"
+    """Return the path of the program in `go_load/`."""
+    return _client_program(Path(__file__).with_name("go_load") / "main.go", Tier.INTEGRATION)
+
+
+def apiserver_load() -> Path:
+    """Return the path of the benchmark's program that imitates a kube-apiserver."""
+    return _client_program(REPOSITORY / "bench" / "apiserver_load.go", Tier.SYSTEM)
+
+
+def _client_program(source: Path, tier: Tier) -> Path:
+    """Build a program that uses etcd's Go client if necessary, and return its path."""
     version = VERSIONS[REFERENCE]
     name = f"go-load-{version}-{hashlib.sha256(source.read_bytes()).hexdigest()[:8]}"
     modules = [f"go.etcd.io/etcd/client/v3@v{version}"]
-    return from_go(name, modules, {"load": str(source)}, Tier.INTEGRATION) / "load"
+    return from_go(name, modules, {"load": str(source)}, tier) / "load"
 
 
 def robustness_suite() -> Path:
