@@ -186,6 +186,9 @@ class ClusterMember:
         member = self._member
         while True:
             await member.leader_known()
+            # Until a new member has received its data, raft ignores the responses to its reads.
+            while not member.node.conf_state.voters:
+                await asyncio.sleep(self._config.heartbeat_seconds)
             try:
                 await member.reads.readable()
                 check_repaired(member, self._record, self._save_record)

@@ -108,7 +108,7 @@ class ReadIndexQueue:
         """Send the ReadIndex requests again whose response is late or lost."""
         for found in self.rounds:
             if found.index is None and found.requested_at < now - READ_RETRY_SECONDS:
-                self._warn(
+                self._log.warn(
                     "waiting for ReadIndex response took too long, retrying",
                     sent_request_id=int.from_bytes(found.contexts[-1], "big"),
                     retry_timeout=READ_RETRY_SECONDS,
@@ -160,15 +160,10 @@ class ReadIndexQueue:
             ended += len(expired)
         if ended:
             self._counters.slow_read_indexes += ended
-            self._warn(
+            self._log.warn(
                 "timed out waiting for read index response (local node might have slow network)",
                 timeout=self._timeout_seconds,
             )
-
-    def _warn(self, message: str, **fields: float) -> None:
-        """Log a slow read, unless this member still waits for its first database."""
-        if self._node.conf_state.voters:
-            self._log.warn(message, **fields)
 
     def stop(self) -> None:
         """Fail all waiting reads, because the member is stopping (spec/kv.md E6)."""
