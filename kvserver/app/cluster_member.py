@@ -187,8 +187,9 @@ class ClusterMember:
         while True:
             await member.leader_known()
             # Until a new member has received its data, raft ignores the responses to its reads.
-            while not member.node.conf_state.voters:
+            if not member.node.conf_state.voters:
                 await asyncio.sleep(self._config.heartbeat_seconds)
+                continue
             try:
                 await member.reads.readable()
                 check_repaired(member, self._record, self._save_record)

@@ -35,11 +35,10 @@ from kvserver.transport.remote import Remote
 from kvserver.transport.sockets import undelivered_bytes
 from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES, TASK_SECONDS
 
-LINGER_SECONDS: Final = 5.0
-"""How long a closed connection may take to send its last output."""
 COUNTED_DATA_BYTES: Final = 256
 """How much of a DATA frame counts towards `SLICE_BYTES`. Large requests that arrive together are
 then proposed together. The clock still limits their time."""
+STREAMS_CANCELLED_PER_TURN: Final = 128
 STREAM_BYTES: Final = 4096
 """The typical memory of an open call with its handler, without headers and messages."""
 STREAM_TABLES: Final = 3
