@@ -31,10 +31,9 @@ from kvserver.client.errors import (
     code_of,
     is_token_expired,
 )
-from kvserver.client.hedged_read import HedgedRead
+from kvserver.client.stubs import REQUIRE_LEADER
 from kvserver.client.tls import connect_tls, explained, tls_context
-from kvserver.client.transport import REQUIRE_LEADER
-from kvserver.client.waiting import monotonic
+from kvserver.client.waiting import Inbox, deadline_in, monotonic, run
 from kvserver.errors import Code, NoLeader, UserEmpty
 from kvserver.platform.clock import SystemClock
 from kvserver.proto import rpc_pb2
@@ -42,7 +41,8 @@ from kvserver.proto import rpc_pb2
 UNRESPONSIVE_SECONDS = 0.3
 """How long a poll waits for an endpoint whose last request timed out. The request itself keeps its
 full timeout, so that a late response is noticed."""
-HEDGE_SECONDS = 0.1
+NEXT_READ_SECONDS = 0.1
+"""How long the test for a quorum waits for one member before it also asks the next."""
 LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1", "::1", "0.0.0.0", "::"})
 
 NO_TOKEN = UserEmpty.message
@@ -222,14 +222,28 @@ class Observer:
             )
 
         leaderless: set[Endpoint] = set()
-        reads = HedgedRead(endpoints, start_read, hedge_seconds=HEDGE_SECONDS)
-        for endpoint, call in reads:
-            if code_of(call) in (Code.OK, Code.PERMISSION_DENIED) or call.details() == NO_TOKEN:
-                return endpoint, leaderless
-            if call.details() == NoLeader.message:
-                leaderless.add(endpoint)
-            elif call.details() == LEADER_CHANGED:
-                reads.retry(endpoint, HEDGE_SECONDS)
+        unasked = [*endpoints]
+        reads: dict[Any, Endpoint] = {}
+        ended = Inbox[Any]()
+        try:
+            while unasked or reads:
+                if unasked:
+                    call = start_read(unasked[0])
+                    reads[call] = unasked.pop(0)
+                    call.add_done_callback(ended.put)
+                call = run(ended.take(deadline_in(NEXT_READ_SECONDS)))
+                if call is None:
+                    continue
+                endpoint = reads.pop(call)
+                if code_of(call) in (Code.OK, Code.PERMISSION_DENIED) or call.details() == NO_TOKEN:
+                    return endpoint, leaderless
+                if call.details() == NoLeader.message:
+                    leaderless.add(endpoint)
+                elif call.details() == LEADER_CHANGED:
+                    unasked.append(endpoint)
+        finally:
+            for call in reads:
+                call.cancel()
         return None, leaderless
 
     def _sign_in(

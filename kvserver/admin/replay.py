@@ -80,7 +80,8 @@ class Replay:
         if self._seconds <= 0:
             return
         failure: CallFailed | None = None
-        for endpoint in self._client.transport.reachable_endpoints():
+        for _ in self._client.config.endpoints:
+            endpoint = self._client.transport.reachable()
             try:
                 yield from self._read_from(endpoint)
                 return

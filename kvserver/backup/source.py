@@ -61,6 +61,7 @@ class Source:
         self._client = client
         self._watch_bytes_max = watch_bytes_max
         self._stall_seconds = stall_seconds
+        self._stalled: Endpoint | None = None
 
     def revision(self) -> int:
         return self._client.revision()
@@ -77,8 +78,7 @@ class Source:
     def check_access(self, sample: Sample) -> None:
         """Fail without the root role, or if the changes would come through etcd's gRPC proxy, whose
         keys may differ from those in a snapshot."""
-        transport = self._client.transport
-        refuse_proxy(transport, next(transport.reachable_endpoints()), FROM_NUL, FROM_NUL)
+        refuse_proxy(self._client.transport, FROM_NUL, FROM_NUL)
         if sample.auth.is_enabled:
             self._client.get_user("root")
 
@@ -128,14 +128,14 @@ class Source:
         """Return a watch that isn't open yet. Without `fragments`, a response above
         `watch_bytes_max` ends it."""
         config = replace(self._client.config, receive_bytes_max=self._watch_bytes_max)
-        return Watch(self._client, Client(config), self.clock, start_revision, fragments)
+        return Watch(Client(config), self.clock, start_revision, fragments)
 
     def download(
         self, file: BinaryIO, revision_min: int, on_data: Callable[[], None] = lambda: None
     ) -> StoredSnapshot:
         """Write a snapshot to `file`, and check it. Also raises `BackupError`. `on_data` is called
         for each chunk, and can cancel the download by raising an error."""
-        endpoint = next(self._client.transport.reachable_endpoints())
+        endpoint = self._snapshot_endpoint()
         time = 0.0
         with closing(self._chunks(endpoint)) as chunks:
             for chunk in chunks:
@@ -148,9 +148,18 @@ class Source:
             raise BackupError(f"the snapshot of {endpoint} is behind the cluster")
         return snapshot
 
+    def _snapshot_endpoint(self) -> Endpoint:
+        """Return the client's member, or another one if its last snapshot has stalled."""
+        endpoint = self._client.transport.reachable()
+        others = tuple(other for other in self._client.config.endpoints if other != endpoint)
+        if endpoint != self._stalled:
+            return endpoint
+        with Client(replace(self._client.config, endpoints=(*others, endpoint))) as client:
+            return client.transport.reachable()
+
     def _chunks(self, endpoint: Endpoint) -> Generator[bytes, None, None]:
         """Yield a member's snapshot, from a separate connection: on a slow link, samples would wait
-        behind its data. After a stall, the client prefers another member."""
+        behind its data."""
         due = self._client.status().dbSize / PREPARED_BYTES_PER_SECOND_MIN + self.clock.monotonic()
         has_ended = threading.Event()
         has_stalled = threading.Event()
@@ -171,7 +180,7 @@ class Source:
             except CallFailed:
                 if not has_stalled.is_set():
                     raise
-                self._client.transport.stream_failed(endpoint)
+                self._stalled = endpoint
                 raise BackupError(f"the snapshot of {endpoint} has stalled") from None
             finally:
                 has_ended.set()
@@ -179,10 +188,9 @@ class Source:
 
 @dataclass
 class Watch:
-    """A watch of all keys, on the member that `client` prefers. Like a snapshot, it has a separate
-    connection, `own_client`. Methods raise `CallFailed`."""
+    """A watch of all keys. Like a snapshot, it has a separate connection, `own_client`.
+    Methods raise `CallFailed`."""
 
-    client: Client
     own_client: Client
     clock: Clock
     start_revision: int
@@ -190,14 +198,7 @@ class Watch:
     _stream: WatchStream | None = None
 
     def open(self) -> None:
-        endpoint = next(self.client.transport.reachable_endpoints())
-        self._stream = WatchStream(
-            self.own_client.transport,
-            endpoint,
-            needs_leader=True,
-            probes_idle=True,
-            fragments=self.fragments,
-        )
+        self._stream = WatchStream(self.own_client.transport, fragments=self.fragments)
         request = rpc_pb2.WatchCreateRequest(
             key=FROM_NUL,
             range_end=FROM_NUL,

@@ -92,8 +92,11 @@ class ClusterCalls(Calls):
             endpoint = self._endpoint or self.transport.config.endpoints[0]
         else:  # a member that is cut off would send old data
             request = rpc.RangeRequest(key=b"\0", count_only=True)
-            seconds = min(self._seconds, SECONDS_MAX)
-            endpoint, _ = await self.transport.read(lambda s: s.kv.Range, request, seconds)
+            while True:
+                endpoint = self.transport.endpoint
+                await self.read(lambda s: s.kv.Range, request)
+                if endpoint == self.transport.endpoint:
+                    break
         start = partial(
             SnapshotDownload, self.transport, endpoint, min(timeout_seconds, SECONDS_MAX)
         )

@@ -44,7 +44,7 @@ class Calls:
         seconds = min(seconds or self._seconds, SECONDS_MAX)
         if self._endpoint:
             return await self.transport.send_to(self._endpoint, method, request, seconds)
-        return (await self.transport.read(method, request, seconds))[1]
+        return await self.transport.read(method, request, seconds)
 
     async def write(self, method: MethodSelector, request: Any, seconds: float = 0) -> Any:
         """Like `read`, for a request that is sent at most once. Raises `OutcomeUnknown` if its

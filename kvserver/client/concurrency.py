@@ -312,7 +312,8 @@ class _Holder:
         answer_by = max(deadline, monotonic() + ATTEMPT_SECONDS)
         # A single try has no deadline, so the client's timeout bounds its wait for a turn.
         queued_until = deadline_in(self._client._seconds if monotonic() >= deadline else 0.0)
-        limits, kind = self._client.transport.limits, (Session, self._client._endpoint)
+        semaphores = self._client.transport.semaphores
+        name = Session, self._client._endpoint
 
         async def begin() -> Any:
             nonlocal answer_by
@@ -321,7 +322,7 @@ class _Holder:
 
         while True:
             session = use.session = Session(self._client, self._ttl_seconds)
-            found = await limits.request(kind, BEGINNINGS_MAX, begin, max(answer_by, queued_until))
+            found = await semaphores.run(name, BEGINNINGS_MAX, begin, max(answer_by, queued_until))
             if not session.is_lost:
                 return session, found
             await self._pause_after_loss(session, answer_by)
@@ -586,9 +587,7 @@ class _Queued(_Holder):
                 await repeat(self._client, lambda c: c.revision(self._prefix), answer_by)
                 waiters.answered_at = monotonic()
 
-        await transport.limits.in_turn(waiters, 1, check, answer_by)
-        if waiters.answered_at < began_at:
-            raise transport.unavailable()
+        await transport.semaphores.run(waiters, 1, check, answer_by)
 
     async def _begin(self, session: Session, answer_by: float) -> Any:
         await session.grant(answer_by)

@@ -26,6 +26,8 @@ NO_LEADER = "etcdserver: no leader"
 PROPOSAL_DROPPED = "raft proposal dropped"
 NO_CONNECTION = "failed to connect to all addresses"
 """The beginning of gRPC's error for a call that has reached no server."""
+MOVED = "the member does not answer any more"
+"""The error of a read or watch that the monitor has cancelled, so that it is sent again."""
 NOT_A_MEMBER = (
     "Received http2 header with status",
     "Stream removed",
@@ -219,6 +221,27 @@ def is_unreachable(failure: CallFailed) -> bool:
     return (
         is_member_at_fault(failure) and failure.code is not Code.DEADLINE_EXCEEDED and not is_answer
     )
+
+
+def client_closed(endpoint: str, *, is_sent_write: bool = False) -> CallFailed:
+    text = "the client is closed"
+    return CallFailed(
+        Code.CANCELLED, text, endpoint, was_sent=is_sent_write, is_write=is_sent_write
+    )
+
+
+def no_answer(endpoint: str) -> CallFailed:
+    """Return the error for a request that wasn't sent, because the probes were unanswered."""
+    text = "no endpoint answers: Deadline Exceeded"
+    return CallFailed(Code.UNAVAILABLE, text, endpoint, was_sent=False)
+
+
+def failure_of(read: Any, endpoint: str) -> CallFailed | None:
+    """Wait for the future of a read, and return its error if it has one."""
+    error = read.exception()
+    if isinstance(error, grpc.RpcError):
+        return CallFailed.from_rpc(error, endpoint, is_write=False)
+    return None
 
 
 def code_of(error: grpc.RpcError) -> Code:

@@ -47,8 +47,6 @@ TOKEN_PAUSE_SECONDS_MAX = 0.5
 PROGRESS_SECONDS = 2.0
 """The interval of progress requests, which advance idle watches and show that the member runs. A
 stream without watches is closed after that time."""
-SILENT_SECONDS = 15.0
-CONNECT_SECONDS = 10.0
 CHECK_SECONDS = 5.0
 DENIED_SECONDS_MAX = 30.0
 """For how long new tokens are tried for a watch that is refused although its keys can be read."""
@@ -291,7 +289,6 @@ class _SharedStream:
         self._trusts_progress: bool | None = None
         self._progress_responses = 0
         self._fragments = 0
-        self._silent_seconds = SILENT_SECONDS
 
     # For any thread
 
@@ -443,21 +440,9 @@ class _SharedStream:
 
     def _read_stream(self) -> None:
         self._transport.metadata()
-        is_patient = self._transport.config.waits_for_ready
-        deadline = monotonic() + CONNECT_SECONDS if is_patient else math.inf
-        endpoint = self.endpoint = run(self._transport.reachable((), deadline))
         self._new_token_at = math.inf
-        # A member without a leader receives no new events: an error is better, so that another
-        # member is tried (spec/watch.md §7).
-        stream = WatchStream(
-            self._transport,
-            endpoint,
-            needs_leader=True,
-            probes_idle=True,
-            fragments=self._fragments,
-            silent_seconds=self._silent_seconds,
-            on_tick=self._tick,
-        )
+        stream = WatchStream(self._transport, fragments=self._fragments, on_tick=self._tick)
+        endpoint = self.endpoint = stream.endpoint
         try:
             with self._lock:
                 self.stream, self._trusts_progress, self._progress_responses = stream, None, 0
@@ -474,10 +459,8 @@ class _SharedStream:
             if stream.needs_fragments(error):
                 self._fragments += 1
                 return
-            self._transport.stream_failed(endpoint)  # it may answer probes and serve no watch
             raise
         finally:
-            self._silent_seconds = stream.silent_seconds
             stream.close()
 
     def _handle(self, response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> None:
@@ -490,8 +473,6 @@ class _SharedStream:
             # nothing about that watch. A later revision rules that out, and so does the number of
             # responses, because a request gets at most one.
             self._progress_responses += 1
-            if self.stream and not self._uncreated:  # all watches have caught up
-                self.stream.silent_seconds = SILENT_SECONDS
             revision = response.header.revision
             for watch in [*self._by_id.values()]:
                 is_later = self._progress_responses > watch.earlier_requests
@@ -571,7 +552,7 @@ class _SharedStream:
     def _count(self, request: rpc_pb2.RangeRequest) -> Any:
         request.count_only = True
         seconds = min(max(self._transport.config.timeout_seconds, CHECK_SECONDS), SECONDS_MAX)
-        return run(self._transport.read(lambda s: s.kv.Range, request, seconds))[1]
+        return run(self._transport.read(lambda s: s.kv.Range, request, seconds))
 
     def _check_history(self, watch: _Subscription, header: rpc_pb2.ResponseHeader) -> None:
         """Raise `Rewound` unless the member continues the history that the watch has seen."""

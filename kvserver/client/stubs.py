@@ -1,4 +1,4 @@
-"""The connections to one endpoint, and the stubs of etcd's services on each."""
+"""One gRPC channel to a member, and the stubs of etcd's services on it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import cache
 from inspect import unwrap
 from types import SimpleNamespace
@@ -17,8 +18,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.client.config import ClientConfig, Endpoint
-from kvserver.client.errors import CallFailed, is_member_at_fault, is_unreachable
-from kvserver.client.waiting import in_thread, is_blocking, monotonic, wake_job
+from kvserver.client.waiting import in_thread, is_blocking, monotonic, run, wake_job
 from kvserver.proto import changes_pb2, clients_pb2, rpc_pb2
 
 OPTIONS: tuple[tuple[str, Any], ...] = (
@@ -36,14 +36,8 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     # Two clients with different credentials for one address never share a connection.
     ("grpc.use_local_subchannel_pool", 1),
 )
-REPLACE_SECONDS = 0.5
-"""The least time between two new channels of a pool. It doubles until one answers."""
-REPLACE_SECONDS_MAX = 8.0
-"""Enough for a slow handshake, and spares members that have no leader."""
-UNREACHABLE_SECONDS_MAX = 1.0
-"""The limit instead while connecting fails."""
-WELL_SECONDS = 3.0
-"""For how long after its last response a connection gets writes without a probe."""
+REQUIRE_LEADER = (("hasleader", "true"),)
+"""With this metadata, a member without a leader refuses a call instead of holding it."""
 
 Loop = asyncio.AbstractEventLoop | None
 
@@ -68,66 +62,6 @@ def grpc_loop() -> Loop:
     return loop
 
 
-class Pool:
-    """The channels to one endpoint. Thread-safe. New calls use the current one, which is the newest
-    or the last to answer.
-
-    A channel on which a call fails or is silent is replaced. Its connection may be dead, or lead
-    through a load balancer to a bad member. gRPC can't be left to reconnect either: it keeps a
-    name's old address for 30 seconds, and releases before 1.80 may never succeed. The calls of a
-    replaced channel continue, because it may only be slow."""
-
-    def __init__(self, connect: Callable[[], Stubs]) -> None:
-        self._connect = connect
-        self._lock = threading.RLock()  # a finalizer may run while it is held
-        self.current = connect()
-        self.connections = [self.current]
-        self.has_answered = False
-        self._answered: Stubs | None = None
-        self._opened_at, self._pause = monotonic(), REPLACE_SECONDS
-
-    def take(self, check: Callable[[Stubs], object] = lambda _: None) -> Stubs:
-        """Return the channel for a new call, which stays open until `release`.
-
-        If a replacement has failed too, new connections may be refused while an old one works.
-        `check` then takes the last channel that has answered, and starts a call on it."""
-        with self._lock:
-            failed = self.current
-            if failed.has_failed and monotonic() >= self._opened_at + self._pause:
-                self._opened_at = monotonic()
-                self._pause = min(self._pause * 2, REPLACE_SECONDS_MAX)
-                self.connections.append(new := self._connect())
-                self.current = new
-                for stubs in [s for s in self.connections if not s.calls]:
-                    if stubs not in (new, self._answered):
-                        self.connections.remove(stubs)
-                        stubs.close_soon()
-                if (earlier := self._answered) and earlier is not failed:
-                    earlier.calls += 1
-                    check(earlier)
-            taken = self.current
-            taken.calls += 1
-            return taken
-
-    def release(self, used: Stubs, failure: CallFailed | None, is_cancelled: bool = False) -> None:
-        """Record the end of a call."""
-        with self._lock:
-            used.calls -= 1
-            if is_cancelled:
-                return
-            if failure and is_member_at_fault(failure):
-                used.fail()
-                if is_unreachable(failure):
-                    self._pause = min(self._pause, UNREACHABLE_SECONDS_MAX)
-                    self._answered = None if used is self._answered else self._answered
-            elif failure and not failure.message.startswith("etcdserver: "):
-                used.well_until = 0.0
-            else:
-                used.well_until, used.has_failed = monotonic() + WELL_SECONDS, False
-                self.current = self._answered = used
-                self._pause, self.has_answered = REPLACE_SECONDS, True
-
-
 class Stubs:
     """One channel, which connects at its first call, and the gRPC stubs of a member's services on
     it; with `loop`, those of `grpc.aio`."""
@@ -135,10 +69,13 @@ class Stubs:
     def __init__(self, endpoint: Endpoint, config: ClientConfig, loop: Loop = None) -> None:
         self.channel = _open_channel(grpc.aio if loop else grpc, endpoint, config)
         self.loop = loop
-        self.well_until = 0.0
-        """The time until which a write needs no probe, because the member has just answered."""
-        self.has_failed = False
+        self.endpoint = endpoint
+        self.opened_at = monotonic()
+        self.is_closed = False
+        # `Channels` maintains these three.
         self.calls = 0
+        self.has_failed = False
+        self.has_reads = False
         self.kv = self._service(rpc_pb2, "KV")
         self.watch = self._service(rpc_pb2, "Watch")
         self.lease = self._service(rpc_pb2, "Lease")
@@ -150,14 +87,14 @@ class Stubs:
         lease_methods = rpc_pb2.DESCRIPTOR.services_by_name["Lease"].methods_by_name
         self.keep_alive_once = _method(self.channel, lease_methods["LeaseKeepAlive"], is_unary=True)
 
-    def fail(self) -> None:
-        """Let the pool replace this channel, unless it answers first."""
-        self.well_until, self.has_failed = 0.0, True
-
     def close_soon(self) -> Future[None] | None:
         """Close the channel without waiting: gRPC hangs if the start of a call was interrupted."""
+        self.is_closed = True
         if self.loop:
-            return asyncio.run_coroutine_threadsafe(self.channel.close(), self.loop)
+            with suppress(RuntimeError):  # the event loop is closed
+                # Closing never suspends. A task would be left pending if the loop stopped.
+                self.loop.call_soon_threadsafe(lambda: run(self.channel.close()))
+            return None
         try:
             return in_thread(self.channel.close)
         except RuntimeError:  # the interpreter exits

@@ -1,15 +1,11 @@
-"""Chooses a member for each call, and keeps the channels and the auth token.
+"""Sends a client's calls, repeats those that may be repeated, and keeps the auth token.
 
-A read goes to the member that answered last; while it is unanswered, it is joined by copies to
-each member in turn (hedged_read.py). A write is sent on a connection that has just answered, if
-necessary a probe, and again only if it has provably been refused. A connection on which any call
-fails or needs a copy is replaced (`Pool`).
+Calls go to the current member, which the monitor chooses (monitor.py).
 
-Renewals, sign-ins and the checks of a silent member are reads like any other, but have a separate
-pool, because gRPC would queue them behind large messages.
-
-The first attempt of an ordinary read is a plain call, which is cheaper but can't be left running.
-After it was slow once, reads do without it for a while."""
+- A read is sent once. It is sent again if it fails, or if the client moves to another member.
+- A write is sent only to a member that has recently shown a quorum. It is sent again only after a
+  refusal that proves that it wasn't executed.
+- A renewal or sign-in is sent again while it is unanswered, and the first response counts."""
 
 from __future__ import annotations
 
@@ -19,30 +15,20 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import (
-    Awaitable,
-    Callable,
-    Collection,
-    Coroutine,
-    Hashable,
-    Iterable,
-    Iterator,
-    Mapping,
-)
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
-from dataclasses import replace
+from contextlib import contextmanager
+from copy import copy
 from functools import partial
 from itertools import count
 from typing import Any, TypeVar
 
 import grpc
 
-from kvserver.client.call_limits import CallLimits
+from kvserver.client.channels import Channels, Current, Route
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
-    CLIENT_REJECTED,
-    LEADER_CHANGED,
+    MOVED,
     NO_CONNECTION,
     NO_LEADER,
     NOT_FOR_LEARNER,
@@ -50,15 +36,25 @@ from kvserver.client.errors import (
     CallFailed,
     TlsFailed,
     Unavailable,
+    client_closed,
+    failure_of,
     is_member_at_fault,
     is_token_expired,
+    is_unreachable,
+    no_answer,
 )
-from kvserver.client.hedged_read import RETRY_SECONDS, HedgedRead, failure_of
+from kvserver.client.monitor import (
+    FRESH_SECONDS,
+    LATE_SECONDS,
+    TICK_SECONDS,
+    Health,
+    Monitor,
+    Pending,
+)
+from kvserver.client.semaphores import Semaphores
 from kvserver.client.stubs import (
-    WELL_SECONDS,
-    Loop,
+    REQUIRE_LEADER,
     MethodSelector,
-    Pool,
     Stubs,
     grpc_loop,
     renewal,
@@ -70,6 +66,7 @@ from kvserver.client.waiting import (
     FORK_SECONDS_MAX,
     SECONDS_MAX,
     THREAD_NAME,
+    Inbox,
     callers,
     forks,
     has_ended,
@@ -86,36 +83,17 @@ from kvserver.proto import rpc_pb2
 T = TypeVar("T")
 Metadata = tuple[tuple[str, str], ...]
 
-REQUIRE_LEADER = (("hasleader", "true"),)
-"""With this metadata, a member without a leader refuses a call instead of holding it."""
-SIGN_IN_SECONDS = 3.0
+REFUSALS = (NO_CONNECTION, NO_LEADER, NOT_FOR_LEARNER)
+"""The beginnings of the errors after which a write is sent again."""
+SIGN_IN_SECONDS = 4.0
 """The time for signing in, unless the client waits for the cluster."""
-PATIENCE_SECONDS_MAX = 15.0
-"""The longest wait for a reachable member before the first copy of a read is sent."""
-HEDGE_SECONDS = 0.5
-"""The delay before a read is sent to the next endpoint. Nearly all responses are faster, and users
-don't notice it."""
-FAST_SECONDS = 0.02
-"""A member that answers within this time isn't compared with others."""
-SLOW_SECONDS = 60.0
-"""For how long after a slow read all reads are hedged from their start."""
+SIGN_IN_RESEND_SECONDS = 3.0
+"""Longer than for a renewal, because a member checks only a few passwords per second."""
+RETRY_SECONDS = 0.2
 CALL_SECONDS_MIN = 0.05
-COPY_SECONDS_MIN = 0.2
 CALLS_MAX = 100
 """How many calls of one method an event loop, or the thread of the leases, has in progress."""
 CLOSE_SECONDS = 2.0
-LEADER_CHANGE_RETRY_SECONDS = 0.1
-RECONNECT_SECONDS = 0.2
-FAILED_ENDPOINT_SECONDS = 5.0
-"""For how long after a failure an endpoint is tried only after all others."""
-FAILED_PROBE_SECONDS = 1.0
-"""The timeout for checking whether a recently failed endpoint is reachable again. It applies only
-if the client has other endpoints."""
-UNUSABLE_AFTER_FORK = (
-    "gRPC can hang or crash in a child process whose parent had an open watch or AsyncClient, "
-    "held a lease or lock, or was in a long call: end them before the fork, or start the child "
-    "with `spawn`"
-)
 
 
 class Transport:
@@ -125,26 +103,35 @@ class Transport:
     of `monotonic`."""
 
     def __init__(self, config: ClientConfig) -> None:
-        self.config = config
-        self.is_closed = False
-        self._preferred = config.endpoints[0]
-        self._failed_until: dict[Endpoint, float] = {}
         self._token: str | None = None
-        self._has_signed_in = False
-        self._auth_is_off_until = self._slow_until = self._checked_until = 0.0
-        self._begin_in_process()
+        self._auth_is_off_until = 0.0
+        self._begin_in_process(config)
         _transports.add(self)
 
-    def _begin_in_process(self) -> None:
+    def _begin_in_process(self, config: ClientConfig) -> None:
         self._lock = threading.RLock()  # a finalizer may run while it is held
-        self._pools: dict[tuple[Endpoint, Loop, bool], Pool] = {}
-        self.limits = CallLimits()
+        self._channels = Channels(config, is_usable=not _is_unusable)
+        self.monitor = Monitor(self._channels)
+        self.semaphores = Semaphores()
         self._sign_in: Future[str | None] | None = None
         self._shared = weakref.WeakValueDictionary[Hashable, Any]()
 
+    @property
+    def config(self) -> ClientConfig:
+        return self._channels.config
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The current member."""
+        return self._channels.endpoint
+
+    @property
+    def is_closed(self) -> bool:
+        return self._channels.is_closed
+
     def shared(self, kind: Callable[[Transport], T], name: Hashable = None) -> T:
-        """Return this transport's only object of a kind and name, which exists while it is in use.
-        The kind has a method `stop_if_idle`, which is called before a fork."""
+        """Return the instance of the class `kind` that all callers with this `name` share. It
+        exists while a caller refers to it. Its method `stop_if_idle` is called before a fork."""
         with self._lock:
             key = kind, name
             found: T | None = self._shared.get(key)
@@ -155,87 +142,182 @@ class Transport:
     async def close(self) -> None:
         if sys.is_finalizing():  # gRPC's threads are frozen, and may hold its locks
             return
-        with self._lock:
-            self.is_closed = True
-            opened, self._pools = self._pools, {}
-        for stubs in [stubs for pool in opened.values() for stubs in pool.connections]:
-            if (loop := stubs.loop) and (
-                not loop.is_running() or loop is asyncio._get_running_loop()
-            ):
+        self._channels.is_closed = True
+        self.monitor.stop_if_idle()
+        for stubs in self._channels.remove_all():
+            loop = stubs.loop
+            if loop and (loop is asyncio._get_running_loop() or not loop.is_running()):
+                stubs.is_closed = True
                 await stubs.channel.close()
-            elif (closing := stubs.close_soon()) and not loop:
+            elif closing := stubs.close_soon():
                 await has_ended(closing, monotonic() + CLOSE_SECONDS)
 
-    def stubs(self, endpoint: Endpoint) -> Stubs:
-        """Return stubs that stay open until `close`. Failures of their calls go unnoticed."""
-        return self._pool(endpoint).take()
+    def use_endpoints(self, endpoints: tuple[Endpoint, ...]) -> None:
+        """Send later calls to these addresses of the same cluster."""
+        self._channels.use_endpoints(endpoints)
 
-    def _pool(self, endpoint: Endpoint, loop: Loop = None, is_urgent: bool = False) -> Pool:
-        """Return a pool of ordinary channels, or of those of `grpc.aio` for the running loop."""
-        if pool := self._pools.get(key := (endpoint, loop, is_urgent)):
-            return pool
-        with self._lock:
-            if self.is_closed:
-                raise _closed(endpoint)
-            if _is_unusable:
-                raise RuntimeError(UNUSABLE_AFTER_FORK)
-            for ended in [other for other in self._pools if other[1] and other[1].is_closed()]:
-                del self._pools[ended]
-            if key not in self._pools:
-                self._pools[key] = Pool(partial(Stubs, endpoint, self.config, loop))
-            return self._pools[key]
+    def unavailable(self, text: str = "no endpoint answers") -> CallFailed:
+        """Return the error for a request that wasn't sent to any endpoint."""
+        tried = ", ".join(map(str, self.config.endpoints))
+        return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False)
 
-    def _take(
-        self, endpoint: Endpoint, select_method: MethodSelector, loop: Loop
-    ) -> tuple[Pool, Stubs]:
-        pool = self._pool(endpoint, loop, select_method in URGENT)
+    # Calls to the current member
 
-        def check(stubs: Stubs) -> None:
-            request, seconds = rpc_pb2.StatusRequest(), self.config.connect_seconds
-            self._start(endpoint, pool, stubs, _status, request, seconds, self._token_metadata())
-
-        if pool.current.has_failed and select_method is not _urgent_status:
-            # A second connection may be impossible, for example while DNS is down.
-            ordinary = self._pools.get((endpoint, loop, False), pool)
-            if not ordinary.current.has_failed:
-                check(pool.take())
-                pool = ordinary
-        return pool, pool.take(check)
-
-    @contextmanager
-    def _calling(self, endpoint: Endpoint) -> Iterator[None]:
-        """Surround the start of a call, whose channel may be closed meanwhile."""
-        try:
-            yield
-        except (ValueError, grpc.aio.UsageError):
-            if self.is_closed:
-                raise _closed(endpoint) from None
-            raise
-
-    # Calls
-
-    async def read(
-        self, select_method: MethodSelector, request: Any, seconds: float
-    ) -> tuple[Endpoint, Any]:
-        """Send a request that may be repeated to one endpoint after another, and return the first
-        one that responds, with its response. An error that all would return is raised at once."""
+    async def read(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
+        """Send a request that is safe to repeat, and return its response. Raises `Unavailable` if
+        no member serves it within `seconds`."""
         deadline = monotonic() + seconds
-        send = partial(self._first_response, select_method, request, deadline)
-        return await self._in_turn(request, partial(self._when_ready, send, deadline), deadline)
+        if select_method in (renewal, renewal_at_proxy):
+            send = partial(self._resend, select_method, request, deadline, LATE_SECONDS)
+        else:
+            send = partial(self._call, Current.READS, select_method, request, deadline)
+        return await self._in_turn(request, partial(self._with_failover, send, deadline), deadline)
 
     async def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
-        """Send a write to a voter that has a leader. It is executed at most once."""
+        """Send a write, which is executed at most once. Raises `Unavailable` if no member accepts
+        it within `seconds`, and `OutcomeUnknown` if its response is lost."""
         deadline = monotonic() + seconds
-        send = partial(self._first_acceptance, select_method, request, deadline)
-        return await self._in_turn(request, partial(self._when_ready, send, deadline), deadline)
+        send = partial(self._until_accepted, select_method, request, deadline)
+        return await self._in_turn(request, send, deadline)
 
-    def _in_turn(
-        self, request: Any, call: Callable[[], Awaitable[T]], deadline: float
-    ) -> Awaitable[T]:
-        """Limit each method separately, so that a call that needs no quorum never waits for one
-        that does. Calls to a silent member are overtaken by those that can fail over."""
-        kind = type(request), isinstance(request, rpc_pb2.RangeRequest) and request.serializable
-        return self.limits.request(kind, CALLS_MAX, call, deadline, self._has_working_endpoint)
+    def reachable(self, deadline: float = math.inf) -> Endpoint:
+        """Check the current member, and return its endpoint or that of its replacement. The member
+        has a quorum if any has. Raises `Unavailable` if none answers."""
+        result = run(self.monitor.check(deadline))
+        if result is None or result.health is Health.NO_ANSWER:
+            raise self._last_failure()
+        return self.endpoint
+
+    async def _in_turn(
+        self, request: Any, send: Callable[[Metadata], Awaitable[T]], deadline: float
+    ) -> T:
+        """Bound the calls in progress. Each method and member has a separate semaphore, so that no
+        call waits for calls that need a quorum when it doesn't, or that went to a failed member."""
+        name = type(request), getattr(request, "serializable", False), self._channels.moves
+        call = partial(self._when_ready, send, deadline)
+        # A write that is sent just before its deadline would have an unknown outcome.
+        start_by = deadline - (deadline - monotonic()) / 5
+        return await self.semaphores.run(name, CALLS_MAX, call, start_by)
+
+    async def _when_ready(self, send: Callable[[Metadata], Awaitable[T]], deadline: float) -> T:
+        """Sign in and call `send`. With `waits_for_ready`, repeat that while no member answers."""
+        while True:
+            try:
+                return await self.with_token(send, deadline)
+            except Unavailable as failure:
+                is_permanent = isinstance(failure, TlsFailed) and failure.affects_all
+                if is_permanent or not self.config.waits_for_ready or _is_near(deadline):
+                    raise
+            await sleep(RETRY_SECONDS)
+
+    async def _with_failover(
+        self, send: Callable[[Metadata], Awaitable[T]], deadline: float, metadata: Metadata
+    ) -> T:
+        """Send a read, and again after each failure for as long as the monitor finds a member that
+        may serve it. That includes members without a quorum, because some reads need none."""
+        for attempt in count():
+            try:
+                return await send(metadata)
+            except CallFailed as error:
+                if not is_member_at_fault(error):
+                    raise
+                failure = error
+            if failure.message == MOVED and not _is_near(deadline):
+                continue
+            result = await self.monitor.check(deadline)
+            if result and result.failure:
+                is_refused = result.health is Health.LEARNER and failure.message == NOT_FOR_LEARNER
+                if result.health is Health.NO_ANSWER or is_refused:
+                    raise _unsent(result.failure)
+            if _is_near(deadline):
+                break
+            if attempt:
+                await sleep(RETRY_SECONDS)
+        if is_unreachable(failure) and self.monitor.last.failure:
+            raise self._last_failure()
+        raise failure
+
+    async def _until_accepted(
+        self, select_method: MethodSelector, request: Any, deadline: float, metadata: Metadata
+    ) -> Any:
+        """Send a write, and again for as long as it is refused."""
+        metadata += REQUIRE_LEADER
+        while True:
+            await self._wait_for_quorum(deadline)
+            moves = self._channels.moves
+            try:
+                response = await self._call(
+                    Current.CONTROL, select_method, request, deadline, metadata, True
+                )
+            except CallFailed as failure:
+                if is_member_at_fault(failure):
+                    self.monitor.request_check()
+                if not failure.message.startswith(REFUSALS):
+                    raise
+                if _is_near(deadline):
+                    raise _unsent(failure) from None
+            else:
+                self.monitor.confirm(moves)
+                return response
+            await sleep(RETRY_SECONDS)
+
+    async def _wait_for_quorum(self, deadline: float) -> None:
+        """Wait until the current member may get a write. Fail at once if no voter answers."""
+        while not self.monitor.is_fresh:
+            result = await self.monitor.check(deadline)
+            if result is None:
+                raise self._last_failure()
+            if result.failure is None:
+                return
+            if result.health is not Health.NO_QUORUM or _is_near(deadline):
+                raise _unsent(result.failure)
+
+    async def _resend(
+        self,
+        select_method: MethodSelector,
+        request: Any,
+        deadline: float,
+        interval_seconds: float,
+        metadata: Metadata,
+    ) -> Any:
+        """Send a small request at intervals and after each move, and return the first response.
+        Earlier calls continue, because they may only be slow."""
+        calls: dict[Any, Endpoint] = {}
+        ended = Inbox[Any]()
+        pending = Pending(deadline)
+        moves = None
+        due_at = 0.0
+        try:
+            self.monitor.begin(pending)
+            while True:
+                is_due = monotonic() >= due_at or moves != self._channels.moves
+                if not calls or (is_due and monotonic() < deadline):
+                    moves = self._channels.moves
+                    due_at = monotonic() + interval_seconds
+                    seconds = _left(deadline)
+                    call = self._start(Current.CONTROL, select_method, request, seconds, metadata)
+                    calls[call] = self.endpoint
+                    call.add_done_callback(ended.put)
+                if call := await ended.take(monotonic() + TICK_SECONDS):
+                    self._channels.require_open()
+                    failure = failure_of(call, str(calls.pop(call)))
+                    if failure is None:
+                        return call.result()
+                    if not calls or not is_member_at_fault(failure):
+                        raise failure
+        except asyncio.CancelledError:
+            self.monitor.request_check()
+            raise
+        finally:
+            self.monitor.end(pending)
+            for call in calls:
+                call.cancel()
+
+    def _last_failure(self) -> CallFailed:
+        """Return the reason why the last check has found no serving member."""
+        return _unsent(self.monitor.last.failure or no_answer(self.unavailable().endpoint))
+
+    # Calls to a named member
 
     async def send_to(
         self,
@@ -246,13 +328,17 @@ class Transport:
         *,
         is_write: bool = False,
     ) -> Any:
-        """Send a request to one endpoint, at most once."""
+        """Send a request to one endpoint, at most once and without a probe."""
         deadline = monotonic() + seconds
         send = partial(self._call, endpoint, select_method, request, deadline, is_write=is_write)
         try:
             return await self.with_token(send, deadline)
         except Unavailable as failure:
-            raise await self._explained({endpoint: failure}, deadline) from None
+            if may_be_tls(endpoint, failure):
+                cause = in_thread(partial(explained, self.config, endpoint, failure))
+                if await has_ended(cause, deadline):
+                    raise cause.result() from None
+            raise
 
     def start_call(
         self,
@@ -261,413 +347,142 @@ class Transport:
         request: Any,
         seconds: float,
         metadata: Metadata = (),
-        loop: Loop = None,
         *,
         is_probe: bool = False,
     ) -> Any:
-        """Start a call to one endpoint and return gRPC's future, or a task of `loop`. A probe only
-        checks the member and gives the user no data, so it may run as the certificate's user."""
+        """Start a call to one endpoint and return gRPC's future. A probe only checks the member and
+        gives the user no data, so it may run as the certificate's user."""
         if not is_probe:
             metadata = self._as_user(metadata)
-        pool, stubs = self._take(endpoint, select_method, loop)
-        return self._start(endpoint, pool, stubs, select_method, request, seconds, metadata)
-
-    def _start(
-        self,
-        endpoint: Endpoint,
-        pool: Pool,
-        stubs: Stubs,
-        select_method: MethodSelector,
-        request: Any,
-        seconds: float,
-        metadata: Metadata,
-    ) -> Any:
-        method = select_method(stubs)
-
-        async def on_loop() -> Any:
-            return await method(request, timeout=seconds, metadata=metadata)
-
-        with self._calling(endpoint):
-            if stubs.loop:
-                call = stubs.loop.create_task(on_loop())
-            else:
-                call = method.future(request, timeout=seconds, metadata=metadata)
-        call.add_done_callback(partial(self._release, pool, stubs))
-        return call
-
-    def _release(self, pool: Pool, stubs: Stubs, ended: Any) -> None:
-        # The exception is always retrieved, or asyncio would log it.
-        is_cancelled = ended is None or ended.cancelled() or (ended.exception() and self.is_closed)
-        pool.release(stubs, None if is_cancelled else failure_of(ended), is_cancelled)
+        return self._start(endpoint, select_method, request, seconds, metadata)
 
     def stream(
         self,
-        endpoint: Endpoint,
+        route: Route,
         select_method: MethodSelector,
         requests: Any,
         seconds: float | None,
         metadata: Metadata = (),
     ) -> Any:
-        """Start a streaming call to `endpoint` and return gRPC's response iterator. `requests` is
-        one request or an iterator of requests. The iterator raises gRPC's errors."""
+        """Start a streaming call and return gRPC's response iterator. `requests` is one request or
+        an iterator of requests. The iterator raises gRPC's errors."""
         metadata = self._as_user((*self.metadata(), *metadata))
-        pool, stubs = self._take(endpoint, select_method, None)
-        with self._calling(endpoint):
+        stubs = self._channels.take(route)
+        with self._starting(stubs):
             call = select_method(stubs)(requests, timeout=seconds, metadata=metadata)
         weak = weakref.ref(call)  # gRPC cancels a stream that is no longer referenced
-        if not call.add_callback(lambda: self._release(pool, stubs, weak())):
-            self._release(pool, stubs, call)
+        if not call.add_callback(lambda: self._release(stubs, weak())):
+            self._release(stubs, call)
         return call
+
+    def stubs(self, endpoint: Endpoint) -> Stubs:
+        """Return stubs that stay open until `close`, for calls without retries or an auth token."""
+        return self._channels.take(endpoint)
+
+    # Single gRPC calls
 
     async def _call(
         self,
-        endpoint: Endpoint,
+        route: Route,
         select_method: MethodSelector,
         request: Any,
         deadline: float,
         metadata: Metadata,
         is_write: bool = False,
     ) -> Any:
-        """Make one call in the cheapest way: without a thread, a task or a future."""
-        pool, stubs = self._take(endpoint, select_method, loop := grpc_loop())
-        method, seconds = select_method(stubs), _left(deadline)
+        """Make one call. At the current member, the monitor runs if it is late or cancelled."""
+        stubs = self._channels.take(route, grpc_loop())
+        is_monitored = isinstance(route, Current)
+        pending = Pending(deadline, 0 if is_write else self.monitor.raft_term)
+        failure = None
         try:
-            if loop:
-                response = await method(request, timeout=seconds, metadata=metadata)
-            elif is_blocking.get():
-                response = method(request, timeout=seconds, metadata=metadata)
-            else:
-                response = await result_of(
-                    method.future(request, timeout=seconds, metadata=metadata)
-                )
-        except grpc.RpcError as error:
-            failure = CallFailed.from_rpc(error, str(endpoint), is_write=is_write)
-            pool.release(stubs, failure)
-            raise failure from None
-        except (ValueError, grpc.aio.UsageError):
-            if self.is_closed:
-                raise _closed(endpoint) from None
-            raise
-        except BaseException as cause:
-            # `grpc.aio` cancels the calls of a closed channel.
-            task = isinstance(cause, asyncio.CancelledError) and asyncio.current_task()
-            if self.is_closed and task and not task.cancelling():
-                raise _closed(endpoint, is_sent_write=is_write) from None
-            if monotonic() >= stubs.well_until:  # the caller's timeouts may be shorter than ours
-                stubs.fail()
-            self._suspect(endpoint, request, cause)
-            pool.release(stubs, None, is_cancelled=True)
-            if task:  # `grpc.aio` drops anyio's exception, which is raised again here
-                await asyncio.sleep(0)
-            raise
-        pool.release(stubs, None)
-        return response
-
-    async def _first_response(
-        self,
-        select_method: MethodSelector,
-        request: Any,
-        deadline: float,
-        metadata: Metadata,
-        skipped: Collection[Endpoint] = (),
-    ) -> tuple[Endpoint, Any]:
-        hedged = partial(self._hedged, select_method, request, deadline, metadata)
-        first = self._preferred
-        is_suspect = monotonic() < self._slow_until or self._has_failed(first)
-        if skipped or is_suspect or select_method in URGENT:
-            return await hedged(self._in_order(skipped), {})
-        limit = min(deadline, monotonic() + self._first_attempt_seconds(deadline))
-        try:
-            return first, await self._call(first, select_method, request, limit, metadata)
+            if is_monitored:
+                self.monitor.begin(pending)
+            with self._starting(stubs):
+                method = select_method(stubs)
+                response = await self._invoke(stubs, method, request, deadline, metadata, is_write)
         except CallFailed as error:
-            if not is_member_at_fault(failure := error):
-                raise
-        is_slow = failure.code is Code.DEADLINE_EXCEEDED and limit < deadline
-        if is_slow:
-            self._slow_until = monotonic() + SLOW_SECONDS
-        if monotonic() < deadline and (is_slow or failure.message == LEADER_CHANGED):
-            return await hedged([*self._in_order([first]), first], {})
-        self._mark_failed(first)
-        return await hedged(self._in_order([first]), {first: failure})
-
-    def _first_attempt_seconds(self, deadline: float) -> float:
-        if len(self.config.endpoints) > 1:
-            return HEDGE_SECONDS
-        if not self.config.waits_for_ready:
-            return math.inf
-        # Only a new connection can be tried, so a busy member gets more time.
-        return max(HEDGE_SECONDS, min(_left(deadline) / 10, PATIENCE_SECONDS_MAX))
-
-    async def _hedged(
-        self,
-        select_method: MethodSelector,
-        request: Any,
-        deadline: float,
-        metadata: Metadata,
-        endpoints: list[Endpoint],
-        failures: dict[Endpoint, CallFailed],
-    ) -> tuple[Endpoint, Any]:
-        loop, is_patient, preferred = grpc_loop(), self._is_patient(deadline), self._preferred
-        latest: dict[Endpoint, tuple[Any, Stubs]] = {}
-
-        def give_up(endpoint: Endpoint) -> None:
-            call, stubs = latest.pop(endpoint)
-            if call.cancelled() or not call.done():
-                stubs.fail()
-
-        def start(endpoint: Endpoint) -> Any:
-            if endpoint in latest:
-                give_up(endpoint)
-            (pool, stubs), seconds = self._take(endpoint, select_method, loop), _left(deadline)
-            if select_method is _status and not is_patient:
-                seconds = min(seconds, self._probe_seconds(endpoint))
-            call = self._start(endpoint, pool, stubs, select_method, request, seconds, metadata)
-            latest[endpoint] = call, stubs
-            return call
-
-        needs_probes = select_method not in CHEAP and len(self.config.endpoints) > 1
-        read = HedgedRead(
-            endpoints,
-            start,
-            hedge_seconds=0.0 if all(map(self._has_failed, endpoints)) else HEDGE_SECONDS,
-            probe=partial(self._probe, loop=loop) if needs_probes else None,
-            pauses=self._pauses(select_method, deadline),
-            is_patient=is_patient,
-            deadline=deadline,
-        )
-        try:
-            while not (failures and monotonic() >= deadline) and (outcome := await read.next()):
-                endpoint, call = outcome
-                if self.is_closed:
-                    raise _closed(endpoint)
-                failed = failure_of(call, endpoint)
-                if not failed or not is_member_at_fault(failed):
-                    if self._preferred in (preferred, endpoint):  # no newer choice is undone
-                        self._failed_until.pop(endpoint, None)
-                        self._preferred = endpoint
-                    del latest[endpoint]
-                    if failed:
-                        raise failed
-                    return endpoint, call.result()
-                failures.pop(endpoint, None)
-                failures[endpoint] = failed
-                if failed.message == LEADER_CHANGED:
-                    read.retry(endpoint, LEADER_CHANGE_RETRY_SECONDS)
-                else:
-                    self._mark_failed(endpoint)
-                    if is_patient:
-                        read.retry(endpoint, HEDGE_SECONDS, is_optional=True)
-        except BaseException as cause:
-            for endpoint in latest:
-                self._suspect(endpoint, request, cause)
+            failure = error
+            raise
+        except (KeyboardInterrupt, SystemExit, GeneratorExit):
+            raise
+        except BaseException:  # the caller's own timeout may end every call before it is late
+            if is_monitored:
+                self.monitor.request_check()
             raise
         finally:
-            read.close()
-            for endpoint in [*latest]:
-                give_up(endpoint)
-        raise await self._explained(failures, deadline) if failures else self.unavailable()
+            self.monitor.end(pending)
+            self._channels.release(stubs, failure)
+        if is_monitored and hasattr(response, "header"):
+            self.monitor.raft_term = response.header.raft_term
+        return response
 
-    def _pauses(self, select_method: MethodSelector, deadline: float) -> Iterable[float]:
-        """Return the seconds between the copies of a read. Cheap ones reach every member several
-        times, because a follower may have passed the first to a frozen leader."""
-        if select_method is _status and not self._is_patient(deadline):
-            return ()
-        if select_method in CHEAP:
-            seconds = min(_left(deadline) / 4, RETRY_SECONDS) / len(self.config.endpoints)
-            return (max(seconds, COPY_SECONDS_MIN) * 1.1**number for number in count())
-        seconds = min(_left(deadline) / 2, PATIENCE_SECONDS_MAX)
-        # A lease may depend on a later sign-in. Copies of the first would add to a mass start.
-        if select_method is _authenticate and self._has_signed_in:
-            seconds = 0.0
-        return (max(seconds, RETRY_SECONDS) * 2**number for number in count())
-
-    def _is_patient(self, deadline: float) -> bool:
-        """Whether only the caller's deadline ends the wait for a silent member."""
-        return self.config.waits_for_ready and deadline < math.inf
-
-    async def _first_acceptance(
-        self, select_method: MethodSelector, request: Any, deadline: float, metadata: Metadata
+    async def _invoke(
+        self,
+        stubs: Stubs,
+        method: Any,
+        request: Any,
+        deadline: float,
+        metadata: Metadata,
+        is_write: bool,
     ) -> Any:
-        """Send a write to one endpoint after another, for as long as they refuse it."""
-        refusals: dict[Endpoint, CallFailed] = {}
-        while True:
-            endpoint = self._preferred
-            if refusals or monotonic() >= self._pool(endpoint, grpc_loop()).current.well_until:
-                try:
-                    endpoint = await self.reachable(refusals, deadline)
-                except Unavailable:
-                    are_learners = all(f.message == NOT_FOR_LEARNER for f in refusals.values())
-                    if are_learners and {*refusals} != {*self.config.endpoints}:
-                        raise
-                    raise await self._explained(refusals, deadline) from None
-            try:
-                return await self._call(
-                    endpoint, select_method, request, deadline, metadata + REQUIRE_LEADER, True
-                )
-            except CallFailed as failure:
-                if is_member_at_fault(failure):
-                    self._mark_failed(endpoint)
-                if not failure.message.startswith((NO_CONNECTION, NO_LEADER, NOT_FOR_LEARNER)):
-                    raise
-                refusals[endpoint] = CallFailed(
-                    failure.code, failure.message, failure.endpoint, was_sent=False
-                )
-
-    async def _when_ready(self, send: Callable[[Metadata], Awaitable[T]], deadline: float) -> T:
-        """Repeat `send` until the deadline while there is no leader, and with `waits_for_ready`
-        also while no member answers."""
-        while True:
-            try:
-                return await self.with_token(send, deadline)
-            except Unavailable as failure:
-                may_recover = failure.message == NO_LEADER or (
-                    self.config.waits_for_ready
-                    and not (isinstance(failure, TlsFailed) and failure.affects_all)
-                )
-                if not may_recover or monotonic() + RECONNECT_SECONDS >= deadline:
-                    raise
-            await sleep(RECONNECT_SECONDS)
-
-    async def _explained(
-        self, failures: Mapping[Endpoint, CallFailed], deadline: float
-    ) -> CallFailed:
-        """Choose the most telling of some failures: a TLS problem, or else the last one."""
-        found = []
-        for endpoint, failure in failures.items():
-            if may_be_tls(endpoint, failure):
-                cause = in_thread(partial(explained, self.config, endpoint, failure))
-                failure = cause.result() if await has_ended(cause, deadline) else failure
-            found.append(failure)
-        if tls := [failure for failure in found if isinstance(failure, TlsFailed)]:
-            # A proxy that can't reach its member closes a connection in the same way.
-            pools = [*self._pools.values()]
-            is_in_doubt = tls[0].message == CLIENT_REJECTED and any(p.has_answered for p in pools)
-            tls[0].affects_all = len(tls) >= len({*self.config.endpoints}) and not is_in_doubt
-            return tls[0]
-        are_alike = len(found) > 1 and len({failure.reason for failure in found}) == 1
-        if are_alike and all(failure.message.startswith(NO_CONNECTION) for failure in found):
-            tried = ", ".join(sorted(map(str, failures)))
-            return CallFailed(Code.UNAVAILABLE, found[-1].message, tried, was_sent=False)
-        ranks = {NO_LEADER: 1, NOT_FOR_LEARNER: -1}  # waiting helps with the first
-        return max(reversed(found), key=lambda failure: ranks.get(failure.message, 0))
-
-    # Endpoints
-
-    async def reachable(
-        self, skipped: Collection[Endpoint] = (), deadline: float = math.inf
-    ) -> Endpoint:
-        """Return an endpoint that responds to a probe, if possible the last working one."""
-        if len(self.config.endpoints) == 1 and not self._is_patient(deadline):
-            deadline = min(deadline, monotonic() + self.config.connect_seconds)
-        request, metadata = rpc_pb2.StatusRequest(), self._token_metadata()
+        """Call a gRPC method in the cheapest way for this thread, and convert its errors."""
+        seconds = _left(deadline)
+        task = asyncio.current_task() if stubs.loop else None
+        cancellations = task.cancelling() if task else 0
         try:
-            return (await self._first_response(_status, request, deadline, metadata, skipped))[0]
-        except CallFailed as failure:
-            if self.is_closed or isinstance(failure, TlsFailed):
-                raise
-            if is_member_at_fault(failure):
-                raise self.unavailable(f"no endpoint answers: {failure.message}") from None
-            # A rejection is an answer too.
-            return next(e for e in self.config.endpoints if str(e) == failure.endpoint)
+            if stubs.loop:
+                return await method(request, timeout=seconds, metadata=metadata)
+            if is_blocking.get():
+                return method(request, timeout=seconds, metadata=metadata)
+            return await result_of(method.future(request, timeout=seconds, metadata=metadata))
+        except grpc.RpcError as error:
+            if stubs.is_closed:
+                raise self._closed(stubs, is_sent_write=is_write) from None
+            raise CallFailed.from_rpc(error, str(stubs.endpoint), is_write=is_write) from None
+        except asyncio.CancelledError:
+            # `grpc.aio` cancels the calls of a closed channel.
+            if stubs.is_closed and task and task.cancelling() == cancellations:
+                raise self._closed(stubs, is_sent_write=is_write) from None
+            await asyncio.sleep(0)  # `grpc.aio` drops anyio's exception, which is raised again here
+            raise
 
-    def reachable_endpoints(self) -> Iterator[Endpoint]:
-        """Yield each endpoint that responds to a probe. Raises `Unavailable` if none does."""
-        found = [run(self.reachable())]
-        with suppress(Unavailable):
-            while True:
-                yield found[-1]
-                found.append(run(self.reachable(found)))
+    def _start(
+        self,
+        route: Route,
+        select_method: MethodSelector,
+        request: Any,
+        seconds: float,
+        metadata: Metadata,
+    ) -> Any:
+        stubs = self._channels.take(route)
+        with self._starting(stubs):
+            call = select_method(stubs).future(request, timeout=seconds, metadata=metadata)
+        call.add_done_callback(partial(self._release, stubs))
+        return call
 
-    def has_better_than(self, endpoint: Endpoint, key: bytes) -> bool:
-        """Whether a linearizable read of `key` fails at the endpoint and not at another one. An
-        etcd whose disk hangs still answers all requests that need no quorum. If all fail, the link
-        may be busy; gRPC's keepalive, which sees each byte that arrives, then decides."""
-        request = rpc_pb2.RangeRequest(key=key, count_only=True)
-        seconds = self.config.connect_seconds
-        if {*self.config.endpoints} <= {endpoint}:
-            return False
-        if _is_answered(self.send_to(endpoint, _urgent_range, request, seconds)):
-            return False
-        deadline = monotonic() + seconds
-        send = partial(self._first_response, _urgent_range, request, deadline, skipped=[endpoint])
-        return _is_answered(self.with_token(send, deadline))
+    def _release(self, stubs: Stubs, ended: Any) -> None:
+        if ended is None or ended.cancelled():
+            self._channels.release(stubs)
+        else:
+            self._channels.release(stubs, failure_of(ended, str(stubs.endpoint)))
 
-    def unavailable(self, text: str = "no endpoint answers") -> CallFailed:
-        """The error for a request that wasn't sent to any endpoint."""
-        tried = ", ".join(map(str, self.config.endpoints))
-        return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False)
+    @contextmanager
+    def _starting(self, stubs: Stubs) -> Iterator[None]:
+        """Convert gRPC's errors for a call that starts on a closed channel."""
+        try:
+            yield
+        except (ValueError, grpc.aio.UsageError):
+            if stubs.is_closed:
+                raise self._closed(stubs) from None
+            raise
 
-    def use_endpoints(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Send later calls to these addresses of the same cluster."""
-        self.config = replace(self.config, endpoints=endpoints)
-        if self._preferred not in endpoints:
-            self._preferred = endpoints[0]
-
-    def stream_failed(self, endpoint: Endpoint) -> None:
-        """Try this endpoint last for some seconds, and on another connection."""
-        self._mark_failed(endpoint)
-        if pool := self._pools.get((endpoint, None, False)):
-            pool.current.fail()
-
-    def _read_seconds(self, endpoint: Endpoint, key: bytes) -> float:
-        """Time the faster of two linearizable reads, because the first may have to connect. Return
-        infinity if one fails."""
-        request, fastest = rpc_pb2.RangeRequest(key=key, count_only=True), math.inf
-        for _ in range(2):
-            began_at, limit = monotonic(), self.config.connect_seconds
-            if not _is_answered(self.send_to(endpoint, _urgent_range, request, limit)):
-                return math.inf
-            fastest = min(fastest, monotonic() - began_at)
-        return fastest
-
-    def _suspect(self, endpoint: Endpoint, request: Any, cause: BaseException) -> None:
-        """After an interrupted call, look in the background for a member that is twice as fast. The
-        caller's own timeout may end each call before this client would fail over."""
-
-        def check() -> None:
-            key = getattr(request, "key", b"") or b"\0"
-            seconds = self._read_seconds(endpoint, key)
-            for other in self._in_order([endpoint]) if seconds > FAST_SECONDS else ():
-                if self._read_seconds(other, key) < seconds / 2:
-                    self._mark_failed(endpoint)
-                    self._preferred = other
-                    return
-
-        if isinstance(cause, CallFailed | GeneratorExit | KeyboardInterrupt | SystemExit):
-            return
-        if len(self.config.endpoints) > 1 and monotonic() >= self._checked_until:
-            self._checked_until = monotonic() + self.config.connect_seconds
-            with suppress(RuntimeError):  # the interpreter exits
-                in_thread(check)
-
-    def _mark_failed(self, endpoint: Endpoint) -> None:
-        self._failed_until[endpoint] = monotonic() + FAILED_ENDPOINT_SECONDS
-
-    def _has_failed(self, endpoint: Endpoint) -> bool:
-        return self._failed_until.get(endpoint, 0.0) > monotonic()
-
-    def _has_working_endpoint(self) -> bool:
-        return not all(map(self._has_failed, self.config.endpoints))
-
-    def _in_order(self, skipped: Collection[Endpoint]) -> list[Endpoint]:
-        """List the endpoints: the last working one first, and recently failed ones last."""
-        endpoints, preferred = self.config.endpoints, self._preferred
-        first = endpoints.index(preferred) if preferred in endpoints else 0
-        rotated = endpoints[first:] + endpoints[:first]
-        return sorted((e for e in rotated if e not in skipped), key=self._has_failed)
-
-    def _probe(self, endpoint: Endpoint, loop: Loop = None) -> Any:
-        """Start a Status call to check whether `endpoint` is reachable, and return its future."""
-        request, seconds = rpc_pb2.StatusRequest(), self._probe_seconds(endpoint)
-        metadata = self._token_metadata()
-        return self.start_call(
-            endpoint, _urgent_status, request, seconds, metadata, loop, is_probe=True
-        )
-
-    def _probe_seconds(self, endpoint: Endpoint) -> float:
-        if len(self.config.endpoints) > 1 and self._has_failed(endpoint):
-            return min(self.config.connect_seconds, FAILED_PROBE_SECONDS)
-        return self.config.connect_seconds
+    def _closed(self, stubs: Stubs, *, is_sent_write: bool = False) -> CallFailed:
+        """Return the error for a call whose channel was closed, by `close` or by a move."""
+        endpoint = str(stubs.endpoint)
+        if self.is_closed:
+            return client_closed(endpoint, is_sent_write=is_sent_write)
+        return CallFailed(Code.UNAVAILABLE, MOVED, endpoint, was_sent=True, is_write=is_sent_write)
 
     # Authentication
 
@@ -706,7 +521,7 @@ class Transport:
                     if metadata == self._token_metadata():  # no other call has replaced it
                         self._token, self._auth_is_off_until = None, 0.0
                 pause = min(rejections * 0.02, 1.0)
-                if rejections and monotonic() + pause + RECONNECT_SECONDS >= limit:
+                if rejections and _is_near(limit - pause):
                     raise Unavailable(
                         Code.UNAVAILABLE, error.message, error.endpoint, was_sent=False
                     ) from None
@@ -744,19 +559,19 @@ class Transport:
         request = rpc_pb2.AuthenticateRequest(
             name=self.config.user or "", password=self.config.password or ""
         )
-        deadline = monotonic() + SIGN_IN_SECONDS + HEDGE_SECONDS * len(self.config.endpoints)
+        deadline = monotonic() + SIGN_IN_SECONDS
         if self.config.waits_for_ready:  # later calls may wait for the same sign-in
             usual = monotonic() + min(self.config.timeout_seconds, SECONDS_MAX)
             deadline = max(deadline, usual, needed_by if needed_by < math.inf else 0.0)
+        send = partial(self._resend, _authenticate, request, deadline, SIGN_IN_RESEND_SECONDS)
         try:
-            _, response = run(self._first_response(_authenticate, request, deadline, ()))
-            self._has_signed_in = True
+            response = run(self._with_failover(send, deadline, ()))
         except CallFailed as error:
             if error.message == PROPOSAL_DROPPED:  # etcd is transferring its leadership
                 raise self.unavailable(error.message) from None
             if "authentication is not enabled" not in error.message:
                 raise
-            self._auth_is_off_until = monotonic() + WELL_SECONDS
+            self._auth_is_off_until = monotonic() + FRESH_SECONDS
             return None
         token = self._token = str(response.token)
         return token
@@ -766,40 +581,22 @@ def _authenticate(stubs: Stubs) -> Any:
     return stubs.auth.Authenticate
 
 
-def _status(stubs: Stubs) -> Any:
-    """Select the method of a probe that checks the connection for ordinary calls."""
-    return stubs.maintenance.Status
+def _unsent(failure: CallFailed) -> CallFailed:
+    """Return a new error with the same cause, for a request that no member has executed."""
+    unsent = CallFailed(failure.code, failure.message, failure.endpoint, was_sent=False)
+    if isinstance(failure, TlsFailed):
+        unsent = copy(failure)
+        unsent.affects_all = failure.affects_all
+    return unsent
 
 
-def _urgent_status(stubs: Stubs) -> Any:
-    return stubs.maintenance.Status
-
-
-def _urgent_range(stubs: Stubs) -> Any:
-    return stubs.kv.Range
-
-
-URGENT = frozenset({renewal, renewal_at_proxy, _authenticate, _urgent_status, _urgent_range})
-CHEAP = frozenset({renewal, renewal_at_proxy, _status, _urgent_range})
-
-
-def _is_answered(call: Coroutine[Any, Any, object]) -> bool:
-    try:
-        run(call)
-    except CallFailed as failure:
-        return not is_member_at_fault(failure)
-    return True
+def _is_near(deadline: float) -> bool:
+    """Whether too little time is left for another attempt."""
+    return monotonic() + RETRY_SECONDS >= deadline
 
 
 def _left(deadline: float) -> float:
     return max(deadline - monotonic(), CALL_SECONDS_MIN)
-
-
-def _closed(endpoint: Endpoint, *, is_sent_write: bool = False) -> CallFailed:
-    text = "the client is closed"
-    return CallFailed(
-        Code.CANCELLED, text, str(endpoint), was_sent=is_sent_write, is_write=is_sent_write
-    )
 
 
 _transports = weakref.WeakSet[Transport]()
@@ -808,29 +605,31 @@ _is_unusable = False
 
 
 def _before_fork() -> None:
-    """Hold back new calls, wait for running ones, end the threads that only wait for more work, and
-    close the connections if that has succeeded. gRPC skips its own preparation for a fork if
-    another thread is in a call, and in older releases an inherited connection can break the
-    child's."""
-    forking, deadline = threading.get_ident(), monotonic() + FORK_SECONDS_MAX
+    """Make gRPC idle before a fork, if that is possible within `FORK_SECONDS_MAX`.
+
+    This holds back new calls, waits for running ones, ends idle threads and closes the channels.
+    gRPC skips its own preparation for a fork while another thread is in a call, and in older
+    releases an inherited connection can break the child's connections."""
+    forking = threading.get_ident()
+    deadline = monotonic() + FORK_SECONDS_MAX
     while not _is_unusable and monotonic() < deadline:
         forks[forking] = False  # no call begins during the check
         has_calls = callers or any(thread.name == THREAD_NAME for thread in threading.enumerate())
         in_use = [transport for transport in _transports if not transport.is_closed]
-        pools = [item for transport in in_use for item in transport._pools.copy().items()]
-        stubs = [found for _, pool in pools for found in pool.connections]
-        shared = [part for transport in in_use for part in [*transport._shared.values()]]
-        if any(loop for (_, loop, _), _ in pools) or not all(
-            part.stop_if_idle() for part in shared
-        ):
+        opened: list[Stubs] = []
+        shared: list[Any] = []
+        for transport in in_use:
+            transport.monitor.stop_if_idle()
+            opened += transport._channels.opened.copy()
+            shared += transport._shared.values()
+        if any(stubs.loop for stubs in opened) or not all(part.stop_if_idle() for part in shared):
             break
-        if not has_calls and not any(found.has_background_calls for found in stubs):
-            if not stubs:
+        if not has_calls and not any(stubs.has_background_calls for stubs in opened):
+            if not opened:
                 return
             for transport in in_use:
-                transport._pools = {}
-            for found in stubs:
-                found.close_soon()
+                for stubs in transport._channels.remove_all():
+                    stubs.close_soon()
         forks[forking] = True
         threading.Event().wait(0.002)
     forks[forking] = True
@@ -854,8 +653,10 @@ def _after_fork() -> None:
     forks.clear()
     callers.clear()
     for transport in _transports:
-        _inherited.append((transport._pools, [*transport._shared.values()]))
-        transport._begin_in_process()
+        channels = transport._channels
+        _inherited.append((channels, [*transport._shared.values()]))
+        transport._begin_in_process(channels.config)
+        transport._channels.is_closed = channels.is_closed
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

@@ -5,7 +5,6 @@ Iterate over a `WatchStream` from one thread; `close` it from any.
 
 from __future__ import annotations
 
-import math
 import queue
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -13,10 +12,12 @@ from typing import Any
 
 import grpc
 
+from kvserver.client.channels import Current
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import RESPONSE_DROPPED, CallFailed
-from kvserver.client.transport import REQUIRE_LEADER, Transport
-from kvserver.client.waiting import monotonic, run
+from kvserver.client.errors import MOVED, RESPONSE_DROPPED, CallFailed
+from kvserver.client.stubs import REQUIRE_LEADER
+from kvserver.client.transport import Transport
+from kvserver.client.waiting import monotonic
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -24,7 +25,7 @@ PROGRESS_SECONDS = 0.1
 """The interval at which a watch progress request is repeated, because a member ignores it while
 sending past events (spec/watch.md W11)."""
 
-IDLE_SECONDS = 3.0
+IDLE_SECONDS = 2.0
 """How long a stream may go without an event or a new revision before its member is probed. A
 stopped process, a hanging disk or a network that drops packets doesn't close the connection."""
 
@@ -53,44 +54,38 @@ class WatchStream:
     def __init__(
         self,
         transport: Transport,
-        endpoint: Endpoint,
+        endpoint: Endpoint | None = None,
         *,
         seconds: float | None = None,
-        needs_leader: bool = False,
-        probes_idle: bool = False,
         fragments: int = 0,
-        silent_seconds: float = math.inf,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        """Open the stream. With `probes_idle`, it fails if it is idle and only other members
-        answer a probe. A thread of gRPC calls `on_tick` at least every `PROGRESS_SECONDS`.
+        """Open a stream to `endpoint`, or to the client's current member. In the second case, it
+        fails when the client moves, or when the member has no leader and so gets no new events
+        (spec/watch.md §7). A thread of gRPC calls `on_tick` at least every `PROGRESS_SECONDS`.
 
         Ask for `fragments` only after `needs_fragments`: etcd takes minutes of processor time to
         split the events of a large deletion. It counts the streams that have needed them."""
-        self._on_tick, self._fragments = on_tick, fragments
-        self.endpoint = endpoint
+        self._on_tick = on_tick
+        self._fragments = fragments
+        self.endpoint = endpoint or transport.reachable()
         self._transport = transport
-        self._probes_idle = probes_idle
-        self._is_lost = False
-        self.silent_seconds = silent_seconds
-        """The interval at which a stream that doesn't advance is compared with a read at its
-        endpoint. Pass it on to the next stream."""
-        self._advanced_at = self._compared_at = monotonic()
-        self._revision = self._member_id = self._times_behind = 0
-        self._probed_key = b"\0"
-        """The key of the last watch, which the user may read."""
+        self._is_monitored = endpoint is None
+        self._advanced_at = monotonic()
+        self._revision = 0
         self.polls_progress = False
         self._progress_requests = self.progress_requests_before_create = 0
         """How many progress requests were sent before the last create request."""
         self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
         self.is_closed = self._chooses_ids = False
-        extra = REQUIRE_LEADER if needs_leader else ()
+        route = endpoint or Current.READS
+        extra = REQUIRE_LEADER if self._is_monitored else ()
         self._call: Any = transport.stream(
-            endpoint, lambda stubs: stubs.watch.Watch, self._outgoing(), seconds, extra
+            route, lambda stubs: stubs.watch.Watch, self._outgoing(), seconds, extra
         )
 
     def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
-        request.fragment, self._probed_key = bool(self._fragments), request.key or b"\0"
+        request.fragment = bool(self._fragments)
         self._chooses_ids |= request.watch_id >= FIRST_CHOSEN_ID
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
 
@@ -118,21 +113,19 @@ class WatchStream:
         try:
             for response in self._call:
                 if response.events or response.header.revision > self._revision:
-                    self._advanced_at, self._revision = monotonic(), response.header.revision
-                    self._member_id, self._times_behind = response.header.member_id, 0
-                    self._compared_at = math.inf  # a slow reader isn't the member's fault
+                    self._advanced_at = monotonic()
+                    self._revision = response.header.revision
                 if response.created and self._chooses_ids:
                     self._check_id(response)
                 yield response
-                self._compared_at = min(self._compared_at, monotonic())
         except grpc.RpcError as error:
-            if self._is_lost:
-                text = "the member does not answer any more"
-                raise CallFailed(
-                    Code.UNAVAILABLE, text, str(self.endpoint), was_sent=True
-                ) from None
-            if not self.is_closed:
-                raise CallFailed.from_rpc(error, str(self.endpoint), is_write=False) from None
+            if self.is_closed:
+                return
+            failure = CallFailed.from_rpc(error, str(self.endpoint), is_write=False)
+            is_cancelled = failure.code is Code.CANCELLED and not self._transport.is_closed
+            if self._is_monitored and is_cancelled:
+                failure = CallFailed(Code.UNAVAILABLE, MOVED, failure.endpoint, was_sent=True)
+            raise failure from None
 
     def _check_id(self, response: rpc_pb2.WatchResponse) -> None:
         if not response.canceled and response.watch_id < FIRST_CHOSEN_ID:
@@ -140,7 +133,8 @@ class WatchStream:
 
     def _outgoing(self) -> Iterator[rpc_pb2.WatchRequest]:
         """Yield the requests to send. Runs in a gRPC thread, which ends with the call."""
-        while not self._probes_idle or self._check_member():
+        while True:
+            self._check_member_if_idle()
             self._on_tick()
             try:
                 request = self._requests.get(timeout=PROGRESS_SECONDS)
@@ -157,47 +151,22 @@ class WatchStream:
                 self.progress_requests_before_create = self._progress_requests
             yield request
 
-    def _check_member(self) -> bool:
-        if monotonic() - self._advanced_at < IDLE_SECONDS:
-            return True
-        checked_at = self._advanced_at
-        is_worse = self._transport.has_better_than(self.endpoint, self._probed_key)
-        if not (is_worse or self._is_left_behind()) or self._advanced_at != checked_at:
+    def _check_member_if_idle(self) -> None:
+        """With only one endpoint, gRPC's keepalive is enough to replace a dead connection."""
+        is_idle = monotonic() >= self._advanced_at + IDLE_SECONDS
+        if is_idle and self._is_monitored and len(self._transport.config.endpoints) > 1:
             self._advanced_at = monotonic()
-            return True
-        self._is_lost = True
-        self._call.cancel()
-        return False
-
-    def _is_left_behind(self) -> bool:
-        """Whether the stream stays behind its endpoint's revision despite progress requests. Those
-        keep a proxy from ever ending its stream to a failed member."""
-        if not self._progress_requests or monotonic() - self._compared_at < self.silent_seconds:
-            return False
-        self._compared_at = monotonic()
-        request = rpc_pb2.RangeRequest(key=self._probed_key, count_only=True)
-        seconds = self._transport.config.connect_seconds
-        try:
-            now = run(
-                self._transport.send_to(self.endpoint, lambda s: s.kv.Range, request, seconds)
-            ).header
-        except CallFailed:
-            return False
-        self._times_behind += now.revision > self._revision
-        if self._times_behind < (4 if now.member_id == self._member_id else 2):
-            return False
-        self.silent_seconds *= 4  # a large response may have been on its way
-        return True
+            self._transport.monitor.request_check()
 
     def _call_is_active(self) -> bool:
         call = getattr(self, "_call", None)
         return call is None or bool(call.is_active())
 
 
-def refuse_proxy(transport: Transport, endpoint: Endpoint, key: bytes, range_end: bytes) -> None:
-    """Raise `CallFailed` if the endpoint is etcd's gRPC proxy. Briefly watches the given keys."""
+def refuse_proxy(transport: Transport, key: bytes, range_end: bytes) -> None:
+    """Raise `CallFailed` if the current endpoint is etcd's gRPC proxy. Briefly watches the keys."""
     request = rpc_pb2.WatchCreateRequest(key=key, range_end=range_end, watch_id=FIRST_CHOSEN_ID)
-    with closing(WatchStream(transport, endpoint, needs_leader=True, probes_idle=True)) as stream:
+    with closing(WatchStream(transport)) as stream:
         stream.create(request)
         next(iter(stream), None)
 

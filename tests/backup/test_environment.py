@@ -152,8 +152,9 @@ def test_tls_failures_are_named_and_a_private_ca_is_trusted(tmp_path: Path, monk
 
 
 @pytest.mark.parametrize("chunks", [0, 1])
-def test_stalled_snapshot_is_given_up(monkeypatch, request, chunks: int) -> None:
-    now, failed = [0.0], []
+def test_stalled_snapshot_is_given_up_for_another_member(monkeypatch, request, chunks: int) -> None:
+    monkeypatch.setattr("kvserver.client.monitor.PROBE_LATE_SECONDS", 3600)
+    now = [0.0]
 
     def stall(*_: object) -> None:
         now[0] += 1
@@ -172,17 +173,17 @@ def test_stalled_snapshot_is_given_up(monkeypatch, request, chunks: int) -> None
 
     server = grpc.server(ThreadPoolExecutor())
     rpc_pb2_grpc.add_MaintenanceServicer_to_server(Stalling(), server)
-    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    addresses = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for _ in range(2)]
     server.start()
     request.addfinalizer(lambda: server.stop(None))
     clock = SimpleNamespace(monotonic=lambda: now[0], wall=float)
     with Client(
-        replace(ClientConfig.of(address, timeout_seconds=60), connect_seconds=60)
+        replace(ClientConfig.of(addresses, timeout_seconds=60), connect_seconds=60)
     ) as client:
-        monkeypatch.setattr(client.transport, "stream_failed", failed.append)
-        with pytest.raises(BackupError, match=f"{address} has stalled"):
-            source.Source(client, clock, stall_seconds=0.1).download(io.BytesIO(), 0, stall)
-        assert failed == [*client.config.endpoints]
+        cluster = source.Source(client, clock, stall_seconds=0.1)
+        for address in addresses:
+            with pytest.raises(BackupError, match=f"{address} has stalled"):
+                cluster.download(io.BytesIO(), 0, stall)
 
 
 @pytest.fixture

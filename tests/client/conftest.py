@@ -82,7 +82,7 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
 
 @pytest.fixture
 def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The types of the requests that clients send in plain calls, which are the first attempts."""
+    """The types of the requests that clients send, except for probes, renewals and sign-ins."""
     sent: list[str] = []
     real = Transport._call
 

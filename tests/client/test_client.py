@@ -8,7 +8,6 @@ import os
 import socket
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -138,21 +137,7 @@ def test_write_without_a_connection_is_reported_as_not_applied(dead: Endpoint) -
     client.close()
 
 
-def test_calls_to_a_member_that_is_well_need_no_probe_and_no_thread(
-    server: ServerProcess, dead: Endpoint, connect, calls: list[str], monkeypatch
-) -> None:
-    for name in ("stubs.WELL_SECONDS", "transport.HEDGE_SECONDS"):
-        monkeypatch.setattr(f"kvserver.client.{name}", SECONDS_MAX)
-    etcd = connect([server.client_url, str(dead)])
-    etcd.put("k", "v")
-    assert calls == ["StatusRequest", "PutRequest"]
-    monkeypatch.setattr(threading.Thread, "start", None)
-    etcd.put("k", "v")
-    etcd.get("k")
-    assert calls[2:] == ["PutRequest", "RangeRequest"]
-    monkeypatch.undo()
-
-
+@pytest.mark.integration
 def test_endpoints_that_are_no_members_are_skipped(connect) -> None:
     """The first never answers, and the second is a metrics port."""
     with socket.create_server(("127.0.0.1", 0)) as silent, running_member() as member:
@@ -183,7 +168,7 @@ def test_request_to_all_members_returns_one_result_per_member(
 @pytest.fixture(scope="module", params=kinds())
 def auth_server(request, tmp_path_factory) -> Iterator[ServerProcess]:
     directory: Path = tmp_path_factory.mktemp("auth_server")
-    with running_cluster(request.param, directory) as [member]:
+    with running_cluster(request.param, directory, flags=["--bcrypt-cost=4"]) as [member]:
         client = member.client()
         client.write(lambda s: s.kv.Put, put(b"/pub/a"), SECONDS_MAX)
         enable_auth(client)
@@ -259,16 +244,10 @@ def test_client_gets_a_new_auth_token_after_a_role_change(jwt_server: ServerProc
     other.close()
 
 
-@pytest.fixture(params=kinds())
-def open_server(request, tmp_path: Path) -> Iterator[ServerProcess]:
-    with running_cluster(request.param, tmp_path) as [member]:
-        yield member
-
-
 def test_credentials_are_ignored_while_authentication_is_disabled(
-    open_server: ServerProcess,
+    server: ServerProcess,
 ) -> None:
-    client = signed_in(open_server, "rita")
+    client = signed_in(server, "rita")
     assert client.read(
         lambda s: s.kv.Range, rpc_pb2.RangeRequest(key=b"k"), SECONDS_MAX
     ).header.revision
@@ -276,6 +255,7 @@ def test_credentials_are_ignored_while_authentication_is_disabled(
 
 
 @pytest.mark.parametrize(("other", "implementation"), [("aetcd", "upb"), ("etcd3", "python")])
+@pytest.mark.integration
 def test_another_etcd_client_can_be_imported_too(other: str, implementation: str) -> None:
     variables = os.environ | {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": implementation}
     program = f"import {other}, kvserver.client"

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import io
-import math
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from functools import partial, wraps
 from types import SimpleNamespace
 
@@ -16,16 +14,11 @@ import anyio
 import grpc
 import pytest
 
-from kvserver.client import AsyncClient, CallFailed, Client, Code, Compare, Endpoint, Unavailable
-from kvserver.client.errors import NO_CONNECTION
-from kvserver.client.stubs import Pool, Stubs
+from kvserver.client import AsyncClient, Compare, Endpoint, Unavailable
 from kvserver.errors import NoLeader
 from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.validation import txn_is_serializable
-from tests.support.members.servers import wait_until
 
-TIMEOUT = CallFailed(Code.DEADLINE_EXCEEDED, "", "", was_sent=True)
-REFUSED = CallFailed(Code.UNAVAILABLE, NO_CONNECTION, "", was_sent=True)
 RESPONSES = {
     "Range": rpc_pb2.RangeResponse(kvs=[{"key": b"k"}]),
     "LeaseKeepAlive": rpc_pb2.LeaseKeepAliveResponse(TTL=600),
@@ -38,6 +31,7 @@ class Member(grpc.GenericRpcHandler):
     def __init__(self) -> None:
         self.address = self.fault = self.token = ""
         self.is_cut_off = False
+        self.is_overloaded = False
         self._peers: list[str] = []
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
@@ -50,6 +44,8 @@ class Member(grpc.GenericRpcHandler):
             if self.fault == "silence" and context.add_callback((ended := threading.Event()).set):
                 ended.wait()
             context.abort(grpc.StatusCode.UNAVAILABLE, self.fault)
+        if self.is_overloaded:
+            context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out")
         is_linearizable = method == "Txn" and not txn_is_serializable(
             rpc_pb2.TxnRequest.FromString(request)
         )
@@ -83,13 +79,12 @@ def test_read_leaves_a_connection_without_a_leader(member: Member, connect, othe
 @pytest.mark.parametrize("fault", ["silence", "etcdserver: request timed out"])
 @pytest.mark.parametrize("first_call", ["get", "renew_lease"])
 def test_sign_in_and_renewal_leave_a_bad_connection(
-    member: Member, connect, fault: str, first_call: str, monkeypatch
+    member: Member, connect, fault: str, first_call: str
 ) -> None:
     """The token expires when the connection of the first sign-in fails."""
     member.token = "first"
     etcd = connect(member.address, user="ada", password="pw")
     assert etcd.renew_lease(7).TTL == 600
-    monkeypatch.setattr("kvserver.client.transport.RETRY_SECONDS", 0.1)
     member.token, member.fault = "second", fault
     if first_call == "get":
         assert etcd.get("k") is not None
@@ -101,8 +96,12 @@ def test_renewal_uses_the_open_connection_while_no_other_can_be_opened(
 ) -> None:
     """That is the case while DNS is down."""
     etcd = connect(member.address, timeout_seconds=20)
-    assert etcd.get("k") is not None
+    assert etcd.renew_lease(7).TTL == 600
     monkeypatch.setattr(Endpoint, "target", "127.0.0.1:1")
+    member.is_overloaded = True
+    with pytest.raises(Unavailable):
+        etcd.with_options(timeout_seconds=0.8).renew_lease(7)
+    member.is_overloaded = False
     assert [etcd.renew_lease(7).TTL for _ in range(3)] == [600] * 3
 
 
@@ -113,38 +112,6 @@ def test_interceptors_of_tracing_libraries_are_bypassed(
         traced = wraps(api.insecure_channel)(lambda *_, **__: None)
         monkeypatch.setattr(api, "insecure_channel", traced)
     assert connect(member.address).get("k") is not None
-
-
-@pytest.mark.parametrize(("method", "argument"), [("get", "k"), ("renew_lease", 7)])
-@pytest.mark.parametrize(
-    ("seconds", "chosen"),
-    [([math.inf, math.inf, 1], 2), ([0.7, 0.01, 0.01], 1), ([0.3, 0.2, math.inf], 0)],
-)
-async def test_member_is_left_after_the_callers_own_timeout_only_for_a_faster_one(
-    member: Member, method: str, argument: object, seconds: list[float], chosen: int, monkeypatch
-) -> None:
-    monkeypatch.setattr("kvserver.client.transport.HEDGE_SECONDS", 3600)
-    monkeypatch.setattr("kvserver.client.transport.in_thread", lambda check: check())
-    async with AsyncClient([member.address, "127.0.0.1:1", "127.0.0.1:2"]) as etcd:
-        endpoints = etcd.transport.config.endpoints
-        etcd.transport._read_seconds = lambda endpoint, _: seconds[endpoints.index(endpoint)]
-        await getattr(etcd, method)(argument)
-        member.fault = "silence"
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(getattr(etcd, method)(argument), 0.05)
-        assert etcd.transport._in_order(())[0] == endpoints[chosen]
-
-
-async def test_late_response_doesnt_undo_the_move_to_another_member(
-    member: Member, monkeypatch
-) -> None:
-    monkeypatch.setattr("kvserver.client.transport.HEDGE_SECONDS", 3600)
-    async with AsyncClient([member.address, "127.0.0.1:1"]) as etcd:
-        renewal = asyncio.create_task(etcd.renew_lease(7))
-        await asyncio.sleep(0)
-        faster = etcd.transport._preferred = etcd.transport.config.endpoints[1]
-        await renewal
-        assert etcd.transport._in_order(())[0] == faster
 
 
 async def test_snapshot_refuses_a_file_whose_writes_must_be_awaited(tmp_path) -> None:
@@ -192,83 +159,3 @@ async def test_timeout_of_anyio_ends_a_call_with_its_own_error(member: Member) -
         member.fault = "silence"
         with pytest.raises(TimeoutError), anyio.fail_after(0.05):
             await etcd.get("k")
-
-
-def test_member_is_left_after_an_interrupted_blocking_call(member: Member) -> None:
-    def interrupted(*_: object, **__: object) -> None:
-        raise TimeoutError  # as from a signal handler or gevent
-
-    with Client(["127.0.0.1:1", member.address]) as etcd:
-        etcd.transport.stubs(etcd.config.endpoints[0]).kv.Range = interrupted
-        with pytest.raises(TimeoutError):
-            etcd.get("k")
-        wait_until(lambda: etcd.transport._in_order(())[0].port != 1, 60, "the member is left")
-
-
-def test_read_leaves_a_silent_connection_to_the_only_endpoint(
-    member: Member, connect, monkeypatch
-) -> None:
-    member.fault = "silence"
-    monkeypatch.setattr("kvserver.client.transport.PATIENCE_SECONDS_MAX", 0.0)
-    assert connect(member.address).get("k") is not None
-
-
-def test_cancelled_read_leaves_a_silent_connection(member: Member) -> None:
-    async def read_with_own_timeout() -> None:
-        async with AsyncClient(member.address, timeout_seconds=3600) as etcd:
-            for attempt in range(1, 30):
-                with suppress(TimeoutError):
-                    assert await asyncio.wait_for(etcd.get("k"), attempt * 0.3)
-                    return
-            pytest.fail("all reads were silent")
-
-    member.fault = "silence"
-    asyncio.run(read_with_own_timeout())
-
-
-class Channel(Stubs):
-    def __init__(self) -> None:
-        self.calls, self.has_failed, self.is_closed = 0, False, False
-
-    def close_soon(self) -> None:
-        self.is_closed = True
-
-
-@pytest.fixture
-def now(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    clock = [0.0]
-    monkeypatch.setattr("kvserver.client.stubs.monotonic", lambda: clock[0])
-    return clock
-
-
-@pytest.mark.parametrize(("failure", "channels"), [(REFUSED, 61), (TIMEOUT, 11)])
-def test_failing_channels_are_replaced_at_a_bounded_rate_and_closed(
-    now: list[float], failure: CallFailed, channels: int
-) -> None:
-    pool, used = Pool(Channel), set()
-    for step in range(240):
-        now[0] = step / 4
-        used.add(channel := pool.take())
-        assert not channel.is_closed
-        pool.release(channel, failure)
-    assert len(used) == channels
-    assert [channel for channel in used if not channel.is_closed] == pool.connections == [channel]
-
-
-def test_replaced_channel_keeps_its_calls_and_is_used_again_if_it_answers(now: list[float]) -> None:
-    pool = Pool(Channel)
-    slow = pool.take()
-    pool.release(pool.take(), TIMEOUT)
-    now[0] += 60
-    assert pool.take() is not slow and not slow.is_closed
-    pool.release(slow, None)
-    assert pool.take() is slow
-
-
-def test_channel_that_has_answered_is_checked_if_new_ones_are_refused(now: list[float]) -> None:
-    pool, checked = Pool(Channel), []
-    established = pool.current
-    for outcome in (None, TIMEOUT, REFUSED, REFUSED):
-        now[0] += 60
-        pool.release(pool.take(checked.append), outcome)
-    assert checked == [established] and not established.is_closed

@@ -461,6 +461,7 @@ with etcd.lock({key!r}, ttl_seconds=60) as lock:
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 
 
+@pytest.mark.integration
 def test_children_survive_although_several_threads_wait_in_grpc(server, key: str) -> None:
     program = f"""
 import asyncio, os, time
@@ -478,6 +479,7 @@ os._exit(0)
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 
 
+@pytest.mark.integration
 def test_thread_that_starts_during_a_fork_has_a_full_stack(server, key: str) -> None:
     program = f"""
 import ctypes, os
@@ -552,6 +554,7 @@ assert etcd.get({key!r}).version == 2
 
 
 @pytest.mark.parametrize(("is_waiting", "seconds"), [(True, 0.5), (False, 10)])
+@pytest.mark.integration
 def test_fork_that_waits_holds_back_a_call_only_briefly(is_waiting: bool, seconds: float) -> None:
     program = f"""
 from itertools import count
@@ -576,6 +579,7 @@ async def test_polling_a_lease_lets_other_tasks_run(server) -> None:
         assert not await lease.wait_lost(0) and has_run.is_set()
 
 
+@pytest.mark.integration
 def test_client_works_with_the_python_implementation_of_protobuf(server: ServerProcess) -> None:
     """python-etcd3 needs it, and Alpine has no other."""
     program = f"""

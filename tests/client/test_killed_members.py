@@ -23,6 +23,8 @@ SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""
 HOLDER = rpc_pb2.DeleteRangeRequest(key=b"steps/holder")
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module", params=kinds())
 def three(request, tmp_path_factory) -> Iterator[Cluster]:
@@ -80,7 +82,14 @@ def test_no_write_is_repeated_and_no_event_or_lock_is_lost(three: Cluster, urls,
     assert [(v, o, times[v]) for v, o in outcomes if times[v] not in allowed[o]] == []
 
 
-@pytest.mark.integration
+def test_status_and_serializable_reads_work_without_a_quorum(three: Cluster, urls, connect) -> None:
+    for member in three.members[:2]:
+        member.process.kill()
+    assert connect(urls).status().version
+    assert connect(urls).get("absent", serializable=True) is None
+    assert len(connect(urls).list_members(serializable=True).members) == 3
+
+
 def test_without_members_the_lock_is_lost_and_calls_wait(three: Cluster, urls, connect) -> None:
     etcd = connect(urls)
     with (
@@ -99,7 +108,6 @@ def test_without_members_the_lock_is_lost_and_calls_wait(three: Cluster, urls, c
         assert read.result() is None
 
 
-@pytest.mark.integration
 def test_lock_survives_a_killed_leader_at_each_step(three: Cluster, urls, monkeypatch) -> None:
     """The steps are the grant, joining the queue, the check after the wait, and the release."""
     steps = ["LeaseGrantRequest", "TxnRequest", "TxnRequest", "LeaseRevokeRequest"]
@@ -140,7 +148,7 @@ def test_lock_survives_a_killed_leader_at_each_step(three: Cluster, urls, monkey
 def test_watch_and_writes_leave_a_member_that_is_cut_off_from_the_others(
     kind: str, tmp_path
 ) -> None:
-    """That member still answers the client's probes."""
+    """That member still answers the requests that need no quorum."""
     with (
         closing(PeerProxy(lambda: {p.name: p.pid for p in processes if p.process})) as proxy,
         cluster_of(tmp_path, *[program(kind)] * 3, starts=False) as cluster,

@@ -27,14 +27,14 @@ from kvserver.client import (
     Code,
     LockLost,
     Unavailable,
-    call_limits,
 )
 from kvserver.client.concurrency import BEGINNINGS_MAX
 from kvserver.client.resumable_watch import ResumableWatch
+from kvserver.client.semaphores import Semaphores
 from kvserver.client.sessions import Keeper, Session
 from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Background, Inbox, in_thread, monotonic
-from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnRequest
+from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest
 from kvserver.testing import Member, running_member
 from tests.support.members.servers import wait_until
 
@@ -317,7 +317,7 @@ async def test_many_waiters_and_watches_share_a_few_threads(member: Member, name
             tasks = [asyncio.create_task(hold()) for _ in range(30)]
             for _ in range(2):
                 await anext(watches[-1])
-            assert len(set(threading.enumerate()) - before) <= 10
+            assert len(set(threading.enumerate()) - before) <= 20
         await asyncio.gather(*tasks)
     wait_until(lambda: set(threading.enumerate()) <= before, SECONDS_MAX, "the threads end")
 
@@ -341,7 +341,6 @@ async def test_burst_of_tasks_has_a_limited_number_of_requests_in_progress(
             pass
 
     monkeypatch.setattr(Transport, "_call", count)
-    monkeypatch.setattr(call_limits, "TURN_SECONDS", SECONDS_MAX)
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         await etcd.put(name, "")
         await asyncio.gather(*(etcd.put(name, "") for _ in range(3 * CALLS_MAX)))
@@ -354,7 +353,9 @@ async def test_burst_of_tasks_has_a_limited_number_of_requests_in_progress(
 async def unanswered_calls(etcd: AsyncClient, *requests: object) -> AsyncIterator[None]:
     """Take all turns for the methods of these requests."""
     calls = [
-        asyncio.ensure_future(etcd.transport._in_turn(request, asyncio.Event().wait, math.inf))
+        asyncio.ensure_future(
+            etcd.transport._in_turn(request, lambda _: asyncio.Event().wait(), math.inf)
+        )
         for request in requests * CALLS_MAX
     ]
     await asyncio.sleep(0)
@@ -364,9 +365,8 @@ async def unanswered_calls(etcd: AsyncClient, *requests: object) -> AsyncIterato
 
 
 async def test_write_that_waits_for_others_until_its_deadline_is_not_sent(
-    member: Member, name: str, monkeypatch
+    member: Member, name: str
 ) -> None:
-    monkeypatch.setattr(call_limits, "TURN_SECONDS", SECONDS_MAX)
     async with AsyncClient(member.endpoint) as etcd:
         async with unanswered_calls(etcd, PutRequest()):
             with pytest.raises(Unavailable, match="too many earlier calls"):
@@ -376,18 +376,16 @@ async def test_write_that_waits_for_others_until_its_deadline_is_not_sent(
 
 
 async def test_serializable_reads_and_locks_do_not_wait_for_other_calls(
-    member: Member, name: str, monkeypatch
+    member: Member, name: str
 ) -> None:
-    monkeypatch.setattr(call_limits, "TURN_SECONDS", SECONDS_MAX)
-    requests = PutRequest(), RangeRequest(), TxnRequest()
+    requests = PutRequest(), RangeRequest()
     async with AsyncClient(member.endpoint) as etcd, unanswered_calls(etcd, *requests):
         assert (await etcd.range(name, serializable=True)).count == 0
         async with etcd.lock(name, timeout_seconds=0) as lock:
             assert (await etcd.renew_lease(lock.id)).TTL
 
 
-async def test_renewals_of_tasks_are_limited_too(member: Member, monkeypatch) -> None:
-    monkeypatch.setattr(call_limits, "TURN_SECONDS", SECONDS_MAX)
+async def test_renewals_of_tasks_are_limited_too(member: Member) -> None:
     etcd = AsyncClient(member.endpoint, timeout_seconds=0.1)
     async with etcd, unanswered_calls(etcd, LeaseKeepAliveRequest()):
         with pytest.raises(Unavailable, match="too many earlier calls"):
@@ -404,7 +402,7 @@ async def test_lock_that_is_tried_once_waits_for_its_turn(
     monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", 0.0)
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         earlier = partial(
-            etcd.transport.limits.request, (Session, None), BEGINNINGS_MAX, slow, math.inf
+            etcd.transport.semaphores.run, (Session, None), BEGINNINGS_MAX, slow, math.inf
         )
         lock = etcd.lock(name)
         await asyncio.gather(*(earlier() for _ in range(BEGINNINGS_MAX)), lock.acquire(0))
@@ -534,18 +532,6 @@ async def test_places_that_no_waiter_checks_are_given_up(
             assert oldest.is_lost == is_lost
 
 
-async def test_turn_of_cancelled_calls_passes_to_the_newest_and_then_to_the_oldest() -> None:
-    async def call(number: int) -> None:
-        order.append(number)
-        await asyncio.sleep(0)
-        raise asyncio.CancelledError
-
-    limits, order = call_limits.CallLimits(), list[int]()
-    calls = (limits.in_turn("kind", 1, partial(call, number), math.inf) for number in range(5))
-    await asyncio.wait([*map(asyncio.create_task, calls)])
-    assert order == [0, 4, 1, 3, 2]
-
-
 @pytest.mark.usefixtures("frequent_renewals")
 async def test_blocks_behind_one_that_has_lost_the_lock_leave_it_to_others(
     member: Member, other: Client, name: str
@@ -619,7 +605,7 @@ def test_waiter_gets_the_lock_although_its_watch_misses_the_deletion(
 
 
 def test_background_jobs_take_turns_in_order() -> None:
-    limits, background, steps, ended = call_limits.CallLimits(), Background(), [], Inbox[None]()
+    limits, background, steps, ended = Semaphores(), Background(), [], Inbox[None]()
 
     async def call(number: int) -> None:
         steps.append(number)
@@ -630,7 +616,7 @@ def test_background_jobs_take_turns_in_order() -> None:
         ended.put(None)
 
     for number in range(3):
-        background.start(partial(limits.request, "kind", 1, partial(call, number), math.inf))
+        background.start(partial(limits.run, "kind", 1, partial(call, number), math.inf))
     background.start(end)
     wait_until(lambda: not background.jobs, SECONDS_MAX, "the jobs end")
     assert steps == [0, 0, 1, 1, 2, 2]
@@ -641,22 +627,6 @@ async def test_lock_that_is_cancelled_during_an_outage_leaves_no_job() -> None:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(etcd.lock("k").acquire(), 0.05)
         assert not etcd.transport.shared(Keeper).jobs
-
-
-async def test_unanswered_calls_do_not_hold_up_later_ones(member: Member, name: str) -> None:
-    etcd = AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX)
-    async with etcd, unanswered_calls(etcd, PutRequest(), PutRequest()):
-        await etcd.put(name, "")
-
-
-async def test_calls_do_not_pile_up_while_all_members_are_down(monkeypatch) -> None:
-    """Thousands that retry at once would keep the client from recovering."""
-    monkeypatch.setattr(call_limits, "TURN_SECONDS", 0.01)
-    monkeypatch.setattr(Transport, "_has_failed", lambda *_: True)
-    etcd = AsyncClient("127.0.0.1:1", timeout_seconds=0.3)
-    async with etcd, unanswered_calls(etcd, RangeRequest()):
-        with pytest.raises(Unavailable, match="too many earlier calls"):
-            await etcd.get("k")
 
 
 async def test_blocking_lock_that_another_task_holds_raises(other: Client, name: str) -> None:

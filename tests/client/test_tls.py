@@ -168,7 +168,7 @@ def test_unusable_files_are_rejected_before_connecting(tmp_path) -> None:
 def test_user_without_a_token_does_not_act_as_the_certificate(
     tls_server: TlsServer, request, monkeypatch, sign_in: str
 ) -> None:
-    monkeypatch.setattr("kvserver.client.transport.WELL_SECONDS", 3600)
+    monkeypatch.setattr("kvserver.client.transport.FRESH_SECONDS", 3600)
     admin = Client(tls_server.address, **tls_server.options)
     client = Client(tls_server.address, user="eve", password="wrong", **tls_server.options)
     request.addfinalizer(admin.close)

@@ -8,14 +8,13 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
-from unittest.mock import AsyncMock, MagicMock, Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from kvserver.admin.replay import Replay
 from kvserver.client import AsyncClient, CallFailed, Client
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
-from kvserver.client.transport import Transport
 from kvserver.client.watch_stream import WatchStream
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -100,6 +99,7 @@ def test_replay_after_compacting_everything_is_empty_and_complete(client: Client
     assert result.is_complete
 
 
+@pytest.mark.integration
 def test_replay_reads_more_events_than_one_batch_of_the_server(client: Client) -> None:
     """Members send 1000 revisions per batch (spec/watch.md V5). The range has 2500, and the newest
     revision is outside it."""
@@ -123,12 +123,14 @@ def test_replay_of_all_keys_ends_at_the_requested_revision(client: Client) -> No
     assert result.is_complete
 
 
+@pytest.mark.integration
 def test_replay_of_a_new_store_is_empty_and_complete(client: Client) -> None:
     result, revisions = replay(client, NUL, NUL, 1)
     assert revisions == []
     assert result.is_complete
 
 
+@pytest.mark.integration
 def test_replay_returns_all_events_when_the_server_fragments_its_responses(client: Client) -> None:
     wanted = [put(client, b"k%02d" % number, b"x" * 1_000_000) for number in range(40)]
     newest = put(client, b"other")
@@ -138,6 +140,7 @@ def test_replay_returns_all_events_when_the_server_fragments_its_responses(clien
 
 
 @pytest.mark.parametrize("size", [10, 1_000_000])
+@pytest.mark.integration
 def test_watch_asks_for_fragments_only_if_a_response_is_too_large(
     client: Client, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
@@ -164,6 +167,7 @@ def test_watch_asks_for_fragments_only_if_a_response_is_too_large(
     assert asked == expected
 
 
+@pytest.mark.integration
 def test_watch_survives_a_stream_on_which_etcd_ignores_the_request_for_fragments(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,8 +189,9 @@ def test_watch_survives_a_stream_on_which_etcd_ignores_the_request_for_fragments
 
 
 @pytest.mark.parametrize("kind", kinds())
+@pytest.mark.integration
 def test_user_with_limited_permissions_can_replay_their_ranges(kind: str, tmp_path) -> None:
-    with running_cluster(kind, tmp_path) as [member]:
+    with running_cluster(kind, tmp_path, flags=["--bcrypt-cost=4"]) as [member]:
         root = member.client()
         wanted = [put(root, b"/pub/a"), put(root, b"/pub/b")]
         newest = put(root, b"/other")
@@ -259,6 +264,7 @@ def test_progress_response_advances_the_resume_revision(tmp_path) -> None:
         client.close()
 
 
+@pytest.mark.integration
 def test_broken_stream_is_resumed_without_missing_events(
     server: ServerProcess, client: Client
 ) -> None:
@@ -290,7 +296,7 @@ def test_compaction_during_a_reconnect_is_reported_as_a_gap(client: Client) -> N
 
 @pytest.mark.parametrize("kind", kinds())
 def test_permission_error_ends_the_watch(kind: str, tmp_path) -> None:
-    with running_cluster(kind, tmp_path) as [member]:
+    with running_cluster(kind, tmp_path, flags=["--bcrypt-cost=4"]) as [member]:
         root = member.client()
         newest = put(root, b"k")
         enable_auth(root)
@@ -317,7 +323,6 @@ def test_watch_resumes_within_the_second_of_two_fragmented_revisions(monkeypatch
     ]
     opened = Mock(side_effect=[*streams, ValueError("there are no more streams")])
     monkeypatch.setattr("kvserver.client.resumable_watch.WatchStream", opened)
-    monkeypatch.setattr(Transport, "reachable", AsyncMock())
     received = b""
     with pytest.raises(ValueError, match="no more"):  # so the thread doesn't outlive the patches
         for update in ResumableWatch(Client().transport, rpc_pb2.WatchCreateRequest(), start=2):
@@ -334,30 +339,3 @@ async def test_reader_that_never_has_to_wait_lets_other_tasks_run() -> None:
         while not other.done() and time.monotonic() < deadline:
             await watch.get()
         assert other.done()
-
-
-@pytest.mark.parametrize(
-    ("member", "revision", "is_read", "intervals"),
-    [(2, 6, True, 2), (1, 6, True, 4), (2, 5, True, None), (2, 6, False, None)],
-)
-def test_stream_ends_if_it_stays_behind_its_endpoint(
-    monkeypatch, member: int, revision: int, is_read: bool, intervals: int | None
-) -> None:
-    def has_ended() -> bool:
-        if is_read:
-            next(responses)  # an etcd whose disk hangs repeats its revision
-        clock.return_value += 15
-        stream.request_progress()
-        return next(requests, None) is None
-
-    monkeypatch.setattr("kvserver.client.watch_stream.monotonic", clock := Mock(return_value=0))
-    now = rpc_pb2.RangeResponse(header={"member_id": member, "revision": revision})
-    transport = MagicMock(send_to=AsyncMock(return_value=now), has_better_than=lambda *_: False)
-    last = rpc_pb2.WatchResponse(header={"member_id": 1, "revision": 5})
-    transport.stream.return_value.__iter__.return_value = [last] * 10
-    stream = WatchStream(transport, Mock(), probes_idle=True, silent_seconds=15)
-    requests, responses = transport.stream.call_args.args[2], iter(stream)
-    stream.request_progress()
-    assert next(requests) and next(responses)
-    assert next((number for number in range(1, 9) if has_ended()), None) == intervals
-    assert stream.silent_seconds == (60 if intervals else 15)

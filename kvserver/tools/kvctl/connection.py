@@ -20,7 +20,7 @@ from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, TlsFaile
 from kvserver.client.errors import is_member_at_fault
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.tls import explained
-from kvserver.client.waiting import run
+from kvserver.client.waiting import deadline_in
 from kvserver.errors import FatalError
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import (
@@ -192,7 +192,7 @@ class Connection:
 
     def _warn_if_unreachable(self) -> None:
         try:
-            run(self.client.transport.reachable())
+            self.client.transport.reachable(deadline_in(self.client.config.connect_seconds))
         except TlsFailed:
             pass  # the first call reports it
         except CallFailed as failure:

@@ -274,7 +274,7 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
     """Call `RangeStream` and merge its parts into one response."""
     merged = rpc_pb2.RangeResponse()
     client = connection.client
-    endpoint = next(client.transport.reachable_endpoints())
+    endpoint = client.transport.reachable()
     for part in Download(
         client.transport, endpoint, lambda s: s.kv.RangeStream, request, connection.seconds
     ):

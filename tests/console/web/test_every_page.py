@@ -15,7 +15,7 @@ from console.models import Cluster
 from console.pages.history.timeline import ROWS_MAX
 from console.pages.leases.views import PAGE_LEASES
 from kvserver.admin.locks import LEASES_MAX
-from kvserver.client.transport import Transport, _status, _urgent_status
+from kvserver.client.transport import Transport
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
@@ -105,16 +105,15 @@ def calls(monkeypatch) -> Iterator[list[str]]:
     recorded: list[str] = []
     real_call, real_begin, real_stream = Transport._call, Transport.start_call, Transport.stream
 
-    def record(pick, request) -> None:
-        if pick not in (_status, _urgent_status):  # a probe
-            recorded.append(type(request).__name__)
+    def record(request) -> None:
+        recorded.append(type(request).__name__)
 
     def call(self, endpoint, pick, request, *rest, **named):
-        record(pick, request)
+        record(request)
         return real_call(self, endpoint, pick, request, *rest, **named)
 
     def begin(self, endpoint, pick, request, *rest, **named):
-        record(pick, request)
+        record(request)
         return real_begin(self, endpoint, pick, request, *rest, **named)
 
     def stream(self, *rest, **named):

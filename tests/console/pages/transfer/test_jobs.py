@@ -13,7 +13,7 @@ from console.cluster_api.client_pool import clients
 from console.jobs import worker
 from console.models import AuditRow, Cluster, ClusterGrant, Job
 from kvserver.admin import batches
-from kvserver.client.transport import Transport
+from kvserver.client.channels import Channels
 from tests.console.support.pages import states, text_of
 from tests.console.support.previews import apply, ask, effect, follow, listed, values
 
@@ -185,16 +185,16 @@ def test_running_job_does_not_block_another_change(as_editor, cluster, page) -> 
 def test_changing_the_connection_does_not_cancel_the_calls_of_a_job(
     as_editor, cluster: Cluster, page, monkeypatch
 ) -> None:
-    real, job_thread = Transport._pool, threading.current_thread()
+    real, job_thread = Channels.take, threading.current_thread()
 
-    def change_connection(client, *arguments):
-        pool = real(client, *arguments)
+    def change_connection(channels, *arguments):
+        stubs = real(channels, *arguments)
         if threading.current_thread() is job_thread:  # endpoints are checked in other threads
             cluster.save()
             clients.connection(cluster)  # as the next page does
-        return pool
+        return stubs
 
-    monkeypatch.setattr(Transport, "_pool", change_connection)
+    monkeypatch.setattr(Channels, "take", change_connection)
     assert states(apply(as_editor, page)) == ["done"]
 
 

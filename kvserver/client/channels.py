@@ -1,0 +1,144 @@
+"""A client's open channels: two to its current member, and one to each member that a caller has
+named. An event loop has separate ones, because `grpc.aio` can't share them."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from enum import Enum, auto
+
+from kvserver.client.config import ClientConfig, Endpoint
+from kvserver.client.errors import CallFailed, client_closed, is_member_at_fault
+from kvserver.client.stubs import Loop, Stubs
+from kvserver.client.waiting import monotonic
+
+REPLACE_SECONDS = 0.5
+"""The least age at which a failed channel is replaced."""
+UNUSABLE_AFTER_FORK = (
+    "gRPC can hang or crash in a child process whose parent had an open watch or AsyncClient, "
+    "held a lease or lock, or was in a long call: end them before the fork, or start the child "
+    "with `spawn`"
+)
+
+
+class Current(Enum):
+    """The channels to the current member. There are two, so that a large response doesn't delay
+    probes and renewals."""
+
+    READS = auto()
+    """For reads and watches. A move to another member cancels them."""
+    CONTROL = auto()
+    """For probes, renewals, sign-ins and writes. They continue after a move."""
+
+
+Route = Current | Endpoint
+
+
+class Channels:
+    """Opens channels on demand, and closes those that are no longer used. Thread-safe.
+
+    A channel on which a call has failed is replaced, and not left to reconnect: gRPC keeps a name's
+    old address for 30 seconds, and a load balancer may have chosen a bad member. The exception is
+    the channel that the monitor probes, which only a move replaces."""
+
+    def __init__(self, config: ClientConfig, *, is_usable: bool) -> None:
+        self.config = config
+        self.endpoint = config.endpoints[0]
+        """The current member."""
+        self.moves = 0
+        self.is_closed = False
+        self.opened: set[Stubs] = set()
+        self._is_usable = is_usable
+        self._routes: dict[tuple[Route, Loop], Stubs] = {}
+        self._lock = threading.RLock()  # a finalizer may run while it is held
+
+    def require_open(self) -> None:
+        """Raise `CallFailed` if the client is closed, and RuntimeError after an unsafe fork."""
+        if self.is_closed:
+            raise client_closed(str(self.endpoint))
+        if not self._is_usable:
+            raise RuntimeError(UNUSABLE_AFTER_FORK)
+
+    def take(self, route: Route, loop: Loop = None) -> Stubs:
+        """Return the channel for a call, which must `release` it. Raises like `require_open`."""
+        with self._lock:
+            stubs = self._routes.get((route, loop))
+            if stubs and stubs.has_failed and monotonic() >= stubs.opened_at + REPLACE_SECONDS:
+                stubs = None
+            if stubs:
+                stubs.calls += 1
+                return stubs
+            stubs = self.take_new(route if isinstance(route, Endpoint) else self.endpoint, loop)
+            stubs.has_reads = route is Current.READS
+            self._routes[route, loop] = stubs
+            self._close_unused()
+            return stubs
+
+    def take_new(self, endpoint: Endpoint, loop: Loop = None) -> Stubs:
+        """Like `take`, but open a channel that no other call uses."""
+        with self._lock:
+            self.require_open()
+            stubs = Stubs(endpoint, self.config, loop)
+            stubs.calls += 1
+            self.opened.add(stubs)
+            return stubs
+
+    def release(self, stubs: Stubs, failure: CallFailed | None = None) -> None:
+        """Record the end of a call."""
+        with self._lock:
+            stubs.calls -= 1
+            if stubs is not self._routes.get((Current.CONTROL, None)):
+                stubs.has_failed = failure is not None and is_member_at_fault(failure)
+            if stubs not in self._routes.values():
+                self._close_unused()
+
+    def move(self, control: Stubs) -> None:
+        """Make a channel's member the current one, unless its endpoint was removed meanwhile."""
+        with self._lock:
+            if control.endpoint in self.config.endpoints and not control.is_closed:
+                self._switch_to(control.endpoint)
+                self._routes[Current.CONTROL, None] = control
+
+    def use_endpoints(self, endpoints: tuple[Endpoint, ...]) -> None:
+        with self._lock:
+            self.config = replace(self.config, endpoints=endpoints)
+            if self.endpoint not in endpoints:
+                self._switch_to(endpoints[0])
+
+    def restart_reads(self) -> None:
+        """Cancel the reads and watches at the current member, so that they are sent again."""
+        with self._lock:
+            self._forget(Current.READS)
+            for stubs in [*self.opened]:
+                if stubs.has_reads:
+                    self._close(stubs)
+
+    def remove_all(self) -> set[Stubs]:
+        """Forget all channels and return them. The caller closes them."""
+        with self._lock:
+            opened = self.opened
+            self._routes = {}
+            self.opened = set()
+            return opened
+
+    def _switch_to(self, endpoint: Endpoint) -> None:
+        self.endpoint = endpoint
+        self.moves += 1
+        self._forget(Current.CONTROL)
+        self.restart_reads()
+        self._close_unused()
+
+    def _forget(self, route: Current) -> None:
+        self._routes = {key: stubs for key, stubs in self._routes.items() if key[0] is not route}
+
+    def _close_unused(self) -> None:
+        for route, loop in [*self._routes]:
+            if loop and loop.is_closed():
+                del self._routes[route, loop]
+        for stubs in self.opened.difference(self._routes.values()):
+            if not stubs.calls:
+                self._close(stubs)
+
+    def _close(self, stubs: Stubs) -> None:
+        self.opened.discard(stubs)
+        stubs.close_soon()

@@ -1,0 +1,69 @@
+"""Semaphores that bound the calls in progress of an event loop, or of a `Background`.
+
+With thousands of calls at once, the thread's own backlog would make them time out.
+`asyncio.Semaphore` can't be used, because the jobs of a `Background` have no event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Hashable
+from typing import TypeVar
+
+from kvserver.client.errors import CallFailed
+from kvserver.client.waiting import Inbox, is_blocking, wake_job
+from kvserver.errors import Code
+
+T = TypeVar("T")
+
+
+class Semaphores:
+    """A semaphore for each name and thread, which exists while it is in use."""
+
+    def __init__(self) -> None:
+        self._in_use: dict[Hashable, _Semaphore] = {}
+
+    async def run(
+        self, name: Hashable, count_max: int, call: Callable[[], Awaitable[T]], start_by: float
+    ) -> T:
+        """Make a call when fewer than `count_max` with this name are in progress, in the order of
+        arrival. Raises `Unavailable` if it can't start before the time `start_by`."""
+        if is_blocking.get():  # each blocking call has its own thread
+            return await call()
+        loop = None if wake_job.get() else asyncio.get_running_loop()
+        semaphore = self._in_use.setdefault((loop, name), _Semaphore(count_max))
+        turn = semaphore.join()
+        try:
+            if await turn.wait(start_by):
+                return await call()
+        finally:
+            semaphore.leave(turn)
+            if not semaphore.holders:
+                del self._in_use[loop, name]
+        text = "too many earlier calls are unanswered"
+        raise CallFailed(Code.UNAVAILABLE, text, "", was_sent=False)
+
+
+class _Semaphore:
+    def __init__(self, count_max: int) -> None:
+        self.holders: set[Inbox[None]] = set()
+        self._waiters = OrderedDict[Inbox[None], None]()
+        self._count_max = count_max
+
+    def join(self) -> Inbox[None]:
+        """Return an inbox that gets an item when the caller holds the semaphore."""
+        turn = Inbox[None]()
+        self._waiters[turn] = None
+        self._admit_next()
+        return turn
+
+    def leave(self, turn: Inbox[None]) -> None:
+        self._waiters.pop(turn, None)
+        self.holders.discard(turn)
+        self._admit_next()
+
+    def _admit_next(self) -> None:
+        if self._waiters and len(self.holders) < self._count_max:
+            turn, _ = self._waiters.popitem(last=False)
+            self.holders.add(turn)
+            turn.put(None)
