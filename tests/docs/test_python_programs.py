@@ -1,4 +1,4 @@
-"""The complete programs of the Python guide work while members are killed."""
+"""The complete Python programs of the documentation work while members are killed."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.system("guides")
 
 SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""
-GUIDE = (REPOSITORY / "docs/guides/python.md").read_text()
-PROGRAMS = dict(re.findall(r"(?ms)^```python\n# (\w+\.py)\n(.*?)^```", GUIDE))
+PAGE = (REPOSITORY / "docs/reference/python-examples.md").read_text()
+PROGRAMS = dict(re.findall(r"(?ms)^```python\n# (\w+\.py)\n(.*?)^```", PAGE))
 
 Start = Callable[..., subprocess.Popen[bytes]]
 
