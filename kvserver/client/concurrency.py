@@ -45,19 +45,19 @@ T = TypeVar("T")
 GIVE_UP_SECONDS = 0.5
 """How long a call that has timed out or was cancelled still waits for its lease's revocation."""
 BEGINNINGS_MAX = 32
-"""How many tasks get a lease and join a queue at a time, so that none of them times out and none
-has a lease to renew while it waits for the others."""
+"""How many tasks at a time get a lease and join a lock's queue. In a larger burst, the requests
+would time out, and the first leases would need renewals before their keys exist."""
 RECHECK_SECONDS = 30.0
 """How often a waiter reads the queue, because an old etcd can lose an event (spec/watch.md D5)."""
 PLACES_MAX = 32
 """How many keys a client has in one lock's queue. Each has a lease to renew, and makes every check
 of the queue slower."""
 UNCHECKED_SECONDS_MAX = 2.0
-"""How long waiters pass on places without learning whether these hold the lock, which would keep
-all other clients from it."""
+"""How long a client keeps its places while each waiter leaves before it has read the queue. One of
+the places may hold the lock unnoticed, which blocks all other clients."""
 CLIENT_PLACES = 128
-"""The places that are divided among a client's locks with several waiters; each gets at least one.
-The renewals of thousands would delay those of held locks."""
+"""How many places a client divides among its contended locks; each lock gets at least one. Renewing
+thousands of leases would delay the renewals of held locks."""
 RUNS_LATER = "a coroutine or generator would run after the release: use `with` in it"
 GENERATOR_BLOCKS = "_GeneratorContextManager", "_AsyncGeneratorContextManager"
 """The classes that functions with `contextmanager` or `asynccontextmanager` return."""
@@ -87,7 +87,7 @@ class _Use:
     def leave(self, queue: list[_Use]) -> None:
         with suppress(ValueError):
             queue.remove(self)
-        for following in queue[:1]:
+        for following in queue[:1]:  # a copy, because another thread may empty the queue
             following.turn.put(True)
 
 
@@ -102,12 +102,12 @@ class _Crowded(set["_Waiters"]):
 
 
 class _Waiters:
-    """The threads and tasks of a client that wait for one lock, and their places in the cluster's
-    queue: sessions with a key. Thread-safe.
+    """The threads and tasks of a client that wait for one lock. Thread-safe.
 
-    There is a place for each waiter, up to `PLACES_MAX`. The first waiter waits at the oldest, and
-    one that leaves gives up the newest. If it gave up its own, an overloaded lock would always pass
-    to a waiter that has just left."""
+    A *place* is a session whose key is in the lock's queue in the cluster. The client has a place
+    for each waiter, up to `PLACES_MAX`, but no waiter owns one: the first waiter uses the oldest
+    place, and a waiter that leaves gives up the newest. Otherwise an overloaded lock would always
+    pass to a waiter that has just timed out."""
 
     def __init__(self, transport: Transport) -> None:
         self._crowded = transport.shared(_Crowded)
@@ -133,7 +133,7 @@ class _Waiters:
                 self._crowded.add(self)
 
     def reserve(self, use: _Use) -> bool:
-        """Return whether a place is missing, which the use must then add."""
+        """Return whether the client needs another place. If so, `use` must `add` it."""
         with self._lock:
             if has_room := self._has_room():
                 self._adding.add(use)
@@ -148,24 +148,26 @@ class _Waiters:
         """If a place is missing, wake the newest idle waiter, which has the most time left."""
         if self._has_room():
             idle = [use for use in self.queue[-PLACES_MAX:] if use not in self._adding]
-            for use in idle[-1:]:
-                use.turn.put(True)
+            if idle:
+                idle[-1].turn.put(True)
 
     def add(self, use: _Use, place: Session) -> None:
         with self._lock:
-            for later in self.places[:1]:
-                if later.revision > place.revision:  # the first waiter must change places
-                    later.wakeups.put(True)
-            self._places, use.session = [*self._places, place], None
+            places = self.places
+            if places and places[0].revision > place.revision:
+                places[0].wakeups.put(True)  # the first waiter must change to the older place
+            self._places = [*self._places, place]
+            use.session = None
             self._adding.discard(use)
             self._give_up(self.places[len(self.queue) :])
 
     def take(self, use: _Use, place: Session) -> bool:
-        """End the wait with a place that holds the lock. Return False if that has ended."""
+        """Give `use` the place that holds the lock. Return False if its lease has ended."""
         with self._lock:
             if place.is_lost:
                 return False
-            self._places, use.session = [p for p in self._places if p is not place], place
+            self._places = [p for p in self._places if p is not place]
+            use.session = place
             self.leave(use)
             return True
 
@@ -173,13 +175,16 @@ class _Waiters:
         """End the wait, and return the places that are given up."""
         with self._lock:
             self._adding.discard(use)
-            if was_first := self.queue[:1] == [use]:
-                self.unchecked_since = min(self.unchecked_since, now := monotonic())
-            is_stuck = was_first and now - self.unchecked_since > UNCHECKED_SECONDS_MAX
+            is_stuck = False
+            if self.queue and self.queue[0] is use:
+                now = monotonic()
+                self.unchecked_since = min(self.unchecked_since, now)
+                is_stuck = now - self.unchecked_since > UNCHECKED_SECONDS_MAX
             use.leave(self.queue)
             if len(self.queue) <= 1:
                 self._crowded.discard(self)
-            ended = self._give_up(self.places[0 if is_stuck else len(self.queue) :])
+            kept = 0 if is_stuck else len(self.queue)
+            ended = self._give_up(self.places[kept:])
             if not self._places:
                 self.unchecked_since = math.inf
             self._ask_for_place()
@@ -202,7 +207,9 @@ class _Holder:
     def __init__(self, client: KeyCalls, ttl_seconds: int, timeout_seconds: float | None) -> None:
         if not isinstance(ttl_seconds, int) or ttl_seconds < 1:
             raise ValueError("ttl_seconds must be a whole number of at least 1")
-        self._client, self._ttl_seconds, self._timeout = client, ttl_seconds, timeout_seconds
+        self._client = client
+        self._ttl_seconds = ttl_seconds
+        self._timeout = timeout_seconds
         self._reset()
 
     def _reset(self) -> None:
@@ -213,8 +220,8 @@ class _Holder:
         self._block: object = None
         """The thread or task whose `with` block holds this. It only serves to report a deadlock."""
         self._uses: list[_Use] = []
-        """The current use, and the blocks that wait for its end. With two current ones, a
-        holder that has lost the lock would see the state of its successor."""
+        """The current use, and the blocks that wait for its end. Only one use is current, so
+        that a holder that has lost the lock never sees the `guard` of its successor."""
 
     @property
     def _current(self) -> _Use | None:
@@ -244,12 +251,12 @@ class _Holder:
         return self._last is None or self._last.is_lost
 
     def __bool__(self) -> NoReturn:
-        """True would make `while lock:` endless, and False would skip `if lock: lock.acquire()`."""
+        """Raise TypeError, because `if lock:` could mean "is held" or "is not None"."""
         raise TypeError("a lock or lease has no truth value: test `is_lost`, or `is not None`")
 
     def _run(self, use: _Use | None, step: Coroutine[Any, Any, T]) -> T:
-        """Run a step of a use. An exception from a signal handler can skip any clean-up in it, and
-        the lease would then be renewed for ever."""
+        """Run `step` in this thread, and end `use` if it raises. An exception from a signal handler
+        can skip the step's own clean-up, and the lease would then be renewed for ever."""
         try:
             return run(step)
         except BaseException:
@@ -265,7 +272,8 @@ class _Holder:
         deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
         if self._process != os.getpid():
             self._reset()
-        seconds, session = GIVE_UP_SECONDS, None
+        seconds = GIVE_UP_SECONDS
+        session = None
         try:
             self._check_sharing(use, is_block, deadline)
             obtain = self._obtain_shared if is_block else self._obtain
@@ -277,7 +285,8 @@ class _Holder:
             raise
         finally:
             if session and is_block:
-                self._last, self._block = session, _caller()
+                self._block = _caller()
+                self._last = session
             elif session:
                 self._last = session
                 self._acquired.append(use)
@@ -285,9 +294,13 @@ class _Holder:
                 await self._end(use, seconds)
 
     def _check_sharing(self, use: _Use, is_block: bool, deadline: float) -> None:
-        if not is_block:
+        """Raise RuntimeError if this object can't be acquired now, or if waiting would deadlock."""
+        if is_block:
+            is_in_use = bool(self._acquired)
+        else:
             self._uses.append(use)
-        if self._acquired if is_block else self._current is not use:
+            is_in_use = self._current is not use
+        if is_in_use:
             raise RuntimeError(
                 "this object is in use until its `release`, even if it is lost: threads and "
                 "tasks can share it in `with` blocks, but each needs its own for `acquire`"
@@ -372,13 +385,15 @@ class _Holder:
         return self
 
     async def _exit(self, error: BaseException | None) -> None:
-        is_interrupted = error is not None and not isinstance(error, Exception)
-        seconds = 0.0 if isinstance(error, GeneratorExit) else GIVE_UP_SECONDS
         if self._block is None:  # a child process has used the object inside its parent's block
             return
-        was_held = await self._end(
-            self._uses[0], seconds if is_interrupted else self._client._seconds
-        )
+        if error is None or isinstance(error, Exception):
+            seconds = self._client._seconds
+        elif isinstance(error, GeneratorExit):
+            seconds = 0.0
+        else:  # cancelled or interrupted
+            seconds = GIVE_UP_SECONDS
+        was_held = await self._end(self._uses[0], seconds)
         if not was_held and error is None:
             self._report_loss()
 
@@ -404,7 +419,8 @@ class Lease(_Holder):
         `timeout_seconds`, by default the object's. Raises `Unavailable` if the cluster doesn't
         answer within that time, or within two seconds if that is longer, and RuntimeError if this
         object is already in use."""
-        return self._run(use := _Use(), self._acquire(use, timeout_seconds))
+        use = _Use()
+        return self._run(use, self._acquire(use, timeout_seconds))
 
     def release(self) -> bool:
         """Revoke the lease, which deletes its keys, and return whether it was held until now. If
@@ -419,7 +435,9 @@ class Lease(_Holder):
         return run(self._wait_lost(timeout_seconds))
 
     def __enter__(self) -> Self:
-        _entered.set((*(one for one in _entered.get() if not one.is_over), use := _Use()))
+        use = _Use()
+        still_open = [entered for entered in _entered.get() if not entered.is_over]
+        _entered.set((*still_open, use))
         return self._run(use, self._enter(use))
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -492,7 +510,8 @@ class _Queued(_Holder):
         timeout_seconds: float | None,
     ) -> None:
         super().__init__(client, ttl_seconds, timeout_seconds)
-        self._prefix, self._value = to_bytes(name) + b"/", to_bytes(value)
+        self._prefix = to_bytes(name) + b"/"
+        self._value = to_bytes(value)
 
     @property
     def key(self) -> bytes:
@@ -514,8 +533,10 @@ class _Queued(_Holder):
         return self._session.guard
 
     async def _obtain_shared(self, use: _Use, deadline: float) -> Session | None:
-        """Blocks wait in the cluster's queue like separate objects. But while an earlier block runs
-        on after losing the lock, they leave the lock to others."""
+        """Obtain the lock for a `with` block of a shared object.
+
+        An earlier block of this object may have lost the lock and still be running. In that case,
+        release the lock for other clients, wait for the end of that block, and queue again."""
         while session := await self._obtain(use, deadline):
             self._uses.append(use)
             earlier = self._uses[0].session
@@ -536,7 +557,8 @@ class _Queued(_Holder):
             return None
         while True:
             if places := waiters.places:
-                place, found = places[0], None
+                place = places[0]
+                found = None
             else:
                 waiters.reserve(use)
                 place, found = await self._new_session(use, deadline)
@@ -576,10 +598,13 @@ class _Queued(_Holder):
         return self._client.transport.shared(_Waiters, name)
 
     async def _check_cluster(self, deadline: float) -> None:
-        """Raise `Unavailable` during an outage, which a wait in the client wouldn't show."""
+        """Raise `Unavailable` during an outage. A waiter without a place sends no other request, so
+        it would report that the lock is held."""
         if deadline == math.inf:
             return
-        transport, waiters, began_at = self._client.transport, self._waiters(), monotonic()
+        transport = self._client.transport
+        waiters = self._waiters()
+        began_at = monotonic()
         answer_by = max(deadline, began_at + ATTEMPT_SECONDS)
 
         async def check() -> None:
@@ -607,12 +632,15 @@ class _Queued(_Holder):
         return found
 
     async def _check(self, place: Session, answer_by: float) -> Any:
-        """Read the queue. After an interrupted read, a thread does that for whoever is first when
-        the response arrives, because each waiter may be cancelled before then."""
+        """Read the lock's queue up to `place`.
+
+        If the previous read was interrupted, this one runs in a thread, and the next waiter can use
+        its response. On a slow link, every waiter may be cancelled before a response arrives."""
         if place.is_being_checked and not place.check:
             until = deadline_in(ATTEMPT_SECONDS)
             place.check = in_thread(lambda: run(self._read_queue(place, until)))
-        place.is_being_checked, check = True, place.check
+        place.is_being_checked = True
+        check = place.check
         if check and not await has_ended(check, answer_by):
             raise self._client.transport.unavailable()
         place.check = None
@@ -707,7 +735,8 @@ class Leaders:
 
     def __init__(self, client: KeyCalls, name: Text) -> None:
         self.current: KeyValue | None = None
-        self._client, self._name = client, to_bytes(name)
+        self._client = client
+        self._name = to_bytes(name)
         self._watch: AsyncWatch | None = None
 
     async def advance(self) -> bool:
@@ -736,6 +765,7 @@ class Leaders:
         found = await oldest_key(client, self._name)
         self.close()
         leader = self.current = found.kvs[0] if found.kvs else None
-        key, start = leader.key if leader else self._name + b"/", found.header.revision + 1
+        key = leader.key if leader else self._name + b"/"
+        start = found.header.revision + 1
         self._watch = AsyncWatch(client, watch_request(key, b"", not leader, start, False))
         await self._watch.__aenter__()

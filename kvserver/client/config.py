@@ -55,7 +55,9 @@ class Endpoint:
             text if "://" in text else f"{'https' if prefers_tls else 'http'}://{text}"
         )
         address = parts.netloc.rpartition("@")[2]
-        return cls.parse(f"{parts.scheme}://{'localhost' * address.startswith(':')}{address}")
+        if address.startswith(":"):
+            address = f"localhost{address}"
+        return cls.parse(f"{parts.scheme}://{address}")
 
     @property
     def target(self) -> str:

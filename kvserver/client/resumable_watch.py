@@ -144,7 +144,8 @@ class ResumableWatch:
         self._is_open = True
 
     def close(self) -> None:
-        self.is_closed = self._subscription.is_ended = True
+        self.is_closed = True
+        self._subscription.is_ended = True
         # While the interpreter exits, and after a fork, locks may be held by threads that are gone.
         if not sys.is_finalizing() and self._process == os.getpid():
             self._shared.remove(self._subscription)
@@ -208,28 +209,35 @@ class _Subscription:
         """The watch's ID on the current stream."""
         self.seen = rpc_pb2.ResponseHeader()
         """The cluster's ID, and the highest revision that it is known to have reached."""
-        self.created_revision = self.earlier_requests = 0
-        """The member's revision at the watch's creation, and the progress requests before that."""
+        self.created_revision = 0
+        """The member's revision when it created the watch."""
+        self.earlier_requests = 0
+        """How many progress requests the stream had sent before the watch's creation."""
         self.unread_bytes = 0
-        self.is_paused = self.is_ended = self.wants_progress = False
+        self.is_paused = False
+        self.is_ended = False
+        self.wants_progress = False
         self.denied_at = math.inf
         """Since when the watch has been refused although its keys can be read."""
         self.updates = updates
         self._on_change = on_change
-        self._delivered = self._skipped = 0
-        """How many events of the revision at `position` were delivered, and how many of them the
-        current stream has yet to repeat."""
+        self._delivered = 0
+        """How many events of the revision at `position` were delivered."""
+        self._skipped = 0
+        """How many of the delivered events the current stream will still send again."""
 
     def create_request(self, watch_id: int) -> rpc_pb2.WatchCreateRequest:
         request = rpc_pb2.WatchCreateRequest()
         request.CopyFrom(self.request)
-        request.start_revision, request.progress_notify = self.position, True
+        request.start_revision = self.position
+        request.progress_notify = True
         request.watch_id = watch_id
         self._skipped = self._delivered
         return request
 
     def deliver(self, update: WatchUpdate | Exception) -> None:
-        is_state, waiting = isinstance(update, Progress | Resuming), self.updates.items
+        is_state = isinstance(update, Progress | Resuming)
+        waiting = self.updates.items
         if self._on_change:
             if not is_state:
                 self._on_change(isinstance(update, Events))
@@ -243,10 +251,13 @@ class _Subscription:
     def advance(self, revision: int) -> None:
         """Record that no events are left up to `revision`."""
         if revision >= self.position:
-            self.position, self._delivered, self._skipped = revision + 1, 0, 0
+            self.position = revision + 1
+            self._delivered = 0
+            self._skipped = 0
 
     def progress(self, revision: int, *, is_periodic: bool) -> None:
-        is_progress, self.wants_progress = is_periodic or self.wants_progress, False
+        is_progress = is_periodic or self.wants_progress
+        self.wants_progress = False
         self.seen.revision = max(self.seen.revision, revision)
         if is_progress or revision >= self.position:
             self.advance(revision)
@@ -277,15 +288,18 @@ class _SharedStream:
         self._watches: dict[_Subscription, None] = {}
         self._by_id: dict[int, _Subscription] = {}
         self._uncreated: deque[_Subscription] = deque()
-        """Only the first has been requested, because a refusal doesn't name its watch."""
+        """The watches that wait for their creation. They are requested one at a time, because a
+        refusal doesn't name its watch."""
         self._ids = count(FIRST_CHOSEN_ID)
         self._runner: object = None
-        """Identifies the stream's thread. Another one, whose start was interrupted, ends."""
+        """Identifies the thread. A thread whose start was interrupted has another value."""
         self._pause = PAUSE_SECONDS
-        self._tick_at = self._used_at = self._extra_progress_at = 0.0
+        self._tick_at = 0.0
+        self._used_at = 0.0
+        self._extra_progress_at = 0.0
         self._new_token_at = math.inf
-        """When the stream is replaced because a watch was refused with its token. Until then the
-        other watches receive events, so that all advance even if each token is soon outdated."""
+        """When to reopen the stream with a new auth token, after a watch was refused. The delay
+        lets the other watches receive events even if every new token is soon outdated."""
         self._trusts_progress: bool | None = None
         self._progress_responses = 0
         self._fragments = 0
@@ -352,12 +366,14 @@ class _SharedStream:
             self.stream.create(watch.create_request(next(self._ids)))
 
     def _cancel(self, watch: _Subscription) -> None:
-        number, watch.id = watch.id, None
+        number = watch.id
+        watch.id = None
         if number is not None and self._by_id.pop(number) and self.stream:
             self.stream.cancel(number)
 
     def _tick(self) -> None:
-        """Called often by the thread that sends the requests."""
+        """Close a stream that is unused or needs a new token, and request progress when it is due.
+        The thread that sends the requests calls this ten times a second."""
         if not (stream := self.stream):
             return
         if not self._watches and monotonic() >= self._used_at + PROGRESS_SECONDS:
@@ -365,7 +381,8 @@ class _SharedStream:
         if monotonic() >= self._new_token_at:
             self._new_token_at = math.inf
             self._transport.forget_token()
-            return stream.close()
+            stream.close()
+            return
         if not self._watches or monotonic() < self._tick_at:
             return
         self._tick_at = monotonic() + PROGRESS_SECONDS
@@ -375,12 +392,16 @@ class _SharedStream:
             stream.request_progress()
 
     def _has_safe_progress(self, endpoint: Endpoint) -> bool | None:
-        request, seconds = rpc_pb2.StatusRequest(), self._transport.config.connect_seconds
+        """Whether the member's release answers progress requests correctly; None if unknown."""
+        request = rpc_pb2.StatusRequest()
+        seconds = self._transport.config.connect_seconds
         ask = self._transport.send_to(endpoint, lambda s: s.maintenance.Status, request, seconds)
         try:
-            major, minor, patch = map(int, re.findall(r"\d+", f"{run(ask).version} 0 0 0")[:3])
+            version = run(ask).version
         except CallFailed as error:  # only later releases protect the status
-            return isinstance(error, Denied) or None
+            return True if isinstance(error, Denied) else None
+        numbers = [int(number) for number in re.findall(r"\d+", version)]
+        major, minor, patch = [*numbers, 0, 0, 0][:3]
         return (major, minor) >= (3, 4) and patch >= PROGRESS_RELEASES_MIN.get((major, minor), 0)
 
     # In the stream's thread
@@ -407,7 +428,8 @@ class _SharedStream:
                     self._changed.wait_for(self._is_unneeded, self._pause)
                     self._pause = min(self._pause * 2, PAUSE_SECONDS_MAX)
                 if not self._watches:
-                    self._runner, self._pause = None, PAUSE_SECONDS
+                    self._runner = None
+                    self._pause = PAUSE_SECONDS
                     return
 
     def _is_unneeded(self) -> bool:
@@ -445,7 +467,9 @@ class _SharedStream:
         endpoint = self.endpoint = stream.endpoint
         try:
             with self._lock:
-                self.stream, self._trusts_progress, self._progress_responses = stream, None, 0
+                self.stream = stream
+                self._trusts_progress = None
+                self._progress_responses = 0
                 self._tick_at = monotonic() + PROGRESS_SECONDS
                 for watch in [*self._watches]:
                     self._enqueue(watch)
@@ -512,12 +536,14 @@ class _SharedStream:
             if self._uncreated:
                 self.stream.create(self._uncreated[0].create_request(next(self._ids)))
             if not response.canceled:
-                watch.id, self._by_id[response.watch_id] = response.watch_id, watch
+                watch.id = response.watch_id
+                self._by_id[response.watch_id] = watch
                 if watch in self._watches:  # on the next stream, those that still wait come first
                     del self._watches[watch]
                     self._watches[watch] = None
             if watch.is_ended:
-                return self._cancel(watch)
+                self._cancel(watch)
+                return
         try:
             if response.canceled:
                 raise cancellation_error(response, endpoint)
@@ -528,20 +554,25 @@ class _SharedStream:
                 if self._new_token_at == math.inf:
                     self._new_token_at = monotonic() + self._pause
                     self._pause = min(self._pause * 2, TOKEN_PAUSE_SECONDS_MAX)
-                return None
+                return
             if is_member_at_fault(error) or (self._may_recover(error) and not response.canceled):
                 raise
-            return self._end(watch, error)
+            self._end(watch, error)
+            return
         self._pause = PAUSE_SECONDS
-        watch.denied_at, watch.created_revision = math.inf, response.header.revision
+        watch.denied_at = math.inf
+        watch.created_revision = response.header.revision
         watch.deliver(Progress(watch.position))
 
     def _needs_new_token(self, watch: _Subscription, error: CallFailed) -> bool:
-        """The stream has the token of its beginning. etcd 3.4 reports an outdated one as a missing
-        permission, so a read of the same keys decides."""
-        if is_token_expired(error) or not isinstance(error, Denied):
-            return is_token_expired(error)
-        key, end = watch.request.key or b"\0", watch.request.range_end
+        """Whether a watch was refused only because the stream's auth token is outdated. etcd 3.4
+        reports that as a missing permission, so a read of the same keys decides."""
+        if is_token_expired(error):
+            return True
+        if not isinstance(error, Denied):
+            return False
+        key = watch.request.key or b"\0"
+        end = watch.request.range_end
         try:
             self._count(rpc_pb2.RangeRequest(key=key, range_end=end, serializable=True))
         except Denied:
@@ -564,13 +595,15 @@ class _SharedStream:
         elif seen.cluster_id and header.cluster_id not in (0, seen.cluster_id):
             text = f"the cluster's ID changed from {seen.cluster_id:x} to {header.cluster_id:x}"
         else:
-            seen.revision, seen.cluster_id = header.revision, header.cluster_id or seen.cluster_id
+            seen.revision = header.revision
+            seen.cluster_id = header.cluster_id or seen.cluster_id
             return
         raise Rewound(Code.OUT_OF_RANGE, text, str(self.endpoint), was_sent=True)
 
     def _on_events(self, watch: _Subscription, update: Events) -> None:
         if not update.events:
-            return watch.deliver(Progress(watch.position))
+            watch.deliver(Progress(watch.position))
+            return
         with self._lock:
             watch.unread_bytes += update.size_bytes
             watch.deliver(update)
@@ -585,7 +618,8 @@ class _SharedStream:
             while not self._changed.wait_for(has_room, SLOW_READER_SECONDS):
                 if len(self._watches) > 1:
                     watch.is_paused = True
-                    return self.remove(watch)
+                    self.remove(watch)
+                    return
 
 
 class _NewToken(Exception):

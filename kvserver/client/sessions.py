@@ -10,6 +10,7 @@ import secrets
 import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from itertools import count
 from typing import Any, TypeVar
 
@@ -52,12 +53,11 @@ RETRIES_PER_SECOND = 200
 
 def is_temporary(failure: CallFailed) -> bool:
     """Whether the same request may succeed later."""
-    return (
-        (isinstance(failure, OutcomeUnknown) and failure.message != NoSpace.message)
-        or failure.message == "etcdserver: too many requests"
-        or (is_member_at_fault(failure) and not isinstance(failure, TlsFailed))
-        or (isinstance(failure, TlsFailed) and not failure.affects_all)
-    )
+    if isinstance(failure, TlsFailed):
+        return not failure.affects_all
+    if isinstance(failure, OutcomeUnknown):
+        return failure.message != NoSpace.message
+    return is_member_at_fault(failure) or failure.message == "etcdserver: too many requests"
 
 
 async def repeat(
@@ -85,7 +85,9 @@ async def repeat(
 
 
 def _attempt_seconds(client: KeyCalls, failures: int) -> float:
-    return min(ATTEMPT_SECONDS * 1.5 ** min(failures, 20), max(client._seconds, ATTEMPT_SECONDS))
+    """Return the timeout of an attempt, which grows with each failure up to the client's."""
+    grown = ATTEMPT_SECONDS * 1.5 ** min(failures, 20)
+    return min(grown, max(client._seconds, ATTEMPT_SECONDS))
 
 
 class Session:
@@ -110,7 +112,8 @@ class Session:
         """For a waiting lock: gets an item when its predecessor or this session may have ended."""
         self.check: Future[Any] | None = None
         """For a waiting lock: a read of its queue that no waiter has used yet."""
-        self.is_being_checked = self.is_held = False
+        self.is_being_checked = False
+        self.is_held = False
         self.released_at: float | None = None
         self._client = client
         self._keeper = client.transport.shared(Keeper)
@@ -136,6 +139,9 @@ class Session:
         return self.is_lost
 
     async def grant(self, deadline: float) -> None:
+        """Create the lease and start renewing it. Raises `Unavailable` at the deadline, and
+        `CallFailed` if the cluster refuses or the client is closed."""
+
         async def request(client: KeyCalls) -> None:
             sent_at = monotonic()
             try:
@@ -145,8 +151,10 @@ class Session:
                     raise
                 ttl = 0
             if monotonic() - sent_at > ttl / 3:  # it was granted at an unknown time
-                sent_at, ttl = monotonic(), (await client.renew_lease(self.id)).TTL
-            self.ttl_seconds, self.expires_at = ttl or self.ttl_seconds, sent_at + ttl
+                sent_at = monotonic()
+                ttl = (await client.renew_lease(self.id)).TTL
+            self.ttl_seconds = ttl or self.ttl_seconds
+            self.expires_at = sent_at + ttl
 
         if not self._keeper.is_closing:
             await repeat(self._client, request, deadline)
@@ -157,6 +165,7 @@ class Session:
     def watch_deletion(
         self, key: bytes, revision: int, on_change: Callable[[bool], object]
     ) -> ResumableWatch:
+        """Watch for the deletion of `key` after `revision`. The caller closes the watch."""
         request = rpc_pb2.WatchCreateRequest(key=key, filters=["NOPUT"])
         transport = self._client.transport
         watch = ResumableWatch(transport, request, start=revision + 1, on_change=on_change)
@@ -164,6 +173,7 @@ class Session:
         return watch
 
     def end(self) -> None:
+        """Mark the session as lost, which stops its renewals. This doesn't revoke the lease."""
         if not self.ended.items:
             self.ended.put(None)
             self.wakeups.put(True)
@@ -206,34 +216,42 @@ class Session:
                 due_at = await self._renew()
                 failures = 0
             except CallFailed as failure:
-                failures, due_at = failures + 1, self._retry_at()
+                failures = failures + 1
+                due_at = self._retry_at()
                 if failures == 1 and not self._client.transport.is_closed:
                     log.warning("The lease %x can't be renewed yet: %s", self.id, failure.reason)
         if not self.is_held and self.released_at is None:  # its key could delay other waiters
             self.abandon()
 
     async def _renew(self) -> float:
-        """Renew the lease once, check that a held lock still has its key, and return the time of
-        the next renewal. The key isn't watched, because an open stream of gRPC can crash a child
-        process that the holder starts."""
+        """Renew the lease once, and return the time of the next renewal."""
         sent_at = monotonic()
         seconds = min(self.expires_at - sent_at, RENEWAL_SECONDS_MAX)
         client = self._client.with_options(timeout_seconds=seconds)
         ttl: int = (await client.renew_lease(self.id)).TTL
         if not self.is_lost:  # the member counts from a later moment, so the client gives up first
             self.expires_at = sent_at + ttl
-        client = client.with_options(timeout_seconds=min(seconds, self.ttl_seconds / 3))
-        if self.is_held and self.key and not (await client.txn([self.guard])).succeeded:
-            self.end()
+        if self.is_held and self.key:
+            self._keeper.start(self._check_key)  # a separate job, so that it delays no renewal
         return sent_at + ttl / RENEWALS_PER_TTL
 
+    async def _check_key(self) -> None:
+        """End the session if its lock's key was deleted. The key isn't watched, because an open
+        stream of gRPC can crash a child process that the holder starts."""
+        client = self._client.with_options(timeout_seconds=RENEWAL_SECONDS_MAX)
+        with suppress(CallFailed):  # the next renewal checks again
+            if not (await client.txn([self.guard])).succeeded:
+                self.end()
+
     async def _keep_revoking(self) -> None:
-        """The lease's expiry is no reason to stop, because a new leader extends all leases."""
+        """Repeat the revocation until a member answers. This continues after the time to live,
+        because a new leader extends all leases."""
         await self._caller_gave_up.wait(monotonic() + ATTEMPT_SECONDS)
         failures = 0
         while not self.revoked.items:
             if failure := await self._revoke(_attempt_seconds(self._client, failures)):
-                if (failures := failures + 1) == 2:
+                failures += 1
+                if failures == 2:
                     log.warning("The lease %x can't be revoked yet: %s", self.id, failure.reason)
                 await self.revoked.wait(self._retry_at())
 
@@ -273,8 +291,8 @@ class Keeper(Background):
         self.is_closing = False
 
     async def finish_revocations(self, seconds: float) -> None:
-        """Release the leases of waiters, and wait for each released lease until `seconds` after its
-        release. A held one stays, because its holder may still be working."""
+        """Revoke the leases of waiting locks, and give each revocation up to `seconds` from its
+        start. A held lease isn't revoked, because its holder may still be working."""
         self.is_closing = True
         if any(not session.is_lost for session in self._sessions()):
             await sleep(CANCEL_SECONDS)
@@ -300,6 +318,6 @@ class Keeper(Background):
         self.stop_waiting()
         return all(session.revoked.items for session in self._sessions())
 
-    def _sessions(self) -> list[Session]:
+    def _sessions(self) -> set[Session]:
         methods: list[Any] = self.jobs
-        return [method.__self__ for method in methods]
+        return {method.__self__ for method in methods}

@@ -46,19 +46,22 @@ _grpc_loop_process = 0
 
 
 def grpc_loop() -> Loop:
-    """Return the running event loop if the current coroutine can use `grpc.aio`, which is the
-    cheapest way to wait for a call there. It is reliable with only one running loop at a time, so
-    further loops wait for the futures of an ordinary channel. So does a process whose parent has
-    used it, because its thread doesn't survive a fork."""
+    """Return the running event loop if the current coroutine can use `grpc.aio`; otherwise None.
+
+    `grpc.aio` is the cheapest way to wait for a call on a loop. But it is reliable with only one
+    running loop at a time, and its thread doesn't survive a fork. Further loops and child processes
+    therefore use the futures of an ordinary channel."""
     global _grpc_loop, _grpc_loop_process
     if is_blocking.get() or wake_job.get():
         return None
-    if _grpc_loop_process not in (0, process := os.getpid()):
+    process = os.getpid()
+    if _grpc_loop_process not in (0, process):
         return None
     loop = asyncio.get_running_loop()
     if _grpc_loop is not loop and _grpc_loop is not None and _grpc_loop.is_running():
         return None
-    _grpc_loop, _grpc_loop_process = loop, process
+    _grpc_loop = loop
+    _grpc_loop_process = process
     return loop
 
 
@@ -119,12 +122,14 @@ def renewal(stubs: Stubs) -> Any:
 
 
 def renewal_at_proxy(stubs: Stubs) -> Any:
+    """Select the method that renews a lease through etcd's gRPC proxy."""
     return FirstResponse(stubs.lease.LeaseKeepAlive)
 
 
 def _method(channel: Any, method: Any, is_unary: bool = False) -> Any:
-    sides = (False, False) if is_unary else (method.client_streaming, method.server_streaming)
-    create = getattr(channel, "_".join("stream" if s else "unary" for s in sides))
+    requests = "stream" if method.client_streaming and not is_unary else "unary"
+    responses = "stream" if method.server_streaming and not is_unary else "unary"
+    create = getattr(channel, f"{requests}_{responses}")
     return create(
         f"/{method.containing_service.full_name}/{method.name}",
         GetMessageClass(method.input_type).SerializeToString,
@@ -187,7 +192,7 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         init_gevent()  # without it, a call stops all greenlets
     # TLS has no absolute names (RFC 6066 §3), and etcd rejects them.
     name = (config.tls_server_name or endpoint.host).removesuffix(".")
-    options = (
+    options = [
         *OPTIONS,
         # Despite its name, this is the time for connecting, including the TLS handshake.
         ("grpc.min_reconnect_backoff_ms", 5000 if config.waits_for_ready else 1000),
@@ -196,8 +201,9 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
         ("grpc.keepalive_time_ms", round(config.keepalive_seconds * 1000)),
         ("grpc.keepalive_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
         ("grpc.http2.ping_timeout_ms", round(config.keepalive_timeout_seconds * 1000)),
-        *([("grpc.ssl_target_name_override", name)] if name != endpoint.host else []),
-    )
+    ]
+    if name != endpoint.host:
+        options.append(("grpc.ssl_target_name_override", name))
     # Tracing libraries replace these functions. Their interceptors make `future` block, and return
     # streams that can't be cancelled.
     if not endpoint.is_tls:

@@ -496,7 +496,8 @@ class Transport:
     def forget_token(self) -> None:
         """Discard the auth token, so that the next call logs in again."""
         with self._lock:
-            self._token = self._sign_in = None
+            self._token = None
+            self._sign_in = None
             self._auth_is_off_until = 0.0
 
     async def with_token(
@@ -519,7 +520,8 @@ class Transport:
                     raise
                 with self._lock:
                     if metadata == self._token_metadata():  # no other call has replaced it
-                        self._token, self._auth_is_off_until = None, 0.0
+                        self._token = None
+                        self._auth_is_off_until = 0.0
                 pause = min(rejections * 0.02, 1.0)
                 if rejections and _is_near(limit - pause):
                     raise Unavailable(
@@ -551,7 +553,8 @@ class Transport:
             sign_in = self._sign_in
         if not await has_ended(sign_in, deadline):
             raise self.unavailable("signing in takes too long")
-        return (("token", token),) if (token := sign_in.result()) else ()
+        token = sign_in.result()
+        return (("token", token),) if token else ()
 
     def _authenticate(self, needed_by: float) -> str | None:
         """Log in at any member and return the auth token, which all members accept; None while
@@ -562,7 +565,9 @@ class Transport:
         deadline = monotonic() + SIGN_IN_SECONDS
         if self.config.waits_for_ready:  # later calls may wait for the same sign-in
             usual = monotonic() + min(self.config.timeout_seconds, SECONDS_MAX)
-            deadline = max(deadline, usual, needed_by if needed_by < math.inf else 0.0)
+            deadline = max(deadline, usual)
+            if needed_by < math.inf:
+                deadline = max(deadline, needed_by)
         send = partial(self._resend, _authenticate, request, deadline, SIGN_IN_RESEND_SECONDS)
         try:
             response = run(self._with_failover(send, deadline, ()))

@@ -102,7 +102,8 @@ class Inbox(Generic[T]):
                 empty.acquire(timeout=seconds)
 
     async def _suspend(self, seconds: float) -> None:
-        loop, filled = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        filled = asyncio.Event()
         timer = loop.call_later(seconds, filled.set)
         try:
             with self._waking(lambda: loop.call_soon_threadsafe(filled.set)):
@@ -136,7 +137,7 @@ class Background:
         self._jobs: dict[Job, None] = {}
         self._ready = Inbox[Job | None]()
         self._runner: object = None
-        """Identifies the thread. Another one, whose start was interrupted, ends."""
+        """Identifies the thread. A thread whose start was interrupted has another value."""
         self._idle_until = 0.0
         self._idle_seconds = IDLE_SECONDS
 
@@ -161,6 +162,7 @@ class Background:
         self._ready.put(None)
 
     def _work(self, runner: object) -> None:
+        """Continue each job when it is woken or its timeout is due, until no jobs are left."""
         started: dict[Job, Callable[[], float]] = {}
         due: dict[Job, float] = {}
         check_at = math.inf
@@ -262,13 +264,17 @@ def require_threads() -> None:
 
 
 def _wait_for_forks(thread: int) -> None:
-    """Wait briefly for a fork that itself waits for calls, and longer for one that is happening.
-    That is limited too, because this thread may hold a lock that the fork needs."""
+    """Delay a new call while another thread forks.
+
+    The delay is short while the fork still waits for other calls, and longer once it has begun. It
+    always ends, because this thread may hold a lock that the fork needs."""
     if thread in forks or threading.current_thread().name == THREAD_NAME:
         return
     began_at = monotonic()
     while states := [*forks.values()]:
-        if monotonic() - began_at >= FORK_SECONDS_MAX * (0.1 if all(states) else 2):
+        has_begun = not all(states)
+        seconds_max = FORK_SECONDS_MAX * 2 if has_begun else FORK_SECONDS_MAX / 10
+        if monotonic() - began_at >= seconds_max:
             return
         callers.discard(thread)
         threading.Event().wait(0.002)

@@ -23,7 +23,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.proto.kv_pb2 import Event
 
 YIELD_SECONDS = 0.005
-"""How long a reader that is behind, and so never has to wait, may keep its event loop."""
+"""How often a task that reads a backlog of events lets other tasks run."""
 
 
 def watch_request(
@@ -38,8 +38,10 @@ def watch_request(
 
 
 class _Watch:
-    """An exception from a signal handler loses no event: each change of state is one assignment,
-    and a public method counts events as returned only in its last step."""
+    """The state that `Watch` and `AsyncWatch` share.
+
+    An exception from a signal handler must not lose an event. So related attributes change in one
+    assignment, and a public method counts events as returned only in its last step."""
 
     def __init__(self, client: KeyCalls, request: rpc_pb2.WatchCreateRequest) -> None:
         self._client = client
@@ -64,9 +66,10 @@ class _Watch:
         if self._returned < len(self._events):
             return min(self._complete, self._events[self._returned].kv.mod_revision - 1)
         revision = self._complete
-        for update in (
-            list(self._updates.updates.items) if self._updates and not self._error else ()
-        ):
+        unread = []
+        if self._updates and not self._error:
+            unread = list(self._updates.updates.items)
+        for update in unread:
             if not isinstance(update, Progress | Resuming):
                 break
             revision = max(revision, update.revision - 1)
@@ -103,13 +106,15 @@ class _Watch:
             await asyncio.sleep(0)
             self._yield_at = deadline_in(YIELD_SECONDS)
         while not self._is_closed:
-            events, first = self._events, self._returned
+            events = self._events
+            first = self._returned
             if first < len(events):
-                revision, end = events[first].kv.mod_revision, first + 1
-                if not is_batch or revision <= self._complete:
-                    while (
-                        is_batch and end < len(events) and events[end].kv.mod_revision == revision
-                    ):
+                end = first + 1
+                if not is_batch:
+                    return events[first:end], end
+                revision = events[first].kv.mod_revision
+                if revision <= self._complete:
+                    while end < len(events) and events[end].kv.mod_revision == revision:
                         end += 1
                     return events[first:end], end
             if not await self._receive(deadline):
@@ -132,10 +137,8 @@ class _Watch:
         if update is None:
             return False
         if update is not self._applied:
-            events, complete = (
-                self._events[self._returned :],
-                max(self._complete, update.revision - 1),
-            )
+            events = self._events[self._returned :]
+            complete = max(self._complete, update.revision - 1)
             if isinstance(update, Events):
                 events += [e for e in update.events if e.kv.mod_revision > self._complete]
             self._events, self._returned, self._complete, self._applied = (
@@ -158,13 +161,15 @@ class Watch(_Watch):
     signal handler, such as KeyboardInterrupt, the next call continues at the same event."""
 
     def get(self, timeout_seconds: float | None = None) -> Event | None:
-        """Return the next event; None if there is none in time, or if the watch is closed."""
+        """Return the next event; None if there is none in time, or if the watch is closed.
+        Raises `Compacted` or another `CallFailed` if the watch can't continue."""
         events, self._returned = run(self._peek(timeout_seconds, is_batch=False))
         return events[0] if events else None
 
     def get_batch(self, timeout_seconds: float | None = None) -> list[Event]:
         """Return all events of the next revision, such as those of one transaction. The list is
-        empty if there are none in time, or if the watch is closed."""
+        empty if there are none in time, or if the watch is closed.
+        Raises `Compacted` or another `CallFailed` if the watch can't continue."""
         events, self._returned = run(self._peek(timeout_seconds, is_batch=True))
         return events
 
@@ -188,7 +193,8 @@ class AsyncWatch(_Watch):
     """A `Watch` for `async with` and `async for`. No event is lost if its reader is cancelled."""
 
     async def get(self, timeout_seconds: float | None = None) -> Event | None:
-        """Return the next event; None if there is none in time, or if the watch is closed."""
+        """Return the next event; None if there is none in time, or if the watch is closed.
+        Raises `Compacted` or another `CallFailed` if the watch can't continue."""
         events, self._returned = await self._peek(timeout_seconds, is_batch=False)
         return events[0] if events else None
 
