@@ -64,8 +64,12 @@ class ClusterCalls(Calls):
         return await self.read(lambda s: s.maintenance.HashKV, request)
 
     async def defragment(self) -> rpc.DefragmentResponse:
-        """Shrink one member's database. `with_options` chooses the member and a long timeout."""
-        return await self.write(lambda s: s.maintenance.Defragment, rpc.DefragmentRequest())
+        """Shrink one member's database. `with_options` chooses the member and a long timeout.
+        This needs no quorum."""
+        if self._endpoint is None:
+            await self.status()  # waits until a member is reachable
+        member = self.with_options(endpoint=self._endpoint or self.transport.endpoint)
+        return await member.write(lambda s: s.maintenance.Defragment, rpc.DefragmentRequest())
 
     async def list_alarms(self) -> rpc.AlarmResponse:
         """List the active `alarms`, each with its `memberID` and its kind, `alarm`."""

@@ -82,10 +82,13 @@ def test_no_write_is_repeated_and_no_event_or_lock_is_lost(three: Cluster, urls,
     assert [(v, o, times[v]) for v, o in outcomes if times[v] not in allowed[o]] == []
 
 
-def test_status_and_serializable_reads_work_without_a_quorum(three: Cluster, urls, connect) -> None:
+def test_maintenance_and_serializable_reads_work_without_a_quorum(
+    three: Cluster, urls, connect
+) -> None:
     for member in three.members[:2]:
         member.process.kill()
     assert connect(urls).status().version
+    connect(urls).defragment()
     assert connect(urls).get("absent", serializable=True) is None
     assert len(connect(urls).list_members(serializable=True).members) == 3
 
