@@ -207,9 +207,10 @@ def test_stopped_member_does_not_delay_pages(
     ends: list[grpc.StatusCode] = []
     begin = Transport.start_call
 
-    def record(*args, **named):
-        call = begin(*args, **named)
-        call.add_done_callback(lambda ended: ends.append(ended.code()))
+    def record(transport, endpoint, method, request, seconds, *rest, **named):
+        call = begin(transport, endpoint, method, request, seconds, *rest, **named)
+        if seconds > STATUS_SECONDS:  # the short polls find the stopped member by timing out
+            call.add_done_callback(lambda ended: ends.append(ended.code()))
         return call
 
     monkeypatch.setattr(Transport, "start_call", record)
