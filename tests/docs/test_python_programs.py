@@ -24,7 +24,7 @@ pytestmark = pytest.mark.system("guides")
 
 SECONDS_MAX = 120.0
 """A timeout that only a hanging test reaches."""
-PAGE = (REPOSITORY / "docs/reference/python-examples.md").read_text()
+PAGE = (REPOSITORY / "docs/python-examples.md").read_text()
 PROGRAMS = dict(re.findall(r"(?ms)^```python\n# (\w+\.py)\n(.*?)^```", PAGE))
 
 Start = Callable[..., subprocess.Popen[bytes]]
