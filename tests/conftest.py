@@ -20,4 +20,5 @@ settings.load_profile("same")
 
 def pytest_collection_finish() -> None:
     gc.freeze()
+    gc.set_threshold(50_000)  # as in a member; by default, collections are frequent
     gc.enable()

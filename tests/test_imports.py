@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +12,8 @@ TESTS = Path(__file__).parent
 
 def imported_tests(source: str) -> Iterator[str]:
     """The test modules and conftest files that `source` imports."""
+    if not re.search(r"conftest|(?<!def )\btest_", source):  # parsing every file takes seconds
+        return
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import | ast.ImportFrom):
             for alias in node.names:

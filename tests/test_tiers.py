@@ -18,6 +18,7 @@ import os, threading
 import pytest
 from django.conf import settings
 from tests.support.programs.etcd_binaries import etcd_release
+from tests.support.tiers import sampled
 
 def test_environment():
     assert not {"http_proxy", "ETCDCTL_ENDPOINTS"} & set(os.environ)
@@ -32,6 +33,10 @@ def test_default_limit(request):
 @pytest.mark.timeout(1)
 def test_hang():
     threading.Event().wait()
+
+@pytest.mark.parametrize("seed", sampled([1, 2]))
+def test_sweep(seed):
+    pass
 
 @pytest.mark.integration
 def test_other_tier():
@@ -64,12 +69,14 @@ def test_fast_tier_cleans_the_environment_and_fails_tests_that_hang_or_need_etcd
         stdout=subprocess.PIPE,
         text=True,
     ).stdout
-    assert dict(re.findall(r"::test_(\w+) (PASSED|FAILED)", output)) == {
+    assert dict(re.findall(r"::test_(\S+) (PASSED|FAILED)", output)) == {
         "environment": "PASSED",
         "unmarked_use_of_etcd": "FAILED",
         "default_limit": "PASSED",
         "hang": "FAILED",
+        "sweep[1]": "PASSED",
     }, output
+    assert "2 deselected" in output
     assert "therefore the marker `integration`" in output
 
 

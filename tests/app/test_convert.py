@@ -110,6 +110,7 @@ async def test_member_that_is_being_repaired_is_not_converted(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("is_from_etcd", [False, True])
+@pytest.mark.integration
 async def test_member_starts_after_a_kill_at_any_step_of_converting_etcds_data_directory(
     is_from_etcd: bool, tmp_path: Path
 ) -> None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
+import pytest
 
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import auth_pb2
@@ -16,6 +17,8 @@ from tests.support.access.certificates import Authority, Identity
 from tests.support.access.clusters import FAST_HASHES
 from tests.support.access.session import AuthSession, Caller
 from tests.support.members.servers import ServerProcess, keydeck_server, running, wait_until
+
+pytestmark = pytest.mark.integration
 
 OLD, BAD_TOKEN = "revision of auth store is old", "invalid auth token"
 SECRET = b"0123456789abcdef" * 4

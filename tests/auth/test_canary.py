@@ -106,6 +106,7 @@ def log_in_and_out(session: AuthSession) -> tuple[Caller, set[str]]:
 
 
 @pytest.mark.parametrize("provider", ["simple", "jwt"])
+@pytest.mark.integration
 def test_passwords_tokens_and_private_keys_are_never_stored_or_exposed(
     tmp_path: Path, provider: str
 ) -> None:

@@ -247,6 +247,7 @@ def test_s3_refusals_are_explained_without_credentials(client: Client, s3: S3Ser
 
 
 @pytest.mark.parametrize("files", [("old", "new"), ("new", "new")])
+@pytest.mark.integration
 def test_doctor_finds_members_restored_from_different_files(server, tmp_path, files) -> None:
     for name in ("old", "new"):
         call("--endpoints", server.client_url, "put", "k", name)

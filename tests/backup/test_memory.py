@@ -3,6 +3,8 @@
 import tracemalloc
 from pathlib import Path
 
+import pytest
+
 from kvserver.backup import open_target, read_catalog, save_snapshot
 from kvserver.backup.lineage import Comparison, compare
 from kvserver.backup.restore import snapshot_file
@@ -15,6 +17,7 @@ from kvserver.testing import running_member
 KEYS, KEY_BYTES = 400, 60_000
 
 
+@pytest.mark.integration
 def test_restore_and_checks_need_less_memory_than_the_keys(tmp_path: Path) -> None:
     target = open_target(str(tmp_path))
     with running_member() as member, Client(member.endpoint) as client:

@@ -26,6 +26,7 @@ from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
 from kvserver.client.key_ranges import prefix_range
 from tests.backup.fakes import Data, FakeCluster, FakeLoop, FakeTarget
 from tests.backup.helpers import newest_in, restored_ttls, restored_users
+from tests.support.tiers import sampled
 
 ALL = prefix_range(b"")
 POLICY = Policy(snapshot_seconds=100, retention=Retention(), check_seconds=10)
@@ -191,7 +192,7 @@ def check_time(world: World, catalog: Catalog, time: float) -> bool:
     return True
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", sampled(range(12), 3))
 def test_random_faults_lose_no_stored_state_and_give_no_wrong_one(world: World, seed: int) -> None:
     rng = world.loop.rng
     rng.seed(seed)

@@ -67,6 +67,8 @@ from tests.support.members.servers import (
 from tests.support.programs.etcd_binaries import etcd_release
 from tests.support.storage.snapshots import etcdutl, run_tool
 
+pytestmark = pytest.mark.integration
+
 ALL = prefix_range(b"")
 
 
@@ -135,7 +137,6 @@ def restore_over(
         assert (run_tool([tool, *words]).returncode if tool else kvutl(words)) == 0
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("kind", kinds("3.5"))
 def test_restored_cluster_equals_the_original(kind: str, target, tmp_path: Path) -> None:
     with running_cluster(kind, tmp_path) as [original], client_of(original) as client:

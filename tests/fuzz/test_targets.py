@@ -13,13 +13,15 @@ import pytest
 from tests.fuzz import runner
 from tests.fuzz.choices import Choices
 from tests.fuzz.loop import virtual_loop
+from tests.support.tiers import sampled
 
-INPUTS = 40
+SEEDS = [range(3), range(3, 40)]
 
 
+@pytest.mark.parametrize("seeds", sampled(SEEDS))
 @pytest.mark.parametrize("target", runner.TARGETS)
-def test_fuzz_target_passes_on_fixed_inputs(target: str, tmp_path: Path) -> None:
-    for seed in range(INPUTS):
+def test_fuzz_target_passes_on_fixed_inputs(target: str, seeds: range, tmp_path: Path) -> None:
+    for seed in seeds:
         saved = tmp_path / f"{target}-input"
         saved.write_bytes(runner.random_input(seed))
         try:

@@ -18,6 +18,7 @@ from kvserver.http.gateway.json_decoder import VALUES_PER_TXN_OP, BadJson, JsonS
 from kvserver.http.gateway.json_encoder import MESSAGES_PER_PAUSE, _pieces, encode_in_slices
 from kvserver.platform.scheduler import Scheduler
 from kvserver.proto import auth_pb2, rpc_pb2
+from tests.support.tiers import sampled
 
 KEY = b"\xfb\xff\x00k"
 
@@ -175,14 +176,17 @@ SCALARS = {
 
 @pytest.mark.parametrize(
     "kind",
-    [
-        rpc_pb2.TxnResponse,
-        rpc_pb2.WatchResponse,
-        rpc_pb2.AuthRoleGetResponse,
-        rpc_pb2.AlarmResponse,
-        rpc_pb2.StatusResponse,
-        rpc_pb2.LeaseTimeToLiveResponse,
-    ],
+    sampled(
+        [
+            rpc_pb2.TxnResponse,
+            rpc_pb2.WatchResponse,
+            rpc_pb2.AuthRoleGetResponse,
+            rpc_pb2.AlarmResponse,
+            rpc_pb2.StatusResponse,
+            rpc_pb2.LeaseTimeToLiveResponse,
+        ],
+        2,
+    ),
 )
 @given(data=st.data())
 def test_json_output_equals_that_of_the_protobuf_library(

@@ -42,6 +42,7 @@ async def read_events(reader: asyncio.StreamReader) -> None:
         tail = tail[-4:] + data
 
 
+@pytest.mark.integration
 async def test_large_event_reaches_all_streams_without_being_copied_for_all_at_once(
     tmp_path: Path, traced: None
 ) -> None:

@@ -71,6 +71,7 @@ def test_changes_of_members_are_logged_unless_they_are_refused() -> None:
         assert third["removed-remote-peer-id"] == f"{added:x}"
 
 
+@pytest.mark.integration
 def test_failover_is_logged_with_the_names_of_both_leaders() -> None:
     with running_cluster() as cluster:
         old = cluster.leader()

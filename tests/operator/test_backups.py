@@ -321,6 +321,7 @@ def test_continuous_backup_follows_its_settings_and_reports_its_state() -> None:
     assert not api.names("Pod")
 
 
+@pytest.mark.integration
 def test_backup_keeps_earlier_files_unless_a_verified_one_replaces_them(tmp_path: Path) -> None:
     def run(keep: int) -> Any:
         variables = {"URL": str(tmp_path / "d"), "DIRECTORY": "d", "KEEP": str(keep)}
@@ -347,6 +348,7 @@ def test_backup_keeps_earlier_files_unless_a_verified_one_replaces_them(tmp_path
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
+@pytest.mark.integration
 def test_lower_keep_frees_space_before_the_next_backup_unless_the_newest_is_damaged(
     tmp_path: Path, is_damaged: bool
 ) -> None:

@@ -195,6 +195,7 @@ def run_script(url: str, directory: Path, **source: object) -> str:
     return (directory / "result").read_text()
 
 
+@pytest.mark.integration
 def test_source_must_choose_among_several_timelines(tmp_path: Path) -> None:
     target = open_target(str(tmp_path / "backup"))
     write_series(target, 1000, range(7, 8), [7])
@@ -204,6 +205,7 @@ def test_source_must_choose_among_several_timelines(tmp_path: Path) -> None:
     assert '"revision":7,' in run_script(target.url, tmp_path, timeline=1)
 
 
+@pytest.mark.integration
 def test_source_with_a_revision_restores_that_revision(tmp_path: Path) -> None:
     target = open_target(str(tmp_path / "backup"))
     with running_member() as member, Client(member.endpoint) as client:

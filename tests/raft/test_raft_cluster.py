@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.raft.cluster import Cluster, Faults
+from tests.support.tiers import sampled
 
 PROFILES: dict[str, dict[str, object]] = {
     "three members": {"size": 3},
@@ -63,7 +64,7 @@ def run(profile: str, seed: int) -> Cluster:
     return cluster
 
 
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.parametrize("profile", sampled(PROFILES, 2))
 def test_raft_cluster_with_random_faults_stays_safe_and_makes_progress(profile: str) -> None:
     applied = served = elections = early_commit_hints = 0
     for seed in range(SEEDS):

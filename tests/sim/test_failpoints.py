@@ -64,6 +64,7 @@ def put_many(scripted: Scripted) -> None:
         scripted.ask(scripted.leader.name, rpc.PutRequest(key=b"k%d" % number))
 
 
+@pytest.mark.integration
 def test_simulated_members_reach_every_failpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fault "crash at a failpoint" can only occur at failpoints that a run passes."""
     assert set(PLACES) | NOT_SIMULATED == set(failpoints.NAMES)

@@ -114,6 +114,7 @@ def test_linearizable_read_at_a_lagging_member_is_denied_after_a_permission_is_r
     assert message_of(scripted.ask(lagging.name, PUT)) in denials
 
 
+@pytest.mark.integration
 def test_simulation_with_auth_exercises_logins_denials_and_permission_changes() -> None:
     """These events happen while members restart and lag."""
     settings = Settings(snapshot_entries=10, catch_up_entries=1)

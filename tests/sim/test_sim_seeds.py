@@ -22,10 +22,10 @@ from kvserver.watch.hub import WatchHub
 from tests.support.sim.cluster import Cluster
 from tests.support.sim.faults import profile_of
 from tests.support.sim.runner import explain, run_seed
+from tests.support.tiers import sampled
 
 SECONDS = 30.0
 SEEDS = range(1, 25)
-GROUP = 6
 FOUND = {
     # A put was forwarded by a member that then received a database. It was applied by a fast path
     # that skipped the authentication enabled meanwhile.
@@ -51,13 +51,13 @@ def test_simulation_with_range_streams_violates_no_invariant() -> None:
     assert not outcome.failure, explain(seed, SECONDS, outcome.failure, "full")
 
 
-@pytest.mark.parametrize("first", SEEDS[::GROUP])
-def test_simulation_with_random_faults_violates_no_invariant(first: int) -> None:
-    for seed in range(first, first + GROUP):
-        outcome = run_seed(seed, SECONDS)
-        assert not outcome.failure, explain(seed, SECONDS, outcome.failure)
+@pytest.mark.parametrize("seed", sampled(SEEDS, 3))
+def test_simulation_with_random_faults_violates_no_invariant(seed: int) -> None:
+    outcome = run_seed(seed, SECONDS)
+    assert not outcome.failure, explain(seed, SECONDS, outcome.failure)
 
 
+@pytest.mark.integration
 def test_fixed_simulation_seeds_exercise_every_feature(monkeypatch: pytest.MonkeyPatch) -> None:
     """A run without violations says nothing about a feature that it never reaches."""
     places = {
@@ -108,6 +108,7 @@ def features_of(cluster: Cluster) -> set[str]:
 
 
 @pytest.mark.parametrize("seed", sorted(FOUND))
+@pytest.mark.integration
 def test_simulation_seed_that_once_found_a_bug_now_passes(seed: int) -> None:
     outcome = run_seed(seed, 60.0, profile_of(seed, FOUND[seed]))
     assert not outcome.failure, explain(seed, 60.0, outcome.failure, FOUND[seed])

@@ -183,6 +183,7 @@ def test_lookup_of_who_wrote_a_revision_returns_nothing_if_the_file_of_user_name
     assert log.find([2]) == []
 
 
+@pytest.mark.integration
 def test_author_log_keeps_little_memory_for_many_connections(tmp_path: Path, time: Time) -> None:
     log, revisions = opened(tmp_path, time, entries=120_000), range(2, 60_000)
     tracemalloc.start()

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import faulthandler
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
+from pathlib import Path
 from typing import NoReturn
 
 import pytest
@@ -52,6 +53,17 @@ STDERR = pytest.StashKey[int]()
 
 _running: list[Tier] = []
 """The tier of the test that is running, if any."""
+
+
+def sampled(cases: Iterable[object], fast_count: int = 1) -> list[object]:
+    """Return the parameters of a long sweep. The first `fast_count` cases run in the fast tier, and
+    the others in the integration tier. A tuple has the values of several arguments."""
+    parameters: list[object] = []
+    for number, case in enumerate(cases):
+        values = case if isinstance(case, tuple) else (case,)
+        marks = [] if number < fast_count else [pytest.mark.integration]
+        parameters.append(pytest.param(*values, marks=marks))
+    return parameters
 
 
 def require_tier(tier: Tier, what: str) -> None:
@@ -105,6 +117,14 @@ def pytest_configure(config: pytest.Config) -> None:
     config.stash[STDERR] = os.dup(2)
     config.addinivalue_line("markers", "integration: runs in `make test-integration`")
     config.addinivalue_line("markers", "system(part): runs in `make test-system`")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Don't import the directories of higher tiers into every worker of the fast tier."""
+    higher = [config.rootpath / directory for directory in DIRECTORIES]
+    if config.getoption("tier") == "fast" and collection_path in higher:
+        return True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)

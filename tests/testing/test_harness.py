@@ -51,6 +51,7 @@ def local_keys(member: Member) -> list[bytes]:
         return [kv.key for kv in services.KVStub(channel).Range(request, timeout=SECONDS_MAX).kvs]
 
 
+@pytest.mark.integration
 def test_cluster_elects_another_leader_while_the_leader_is_paused(keydeck_cluster: Cluster) -> None:
     old = keydeck_cluster.leader()
     old.pause()
@@ -64,6 +65,7 @@ def test_cluster_elects_another_leader_while_the_leader_is_paused(keydeck_cluste
     assert local_keys(old) == [b"missed"]
 
 
+@pytest.mark.integration
 def test_members_start_one_by_one_after_all_have_ended(keydeck_cluster: Cluster) -> None:
     first, second, third = keydeck_cluster.members
     endpoints = keydeck_cluster.endpoints

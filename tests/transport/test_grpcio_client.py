@@ -55,6 +55,7 @@ async def test_synchronous_grpcio_client_is_served(run: Running) -> None:
     assert await asyncio.to_thread(work) == [b"0", b"1", b"2", b"3", b"4"]
 
 
+@pytest.mark.integration
 async def test_long_stream_of_small_messages_is_allowed(channel: grpc.aio.Channel) -> None:
     """grpcio sends window updates and pings for each message: thousands of control frames."""
     count = 20_000

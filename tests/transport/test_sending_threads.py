@@ -100,6 +100,7 @@ async def test_two_large_streams_sent_by_threads_arrive_unchanged(
         await client.close()
 
 
+@pytest.mark.integration
 async def test_client_that_pauses_reading_receives_all_data(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -358,6 +358,7 @@ async def test_event_loop_runs_between_the_handshakes_of_a_burst(
         await run.until(lambda: not run.server.context.pending)
 
 
+@pytest.mark.integration
 async def test_disconnect_at_any_handshake_step_leaks_nothing(certificates: Certificates) -> None:
     context = client_context(certificates, ["h2"])
     async with running(TransportLimits(connections_max=3), server_context(certificates)) as run:
@@ -404,6 +405,7 @@ async def test_number_of_open_connections_is_limited(certificates: Certificates)
 
 
 @pytest.mark.parametrize("state", ["plain", "silent", "handshake", "h2", "http/1.1"])
+@pytest.mark.integration
 async def test_idle_connections_above_the_memory_limit_are_closed_but_not_those_with_a_certificate(
     certificates: Certificates, state: str
 ) -> None:

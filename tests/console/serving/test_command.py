@@ -16,6 +16,7 @@ from console.management.commands import reset_password
 from console.models import Account, AuditRow
 from kvserver import __version__
 from tests.console.support.accounts import browser_of, make_account
+from tests.support.tiers import sampled
 
 SERVE = ("serve", "--no-member", "--endpoints=http://127.0.0.1:1", "--console-port=0")
 
@@ -48,16 +49,18 @@ def test_command_offers_nothing_of_django() -> None:
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [
-        ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2@127.0.0.1:1/keydeck"),
-        ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2/x@db/keydeck"),
-        ("KEYDECK_BASE_PATH", "https://example.com/keydeck"),
-        ("KEYDECK_TRUSTED_ORIGINS", "example.com"),
-        ("KEYDECK_SESSION_HOURS", "ten"),
-        ("KEYDECK_LOG_LEVEL", "loud"),
-        ("KEYDECK_ENCRYPTION_KEY", "hunter2"),
-        ("KEYDECK_DATA_DIR", "/proc/keydeck"),
-    ],
+    sampled(
+        [
+            ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2@127.0.0.1:1/keydeck"),
+            ("KEYDECK_DATABASE_URL", "postgresql://ann:hunter2/x@db/keydeck"),
+            ("KEYDECK_BASE_PATH", "https://example.com/keydeck"),
+            ("KEYDECK_TRUSTED_ORIGINS", "example.com"),
+            ("KEYDECK_SESSION_HOURS", "ten"),
+            ("KEYDECK_LOG_LEVEL", "loud"),
+            ("KEYDECK_ENCRYPTION_KEY", "hunter2"),
+            ("KEYDECK_DATA_DIR", "/proc/keydeck"),
+        ]
+    ),
 )
 def test_unusable_setting_is_named(tmp_path: Path, name: str, value: str) -> None:
     status, output = keydeck(*SERVE, **{"KEYDECK_DATA_DIR": str(tmp_path), name: value})

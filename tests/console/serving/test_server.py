@@ -10,6 +10,8 @@ import requests
 
 from tests.console.support.serving import SECONDS_MAX, ServeProcess
 
+pytestmark = pytest.mark.integration
+
 MIB = 2**20
 
 

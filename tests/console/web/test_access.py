@@ -21,6 +21,7 @@ from console.models import Account, AuditRow, Cluster
 from console.web.access import Rule, Who
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.routes import ROUTES, rule_of
+from tests.support.tiers import sampled
 
 # Written by hand on purpose: a rule that is loosened has to be loosened here too.
 RULES: dict[str, tuple[Who | Role, bool]] = {
@@ -176,6 +177,8 @@ def no_job_threads(monkeypatch) -> None:
 
 
 PEOPLE = ["anonymous", "no role", *(role.label for role in Role), "root"]
+ROUTE_STRIDE = 12
+"""One test opens every twelfth route."""
 
 
 @pytest.mark.parametrize("name", ROUTES)
@@ -258,14 +261,15 @@ def problem(rule: Rule, who: str, status: int, location: str) -> str:
     return "" if status == wanted else f"{status} instead of {wanted}"
 
 
+@pytest.mark.parametrize("first", sampled(range(ROUTE_STRIDE)))
 @pytest.mark.parametrize("who", PEOPLE)
 def test_each_role_can_open_exactly_the_routes_that_the_access_rules_allow_it(
-    who: str, cluster: Cluster, accounts
+    who: str, first: int, cluster: Cluster, accounts
 ) -> None:
     # An account without a role doesn't even learn that the cluster exists.
     browser = browser_of(accounts[who])
     problems = []
-    for name in ROUTES:
+    for name in list(ROUTES)[first::ROUTE_STRIDE]:
         rule, url = rule_of(name), address(name, cluster, accounts["viewer"])
         with rolled_back(browser):
             for method in rule.methods:  # methods that change the session come last

@@ -139,6 +139,7 @@ def addresses() -> Iterator[tuple[str, str]]:
             continue  # not a page of a cluster
 
 
+@pytest.mark.integration
 def test_every_page_opens_with_a_limited_number_of_etcd_calls(db, store, objects, calls) -> None:
     endpoint = str(store.client.config.endpoints[0])
     Cluster.objects.create(slug="local", name="local", endpoints=endpoint)

@@ -82,6 +82,7 @@ async def answers(member: Member) -> list[object]:
     return found
 
 
+@pytest.mark.integration
 async def test_prefetching_records_does_not_change_responses(tmp_path: Path, disk: Disk) -> None:
     async with running(tmp_path) as member:
         for number in range(KEYS):

@@ -79,6 +79,7 @@ def damages(files: list[bytes], chance: random.Random) -> Iterator[tuple[str, by
             yield f"bit {bit} at {at}", replaced(at, bytes([file[at] ^ bit]))
 
 
+@pytest.mark.integration
 def test_any_damage_is_found_at_the_start_or_is_harmless(tmp_path: Path) -> None:
     """Damage to a meta page may also give an earlier flush, whose applied index says so: the member
     then repeats the later entries, or finds that its WAL no longer has them."""

@@ -28,6 +28,7 @@ from tests.storage.wal.logs_for_tests import (
     open_at,
 )
 from tests.support.storage.sim_fs import Crash, SimFs
+from tests.support.tiers import sampled
 
 SNAP = "/member/snap"
 SEEDS = ("none", "all", *range(1, 11))
@@ -97,7 +98,7 @@ def recovered(fs: SimFs, done: Acknowledged) -> Wal | None:
     return start.wal
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", sampled(SEEDS, 3))
 def test_crash_at_any_point_loses_no_acknowledged_entry(seed: int | str) -> None:
     for crash_at in range(1, CALLS + 1):
         fs, done = disk(crash_at=crash_at), Acknowledged()

@@ -124,6 +124,7 @@ def test_log_says_what_it_leaves_out(kvctl: Run, done: Done) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2])
+@pytest.mark.integration
 def test_records_of_another_cluster_at_an_advertised_url_are_ignored(
     server: ServerProcess, done: Done, tmp_path: Path, size: int
 ) -> None:
@@ -138,6 +139,7 @@ def test_records_of_another_cluster_at_an_advertised_url_are_ignored(
         assert [change["request"] for change in blame(leader.process)] == ["Put"]
 
 
+@pytest.mark.integration
 def test_member_does_not_record_times_for_writes_received_while_catching_up(tmp_path: Path) -> None:
     """Only the lagging member has an author log, as if the others were etcd or unreachable."""
     command = KEYDECK_COMMAND

@@ -19,6 +19,8 @@ from tests.support.members.servers import ServerProcess
 from tests.support.storage.bbolt_image import write_image
 from tests.support.stubs import rpc_pb2_grpc
 
+pytestmark = pytest.mark.integration
+
 HOSTILE = "\x1b]0;T\x07\x9b2J"
 ESCAPED = rb"\x1b]0;T\a\u009b2J"
 KEY = f"t/{HOSTILE}\nfake"

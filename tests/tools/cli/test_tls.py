@@ -13,6 +13,8 @@ from tests.support.members.in_process import running
 from tests.support.members.servers import PROGRAMS
 from tests.tools.cli.calling import call
 
+pytestmark = pytest.mark.integration
+
 CURVE = "ec -pkeyopt ec_paramgen_curve:"
 
 

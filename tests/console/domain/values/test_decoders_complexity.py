@@ -7,6 +7,8 @@ import resource
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.programs.etcd_binaries import REPOSITORY
 
 CPU_SECONDS_MAX = 40
@@ -39,6 +41,7 @@ assert diff.merge(old, new, old) == new
 """
 
 
+@pytest.mark.integration
 def test_hostile_values_are_read_in_bounded_time_and_memory() -> None:
     def limit() -> None:
         resource.setrlimit(resource.RLIMIT_CPU, (CPU_SECONDS_MAX, CPU_SECONDS_MAX))

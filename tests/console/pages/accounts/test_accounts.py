@@ -111,6 +111,7 @@ def fail_sign_in(browser: Browser, times: int, name: str = "ada") -> list[int]:
     return [response.status_code for response in answers]
 
 
+@pytest.mark.integration
 def test_browser_that_signed_in_before_is_not_throttled_by_failures_of_others(
     ada, long_waits
 ) -> None:

@@ -430,6 +430,7 @@ def test_stalled_background_work_alerts(cluster, as_admin, recipient) -> None:
 
 
 @pytest.mark.parametrize("kind", kinds())
+@pytest.mark.integration
 def test_real_outage_fires_and_resolves(kind, tmp_path, recipient) -> None:
     hook = recipient(level=2)
 

@@ -27,6 +27,8 @@ from tests.console.support.previews import apply, effect, problem, values
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import KEYDECK, wait_until
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 120
 PAGE, SETTINGS, RESTORE = (
     reverse(name, args=["one"]) for name in ("snapshots", "continuous_backup", "restore_keys")

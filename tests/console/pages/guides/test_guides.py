@@ -19,6 +19,7 @@ from tests.console.support.routes import ROUTES
 pytestmark = pytest.mark.django_db
 
 
+@pytest.mark.integration
 def test_every_link_and_image_of_the_guides_leads_somewhere(as_viewer) -> None:
     paths = ["/guides", *(f"/guides/{topic}" for topic in guides.topics())]
     pages = {path: BeautifulSoup(as_viewer.get(path).text, "html.parser") for path in paths}

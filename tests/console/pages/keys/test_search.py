@@ -214,6 +214,7 @@ def test_search_shows_an_explanation_when_its_revision_is_compacted(
     assert response.status_code == 410
 
 
+@pytest.mark.integration
 def test_search_step_ends_after_few_large_matches() -> None:
     pairs, needle = {b"%d" % n: b"x" * 2**20 for n in range(5)}, Needle(b"x", in_values=True)
     assert len(scan(fake_reader(pairs), EVERYTHING, needle, Progress(), ALL).matches) == 4

@@ -31,6 +31,7 @@ from tests.console.support.pages import errors, hidden, select, states, text_of,
 from tests.console.support.store import Store
 from tests.support.members.clusters import CALM, running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
+from tests.support.tiers import sampled
 
 QUOTA = [f"--quota-backend-bytes={4 * 1024 * 1024}"]
 VALUE = bytes(20_000)
@@ -100,7 +101,7 @@ def test_compaction_follows_the_revision_field(as_operator, store, prefix) -> No
     assert errors(as_operator.get(PAGE, {"revision": second})) == {"revision"}
 
 
-@pytest.mark.parametrize("text", ["1", "-1", "many", "²", "9" * 18, "9" * 5000], ids=len)
+@pytest.mark.parametrize("text", sampled(["1", "-1", "many", "²", "9" * 18, "9" * 5000]), ids=len)
 def test_revision_outside_the_history_is_rejected(as_operator, text: str) -> None:
     page = as_operator.get(PAGE, {"revision": text, "defragment": "on"})
     assert errors(page) == {"revision"} and not select(page, "#outcome a")
@@ -108,6 +109,7 @@ def test_revision_outside_the_history_is_rejected(as_operator, text: str) -> Non
     assert not Job.objects.exists()
 
 
+@pytest.mark.integration
 def test_open_page_drops_its_proposal_when_the_member_recovers_by_itself(db, tmp_path) -> None:
     with running_cluster(KEYDECK, tmp_path, flags=QUOTA) as [server]:
         fill(server)
@@ -122,6 +124,7 @@ def test_open_page_drops_its_proposal_when_the_member_recovers_by_itself(db, tmp
 
 
 @pytest.mark.parametrize("kind", kinds())
+@pytest.mark.integration
 def test_estimate_from_samples_is_close_to_what_a_compaction_frees(db, kind, tmp_path) -> None:
     """Most of the history is in one key, and in the second half of the revisions."""
     with running_cluster(kind, tmp_path) as [server], closing(server.client()) as client:
@@ -156,6 +159,7 @@ def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator
 
 
 @pytest.mark.parametrize("kind", kinds())
+@pytest.mark.integration
 def test_database_full_of_current_values_is_not_compacted_before_keys_are_deleted(
     db, kind: str, tmp_path: Path, monkeypatch
 ) -> None:

@@ -164,6 +164,7 @@ def olga(db, three: list[ServerProcess]) -> Browser:
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
 
 
+@pytest.mark.integration
 def test_key_comparison_shows_every_member_even_if_one_is_down(olga, three, prefix) -> None:
     client = three[0].client()
     store = Store(client)
@@ -188,6 +189,7 @@ def test_key_comparison_shows_every_member_even_if_one_is_down(olga, three, pref
         client.close()
 
 
+@pytest.mark.integration
 def test_key_comparison_explains_an_empty_invalid_or_nonexistent_key(olga, three) -> None:
     url = reverse("compare_key", args=["three"])
     assert "Enter a key" in olga.get(url).text

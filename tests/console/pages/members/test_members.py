@@ -25,6 +25,8 @@ from tests.console.support.store import CALL_SECONDS_MAX
 from tests.support.members.clusters import join, running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 
+pytestmark = pytest.mark.integration
+
 SECONDS_MAX = 60
 
 

@@ -198,6 +198,7 @@ def production_timeouts(long_timeouts, monkeypatch) -> None:
 
 @pytest.mark.usefixtures("production_timeouts")
 @pytest.mark.parametrize("number", [0, 1, 2])
+@pytest.mark.integration
 def test_stopped_member_does_not_delay_pages(
     db, three: list[ServerProcess], number: int, monkeypatch
 ) -> None:

@@ -18,6 +18,7 @@ from tests.console.support.hostile import HOSTILE
 from tests.console.support.pages import compact, links, numbers, select, text_of, texts
 from tests.console.support.routes import ROUTES, rule_of
 from tests.console.support.store import Store
+from tests.support.tiers import sampled
 
 pytestmark = pytest.mark.django_db
 
@@ -151,7 +152,7 @@ def test_palette_finds_keys_by_any_part_of_their_name(
     assert found == [f"{prefix.decode()}pool/Max-Conn"]
 
 
-@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
+@pytest.mark.parametrize(("key", "value"), sampled(HOSTILE.items(), 4))
 def test_palette_escapes_hostile_keys(as_viewer, store, prefix, key, value) -> None:
     store.put(prefix + key, value)
     response = as_viewer.get(reverse("palette_keys", args=["one"]), {"q": prefix.decode()})

@@ -46,6 +46,7 @@ def restart_with(member: ServerProcess, flag: str) -> None:
     member.start()
 
 
+@pytest.mark.integration
 def test_unchanged_keys_are_deleted_while_the_database_is_full(
     as_editor, cluster, member, put, prefix, monkeypatch
 ) -> None:
@@ -66,6 +67,7 @@ def test_unchanged_keys_are_deleted_while_the_database_is_full(
     assert values(prefix) == {}
 
 
+@pytest.mark.integration
 def test_preview_and_result_of_a_write_to_a_full_database_lead_to_maintenance(
     as_editor, cluster, member, put, prefix
 ) -> None:
@@ -83,6 +85,7 @@ def test_preview_and_result_of_a_write_to_a_full_database_lead_to_maintenance(
     assert "full" not in states(ask(as_editor, "delete_keys", prefix=prefix))
 
 
+@pytest.mark.integration
 def test_change_over_a_lowered_txn_limit_is_resumed_in_batches(as_editor, member, put, prefix):
     put("a/1 a/2 a/3 a/4 a/5")
     restart_with(member, "--max-txn-ops=3")

@@ -16,6 +16,7 @@ from kvserver.admin import batches
 from kvserver.client.channels import Channels
 from tests.console.support.pages import states, text_of
 from tests.console.support.previews import apply, ask, effect, follow, listed, values
+from tests.support.tiers import sampled
 
 
 @pytest.fixture
@@ -65,13 +66,15 @@ def lose_response(send):
 @pytest.mark.parametrize("button", ["Undo", "Resume"])
 @pytest.mark.parametrize(
     ("second", "written"),
-    [
-        (abort, "abcd"),
-        (interrupt, "abcd"),
-        (refuse, "ab"),
-        (lose_request, "ab"),
-        (lose_response, "abcd"),
-    ],
+    sampled(
+        [
+            (abort, "abcd"),
+            (interrupt, "abcd"),
+            (refuse, "ab"),
+            (lose_request, "ab"),
+            (lose_response, "abcd"),
+        ]
+    ),
 )
 def test_partial_job_is_undone_or_resumed_exactly(
     as_editor, store, put, prefix, page, monkeypatch, second, written, button
@@ -89,7 +92,7 @@ def test_partial_job_is_undone_or_resumed_exactly(
     assert values(prefix) == {name.encode(): value for name in names} | {b"later": b"v"}
 
 
-@pytest.mark.parametrize("second", [refuse, lose_request, lose_response])
+@pytest.mark.parametrize("second", sampled([refuse, lose_request, lose_response]))
 def test_resumed_job_is_undone_completely_from_either_result(
     as_editor, prefix, page, monkeypatch, second
 ) -> None:

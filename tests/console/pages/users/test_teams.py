@@ -41,6 +41,8 @@ from tests.console.support.routes import ROUTES
 from tests.console.support.store import Store
 from tests.console.support.users import as_user, get, put, url
 
+pytestmark = pytest.mark.integration
+
 TEAM = {"name": "pay", "key": "/pay/", "kind": "readwrite", "users": "amy, bea"}
 
 

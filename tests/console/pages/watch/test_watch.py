@@ -33,6 +33,7 @@ from tests.console.support.pages import counts, revisions, states, texts, words
 from tests.console.support.sockets import SECONDS_MAX, closed_with, session_of, socket, viewer
 from tests.console.support.store import Store
 from tests.support.members.servers import ServerProcess, wait_until
+from tests.support.tiers import sampled
 
 CLOSE = "websocket.close"
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -138,7 +139,7 @@ def test_watch_page_reads_each_range_once(as_viewer, store, prefix, monkeypatch)
     assert len(calls) == 4
 
 
-@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
+@pytest.mark.parametrize(("key", "value"), sampled(HOSTILE.items(), 4))
 def test_watch_page_escapes_hostile_keys_and_values(as_viewer, store, prefix, key, value) -> None:
     store.put(prefix + key, value)
     store.put(prefix + key, value)
@@ -353,7 +354,7 @@ async def test_text_filter_applies_to_the_socket(server, store, prefix) -> None:
     await watch.close()
 
 
-@pytest.mark.parametrize(("key", "value"), HOSTILE.items())
+@pytest.mark.parametrize(("key", "value"), sampled(HOSTILE.items(), 4))
 async def test_watch_socket_escapes_hostile_keys_and_values(
     server, store, prefix, key, value
 ) -> None:
