@@ -69,9 +69,7 @@ def backing_up(source: Client | Source, target: Target, **changes: Any) -> Itera
 
 def has_users(target: Target) -> bool:
     """Whether the newest series has a copy of the users in their newest state."""
-    series = max(format.list_recorded_series(target), default=None)
-    if series is None:
-        return False
+    series = max(origin.series for origin in format.list_origins(target))
     files = format.list_users(target, series)
     newest = max((file.state for file in files), default=None)
     return any(file.is_copy and file.state == newest for file in files)
