@@ -61,7 +61,7 @@ PREPARE = KEYDECK_WHEEL="$(abspath $(WHEEL))" $(PY) -m tests.support
 INSTALLED = KEYDECK_WHEEL="$(abspath $(WHEEL))" KEYDECK_PROGRAMS="$(CURDIR)/build/installation/bin"
 
 # COVERAGE=1 lists the lines that no test runs.
-test: $(STAMP) ## Run the tests that need only Python (about six minutes)
+test: $(STAMP) ## Run the tests that need only Python (about seven minutes)
 	$(PYTEST) -n 4 $(ARGS)
 
 test-integration: $(STAMP) ## Run the tests with etcd, Chromium and compiled programs (about 25 minutes)
