@@ -108,7 +108,7 @@ def test_internal_raft_request_bytes_match_protobuf(
     assert internal_request.plain_operation(data) == (0, b"", b"")
     data = internal_request.encode_internal_request(4, encoded(put), header)
     assert data == encoded(internal_pb2.InternalRaftRequest(header=expected, put=put))
-    is_plain = expected.ByteSize() < 128 and put.ByteSize() < 16_384
+    is_plain = expected.ByteSize() < 128 and put.ByteSize() < 65_536
     expected.ClearField("ID")
     parts = (4, encoded(put), encoded(expected)) if is_plain else (0, b"", b"")
     assert internal_request.plain_operation(data) == parts
