@@ -95,7 +95,7 @@ docs: $(STAMP) ## Build the documentation site
 	@echo "Open $(CURDIR)/build/site/docs/index.html"
 
 # Needs root.
-screenshots: $(STAMP) ## Take the screenshots of the README and the tutorial
+screenshots: $(STAMP) ## Take the screenshots of the README, the tutorial and the console's guide
 	KEYDECK_COMPILED=0 $(PY) -m tests.docs.screenshots $(ARGS)
 
 format: $(STAMP) ## Format Python, CSS and JavaScript

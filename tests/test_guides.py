@@ -43,6 +43,13 @@ def test_section_has_its_subsections_and_examples_but_no_comments(tmp_path: Path
     assert found["title"] == f"# Title\n\n{first}## Second\n"
 
 
+def test_guide_with_pictures_is_printed_without_them() -> None:
+    assert "![" in guides.topics()["console"].read_text()
+    printed = call("guide", "console").out
+    assert "## Things to know" in printed
+    assert "![" not in printed and "\n\n\n" not in printed
+
+
 def test_guide_without_a_topic_lists_the_topics() -> None:
     assert re.search(r"^differences +Differences from etcd$", call("guide").out, re.MULTILINE)
 

@@ -2,7 +2,11 @@
 as immutable records.
 
 A `Reader` can only read, and a `Writer` can also write. Views get only a `Reader` for GET requests,
-so opening a page can't change a cluster."""
+so opening a page can't change a cluster.
+
+A connection stores the ID of the first cluster that responds, and then uses only endpoints that
+report this ID. Advertised URLs are used only for calls to one particular member.
+"""
 
 from console.cluster_api.client_pool import check_endpoint, clients
 from console.cluster_api.errors import (

@@ -17,7 +17,7 @@ from django.shortcuts import render
 from kvserver import guides
 
 log = logging.getLogger(__name__)
-GUIDES = {"proxy": "console#behind-a-proxy", "database": "console#postgresql"}
+GUIDES = {"proxy": "production#put-the-console-behind-nginx", "database": "console#postgresql"}
 
 
 class ProxyMiddleware:

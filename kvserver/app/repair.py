@@ -1,4 +1,4 @@
-"""Repairs a member whose files are damaged, from the other members (docs/guides/damage.md).
+"""Repairs a member whose files are damaged, from the other members (docs/explanations/repair.md).
 
 Every kind of damage has the same remedy. The member checks that the others have a quorum and its
 history, and that its disks are writable and have room. Only then does it set its log and database

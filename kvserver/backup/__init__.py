@@ -13,8 +13,13 @@ kvctl, kvutl, the console and the operator use it, and a member doesn't.
     apply_retention(target, Retention(snapshots=7), now)
 
 Times are Unix seconds. Errors are `BackupError`s with one sentence for the user; `CallFailed` comes
-from the cluster. `format.py` describes the stored objects, and docs/guides/continuous-backup.md
+from the cluster. `format.py` describes the stored objects, and docs/explanations/guarantees.md
 what is guaranteed.
+
+One event loop owns a runner's state. Calls to the cluster and to the target run in threads and
+return values. Nothing is locked: a runner waits while another one is writing, and ends its series
+when it sees a later one. Retention deletes nothing of a timeline in which a missing object makes
+the latest changes unreachable.
 """
 
 from kvserver.backup.catalog import Catalog, Moment, Period, read_catalog

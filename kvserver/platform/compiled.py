@@ -6,6 +6,19 @@ them to a cache directory named after a hash of the sources, so edited sources n
 copy, and `use_compiled_modules` makes Python import them from there. Without them the sources run.
 
 This module is imported first, so it imports nothing of kvserver.
+
+Servers that tests start run the compiled modules; the tests themselves import the sources. Compiled
+code differs from Python:
+
+- Classes can't be subclassed or monkeypatched. Declare a protocol for a part that tests replace.
+- An attribute can be read on the class only if it is `ClassVar` or `Final`.
+- Type annotations are checked at run time.
+- A class-level default of `None` is lost if the attribute's union has more than two types.
+- An `await` in a `finally` block leaks the pending exception.
+- A generator expression becomes a list. Use `map` or `filter` if only its first items are read.
+
+`python -m kvserver.tools.compile --annotate slow.html` marks the lines that stay slow, mostly
+because a type is unknown.
 """
 
 from __future__ import annotations

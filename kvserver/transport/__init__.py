@@ -3,6 +3,10 @@
 It knows nothing of etcd. `acceptor.py` chooses the protocol of a connection; `http2/connection.py`
 and `http1/connection.py` serve it. Handlers get a `UnaryCall`, a `StreamingCall` or an
 `HttpRequest`.
+
+`admission.py` limits the connections, and `memory_budget.py` their memory. A handler that builds a
+large response reserves it in the accounts of `call.remote`. A new buffer must be added to its
+connection's `measure`. `tls.py` replaces the event loop's TLS layer, whose buffers have no bound.
 """
 
 from kvserver.transport.errors import RpcError

@@ -5,6 +5,7 @@
 set -o errtrace -o pipefail -o monitor
 trap 'return 1 2> /dev/null' ERR
 declare -A PIDS
+TESTS=$(dirname "${BASH_SOURCE[0]}")
 export ETCDCTL_DIAL_TIMEOUT=20s ETCDCTL_COMMAND_TIMEOUT=20s # for busy machines
 THREE=m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380
 

@@ -29,6 +29,9 @@ def test_examples_work_as_written(page: Path) -> None:
     check_requirements()
     system_program("curl")
     system_program("openssl")
+    if page.stem == "production":
+        for name in ("nginx", "prometheus", "promtool", "systemd-sysusers"):
+            system_program(name)
     programs = [PROGRAMS]
     if any(example.code.startswith("etcd") for example in read_examples(page.read_text())):
         programs.append(etcd_release().etcd.parent)
@@ -43,9 +46,9 @@ def test_example_that_is_not_run_names_an_existing_test(page: Path) -> None:
 
 
 @pytest.mark.system("guides")
-def test_steps_in_the_console_lead_to_the_tutorials_screenshots(tmp_path: Path) -> None:
+def test_steps_in_the_console_lead_to_the_screenshots_that_pages_show(tmp_path: Path) -> None:
     check_requirements()
     system_program("chromium-headless-shell")
     take_screenshots(tmp_path)
-    shown = re.findall(r"\(img/(.+?)\)", TUTORIAL.read_text())
-    assert {path.name for path in tmp_path.iterdir()} == {*shown, "history.png"}  # the README's
+    shown = re.findall(r"img/([\w-]+\.png)\)", "".join(page.read_text() for page in PAGES))
+    assert {path.name for path in tmp_path.iterdir()} == set(shown)

@@ -120,7 +120,7 @@ def test_pure_wheel_has_every_file_of_the_packages_and_the_licenses(dist: Path) 
         for file in (REPOSITORY / folder).rglob("*.*")
         if file.suffix != ".pyc"
     }
-    expected |= {"kvserver/py.typed", "kvserver/docs/tutorial.md"}
+    expected |= {"kvserver/py.typed", "kvserver/docs/tutorial.md", "kvserver/docs/img/history.png"}
     expected.add(f"{NAME}.dist-info/licenses/LICENSE")
     files = files_of(dist, PURE)
     assert expected - files == set()

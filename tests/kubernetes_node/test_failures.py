@@ -1,4 +1,4 @@
-"""The rows of "When a member fails" in docs/guides/kubernetes.md that damage a volume or a pod.
+"""The cases of "When a member fails" in docs/guides/kubernetes.md that damage a volume or a pod.
 `test_faults.py` deletes and evicts them, `test_provisioning.py` lets a node die, and
 `test_guide.py` loses a majority.
 

@@ -1,1 +1,6 @@
-"""Plans for changes to many keys, and the jobs that compute and write them."""
+"""Plans for changes to many keys, and the jobs that compute and write them.
+
+A comparison (`comparisons.py`) fills a plan (`plan.py`), and the preview stores the selection in
+it. `write_job.py` marks each selected row before and after writing it. Undo and Resume compare
+these marks with the cluster, so they also lead to a preview.
+"""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import TypeVar
 
@@ -11,6 +12,7 @@ from kvserver import guides
 from kvserver.tools.cli.arguments import Command, bad_arguments
 
 T = TypeVar("T")
+PICTURE = re.compile(r"^!\[.*\]\(.*\)$\n*", re.MULTILINE)
 
 
 @click.command(
@@ -28,7 +30,8 @@ def guide(arguments: tuple[str, ...]) -> None:
         return
     sections = guides.sections(_chosen("topic", arguments[0], topics))
     anchor = guides.anchor_of(" ".join(arguments[1:])) or sections[0].anchor
-    print(_chosen("section", anchor, {part.anchor: part for part in sections}).text.rstrip())
+    section = _chosen("section", anchor, {part.anchor: part for part in sections})
+    print(PICTURE.sub("", section.text).rstrip())
 
 
 def _chosen(kind: str, name: str, choices: Mapping[str, T]) -> T:

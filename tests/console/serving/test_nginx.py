@@ -11,7 +11,7 @@ import requests
 from playwright.sync_api import Browser, expect
 
 from tests.console.support.browser import Visit, expect_state, visit
-from tests.console.support.nginx import guide_block, guide_settings, running_nginx
+from tests.console.support.nginx import guide_location, guide_settings, running_nginx
 from tests.console.support.pages import states, text_of
 from tests.console.support.serving import ServeProcess
 from tests.support.members.servers import ServerProcess
@@ -19,7 +19,7 @@ from tests.support.members.servers import ServerProcess
 pytestmark = pytest.mark.system("host")
 
 
-LOCATION = guide_block("nginx")
+LOCATION = guide_location()
 ROOT_LOCATION = LOCATION.replace("/keydeck/", "/")
 URLS = """() => [...document.querySelectorAll("*")].flatMap(element => [...element.attributes])
     .filter(each => /^(href|src|action|formaction|hx-get|hx-post|ws-connect)$/.test(each.name))

@@ -19,10 +19,15 @@ from tests.support.programs.tools import system_program
 TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
-def guide_block(language: str, index: int = -1) -> str:
-    section = (REPOSITORY / "docs/guides/console.md").read_text().partition("## Behind a proxy")[2]
-    section = section.partition("\n## ")[0]
-    return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)[index]
+def guide_block(language: str) -> str:
+    guide = (REPOSITORY / "docs/guides/production.md").read_text()
+    section = guide.partition("## Put the console behind nginx")[2]
+    return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)[0]
+
+
+def guide_location() -> str:
+    """Return the content of the `server` block, without its address and certificate."""
+    return guide_block("nginx").rpartition("\n\n")[2].removesuffix("}\n")
 
 
 def guide_settings() -> dict[str, str]:
@@ -36,11 +41,12 @@ def running_nginx(directory: Path, location: str, console_port: int) -> Iterator
     plain, secure = free_ports(2)
     certificate = trustme.CA().issue_cert("localhost")
     certificate.private_key_and_cert_chain_pem.write_to_path(directory / "tls.pem")
+    counters = guide_block("nginx").partition("\n\n")[0]
     (directory / "nginx.conf").write_text(f"""
         daemon off; master_process off; pid nginx.pid; events {{}}
         http {{
             access_log off;
-            {guide_block("nginx", 0)}
+            {counters}
             {" ".join(f"{name}_temp_path {name};" for name in TEMPORARY)}
             server {{
                 listen 127.0.0.1:{plain}; listen 127.0.0.1:{secure} ssl;

@@ -1,7 +1,7 @@
 """Damages the files of a minority, next to the other faults of a run. No admin helps these members.
 
-One file of a member is damaged at a time. Two things that a member can't notice are left out
-(docs/guides/damage.md): a format number that turns into another, and damage to the last moments of
+One file of a member is damaged at a time. Two things that a member can't notice are left out:
+a format number that turns into another, and damage to the last moments of
 the WAL if a power failure has also lost the record of its end."""
 
 from __future__ import annotations
