@@ -302,6 +302,17 @@ def test_restore_of_an_invalid_snapshot_leaves_no_directory(
         assert not is_there or os.listdir(name) == []
 
 
+@pytest.mark.parametrize("part", [b"a value", revision(2)[8:]], ids=["readable", "unreadable"])
+def test_restore_reports_a_wrong_digest_whether_or_not_the_records_are_readable(
+    workdir: Path, capsys: pytest.CaptureFixture[str], part: bytes
+) -> None:
+    file = workdir / saved(workdir, {"key": [(revision(2), key_value(b"k", b"a value", 2))]})
+    file.write_bytes(file.read_bytes().replace(part, bytes(len(part))))
+    error = refused(capsys, "snapshot", "restore", str(file), "--data-dir", "d")
+    assert error.startswith("expected sha256 [")
+    assert not os.path.exists("d")
+
+
 def test_restore_accepts_a_mount_point_as_its_target_directory(workdir: Path) -> None:
     for directory in ("d", "w"):
         os.makedirs(f"{directory}/lost+found")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pty
+import re
 import signal
 import subprocess
 import sys
@@ -15,8 +16,10 @@ import grpc
 import pytest
 
 from kvserver.proto import rpc_pb2
+from tests.storage.bbolt.images import revision, store_image
 from tests.support.members.servers import ServerProcess
 from tests.support.storage.bbolt_image import write_image
+from tests.support.storage.snapshots import key_value
 from tests.support.stubs import rpc_pb2_grpc
 
 pytestmark = pytest.mark.integration
@@ -96,6 +99,15 @@ def test_import_escapes_control_characters_in_preview_and_error(
         "kvctl", endpoint, "import", path, "--dry-run"
     )
     assert b"Error: " + ESCAPED in on_terminal("kvctl", endpoint, "import", HOSTILE)
+
+
+def test_restore_shows_its_progress_on_a_terminal(tmp_path: Path) -> None:
+    path = tmp_path / "db"
+    records = [(revision(n), key_value(b"k", bytes(1_000_000), n)) for n in range(2, 22)]
+    path.write_bytes(store_image({"key": records}))
+    options = ("--skip-hash-check", f"--data-dir={tmp_path}/data")
+    shown = on_terminal("kvutl", "snapshot", "restore", str(path), *options)
+    assert re.search(rb"17\.\d/20\.\d MB", shown)
 
 
 def test_kvutl_escapes_bucket_names_only_on_a_terminal(tmp_path: Path) -> None:
