@@ -5,8 +5,8 @@
 
 [[ $PPID = 1 ]] || return 1 # outside the runner, these mounts would affect the real machine
 cp -a /etc "$LOGS/etc"
-mount --bind "$LOGS/etc" /etc
-for directory in /var/lib /var/log /run; do mount -t tmpfs -o mode=755 none $directory; done
+mount --bind "$LOGS/etc" /etc || return
+for directory in /var/lib /var/log /run; do mount -t tmpfs -o mode=755 none $directory || return; done
 mkdir -p /var/lib/nginx /var/log/nginx /var/lib/keydeck/{server,console,backup}
 rm -f /etc/nginx/sites-enabled/* /etc/hosts
 printf '127.0.0.1 localhost\n10.0.0.1 ops.example.com\n' > /etc/hosts

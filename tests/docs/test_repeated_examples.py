@@ -21,6 +21,7 @@ def run_example(directory: Path, guide: str, text: str) -> None:
     """Run the examples that contain `text`, with `directory` as the root."""
     examples = read_examples((REPOSITORY / f"docs/guides/{guide}.md").read_text())
     code = "\n".join(example.code for example in examples if text in example.code)
+    assert code, f"no example contains {text!r}"
     code = code.replace("/etc/", "etc/").replace("deploy/", f"{REPOSITORY}/deploy/")
     (directory / "etc/systemd/system").mkdir(parents=True, exist_ok=True)
     subprocess.run(["bash", "-c", STUBS + code], cwd=directory)
@@ -30,7 +31,6 @@ def run_example(directory: Path, guide: str, text: str) -> None:
     ("guide", "text", "name"),
     [
         ("clusters", "server.env", "etc/keydeck/server.env"),
-        ("console", "console.env", "etc/keydeck/console.env"),
         ("tls", "for ca in", "ca.key"),
         ("damage", "for file in", "m1.old/member/db"),
     ],
@@ -43,9 +43,8 @@ def test_example_keeps_an_existing_file(tmp_path: Path, guide: str, text: str, n
     assert (tmp_path / name).read_text() == "mine"
 
 
-@pytest.mark.parametrize("guide", ["clusters", "console"])
-def test_unit_does_not_start_if_the_editor_fails(tmp_path: Path, guide: str) -> None:
-    run_example(tmp_path, guide, "systemctl enable")
+def test_unit_does_not_start_if_the_editor_fails(tmp_path: Path) -> None:
+    run_example(tmp_path, "clusters", "systemctl enable")
     assert not (tmp_path / "started").exists()
 
 
