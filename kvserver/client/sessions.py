@@ -240,7 +240,9 @@ class Session:
         stream of gRPC can crash a child process that the holder starts."""
         client = self._client.with_options(timeout_seconds=RENEWAL_SECONDS_MAX)
         with suppress(CallFailed):  # the next renewal checks again
-            if not (await client.txn([self.guard])).succeeded:
+            response = await client.txn([self.guard])
+            # A transaction without operations is serializable, so the member may be behind.
+            if not response.succeeded and response.header.revision >= self.revision:
                 self.end()
 
     async def _keep_revoking(self) -> None:

@@ -29,12 +29,13 @@ from kvserver.client import (
     Unavailable,
 )
 from kvserver.client.concurrency import BEGINNINGS_MAX
+from kvserver.client.key_calls import KeyCalls
 from kvserver.client.resumable_watch import ResumableWatch
 from kvserver.client.semaphores import Semaphores
 from kvserver.client.sessions import Keeper, Session
 from kvserver.client.transport import CALLS_MAX, Transport
 from kvserver.client.waiting import Background, Inbox, in_thread, monotonic
-from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest
+from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, PutRequest, RangeRequest, TxnResponse
 from kvserver.testing import Member, running_member
 from tests.support.members.servers import wait_until
 
@@ -174,6 +175,22 @@ async def test_lease_is_renewed_while_revocations_hang(member: Member, monkeypat
         is_renewed = await renewed.wait(monotonic() + SECONDS_MAX)
         may_revoke.put(None)
     assert is_renewed and all(session.is_lost for session in sessions)
+
+
+@pytest.mark.usefixtures("frequent_renewals")
+def test_lock_is_kept_if_a_member_has_not_applied_its_key_yet(
+    etcd: Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checks = threading.Semaphore(0)
+
+    async def outdated(*_: object) -> TxnResponse:
+        checks.release()
+        return TxnResponse(header={"revision": 1}, succeeded=False)
+
+    with etcd.lock(name, ttl_seconds=600) as lock, monkeypatch.context() as patch:
+        patch.setattr(KeyCalls, "txn", outdated)
+        assert checks.acquire(timeout=SECONDS_MAX) and checks.acquire(timeout=SECONDS_MAX)
+        assert not lock.is_lost
 
 
 def test_held_lock_has_no_watch(etcd: Client, name: str, monkeypatch) -> None:
