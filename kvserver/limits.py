@@ -47,13 +47,6 @@ FLUSH_INTERVAL_SECONDS: Final = 0.1
 FLUSH_RECORDS_MAX: Final = 10_000
 FLUSH_BYTES_MAX: Final = 16 * 1024 * 1024
 """Size of buffered changes at which a flush to LMDB starts without waiting for its interval."""
-UNFLUSHED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""New proposals wait while this many bytes of applied changes aren't flushed to LMDB. This bounds
-memory use when the disk is slow. It also bounds the wait, which lasts a whole flush: LMDB searches
-its list of free pages for each large value, which is slow in a fragmented file."""
-UNWRITTEN_BYTES_MAX: Final = 64 * 1024 * 1024
-"""A follower takes no entries while this many bytes wait for the WAL, or `UNFLUSHED_BYTES_MAX` for
-LMDB."""
 FLUSH_SLICE_RECORDS: Final = 1000
 """The number of records that the flush thread writes while the event loop pauses once to let it
 have the GIL (about 0.3 ms)."""
@@ -221,6 +214,14 @@ class WorkLimits:
     """When a member splits work into steps, and when it defragments. These have no flags. Tests and
     the simulator pass in lower values, because they have too little data to reach the defaults."""
 
+    # A slow disk
+    unflushed_bytes_max: int = 64 * 1024 * 1024
+    """New entries wait while this many bytes of applied changes aren't flushed to LMDB. This bounds
+    memory use. It also bounds the wait, which lasts a whole flush: LMDB searches its list of free
+    pages for each large value, which is slow in a fragmented file."""
+    unwritten_bytes_max: int = 64 * 1024 * 1024
+    """A follower takes no entries while this many bytes wait for the WAL."""
+
     # Long deletions
     long_delete_keys: int = 500
     """A deletion of more keys than this updates the index in steps (`LongDelete`)."""
@@ -335,7 +336,7 @@ assert TXN_OPS_MAX > 0
 assert LEASE_COST_BYTES < PUT_COST_BYTES < REQUEST_BYTES_MAX
 assert HEARTBEAT_SECONDS * 5 <= ELECTION_SECONDS
 assert FLUSH_SLICE_RECORDS <= FLUSH_RECORDS_MAX
-assert REQUEST_BYTES_MAX < FLUSH_BYTES_MAX < UNFLUSHED_BYTES_MAX
+assert REQUEST_BYTES_MAX < FLUSH_BYTES_MAX < WORK_LIMITS.unflushed_bytes_max
 assert WATCH_PROGRESS_INTERVAL_SECONDS >= WATCH_PROGRESS_INTERVAL_SECONDS_MIN
 assert SNAPSHOT_CATCH_UP_ENTRIES < SNAPSHOT_ENTRIES
 assert WAL_UNSYNCED_BYTES_MAX < WAL_SEGMENT_BYTES

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvserver.errors import FatalError
-from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
+from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES, WorkLimits
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rafthttp import snapshot_sender
@@ -239,10 +239,10 @@ def test_many_simulation_seeds_inject_database_transfer_faults() -> None:
 
 @pytest.mark.parametrize("thread", ["append", "flush"])
 def test_follower_with_a_slow_disk_takes_no_more_entries_until_it_has_written_some(
-    scripted: Scripted, thread: str, monkeypatch: pytest.MonkeyPatch
+    thread: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    monkeypatch.setattr("kvserver.member.disk.storage.UNFLUSHED_BYTES_MAX", 5000)
-    monkeypatch.setattr("kvserver.member.disk.storage.UNWRITTEN_BYTES_MAX", 5000)
+    scripted = Scripted(work_limits=WorkLimits(unflushed_bytes_max=5000, unwritten_bytes_max=5000))
+    request.addfinalizer(scripted.close)
     slow, leader = scripted.followers[0], scripted.leader
     log = slow.core.member.node.storage
     before = log.last_index

@@ -18,8 +18,6 @@ from kvserver.limits import (
     FLUSH_BYTES_MAX,
     FLUSH_INTERVAL_SECONDS,
     FLUSH_RECORDS_MAX,
-    UNFLUSHED_BYTES_MAX,
-    UNWRITTEN_BYTES_MAX,
 )
 from kvserver.member.disk.interfaces import Disk
 from kvserver.member.disk.log_retention import LogRetention
@@ -66,6 +64,7 @@ class MemberStorage:
         self._clock = runtime.clock
         self._wakeup = runtime.wakeup
         self._log = runtime.log
+        self._limits = runtime.limits
         self._flush_thread = disk.flush_thread
         self._wal = disk.wal
         self._snapshotter = disk.snapshotter
@@ -102,7 +101,7 @@ class MemberStorage:
     @property
     def is_disk_behind(self) -> bool:
         """Whether more entries from the leader would only pile up in memory."""
-        return self._is_backlogged or self._unwritten_bytes > UNWRITTEN_BYTES_MAX
+        return self._is_backlogged or self._unwritten_bytes > self._limits.unwritten_bytes_max
 
     @property
     def append_seconds(self) -> float:
@@ -154,7 +153,7 @@ class MemberStorage:
         self.applied_index = index
         self.backend.set_applied_position(index, term, self._conf_state_bytes)
         pending_bytes = self.backend.pending_bytes
-        self._is_backlogged = pending_bytes > UNFLUSHED_BYTES_MAX
+        self._is_backlogged = pending_bytes > self._limits.unflushed_bytes_max
         if pending_bytes >= FLUSH_BYTES_MAX or self.backend.pending_records >= self._flush_records:
             self.flush_now()
         else:
@@ -186,7 +185,7 @@ class MemberStorage:
         self._after_job(durable)
         if not self.is_installing and durable >= self._conf_state_index:
             self.retention.snapshot_if_due(durable, self._conf_state)
-        self._is_backlogged = self.backend.pending_bytes > UNFLUSHED_BYTES_MAX
+        self._is_backlogged = self.backend.pending_bytes > self._limits.unflushed_bytes_max
         self._wakeup.request()  # proposals may have waited for this
 
     def _after_job(self, durable: int) -> None:
