@@ -30,6 +30,8 @@ class Rounds:
         """Keydeck's value divided by etcd's in the same round: the median, lowest and highest."""
         pairs = zip(self._values[KEYDECK], self._values[ETCD], strict=True)
         ratios = [keydeck / etcd for keydeck, etcd in pairs]
+        if len(ratios) == 1:
+            return f"{ratios[0]:.2f}"
         return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 

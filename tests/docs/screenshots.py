@@ -181,7 +181,7 @@ def _show_members(page: Page, directory: Path) -> None:
 
         wait_until(has_latencies, 60, "the overview shows each member's disk latency")
     expect(page.locator("#live-chip")).to_have_text("live")
-    _save(page, directory / "console-members.png", width=1400)
+    _save(page, directory / "console-members.png", width=1400, height=445)
 
 
 def _show_defragmentation(page: Page, directory: Path) -> None:
