@@ -11,7 +11,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from itertools import count
+from itertools import count, islice
 from typing import Any, TypeVar
 
 from kvserver.client.errors import (
@@ -45,6 +45,8 @@ leader has failed, and there is a new one much earlier."""
 RENEWALS_PER_TTL = 3
 RENEWAL_SECONDS_MAX = 20.0
 """The timeout of a renewal, unless the lease ends earlier."""
+CHECKED_KEYS_MAX = 100
+"""How many keys of held locks one transaction checks."""
 CANCEL_SECONDS = 0.01
 """The time that `close` gives to tasks that have just been cancelled, to leave their blocks."""
 RETRIES_PER_SECOND = 200
@@ -220,6 +222,8 @@ class Session:
                 due_at = self._retry_at()
                 if failures == 1 and not self._client.transport.is_closed:
                     log.warning("The lease %x can't be renewed yet: %s", self.id, failure.reason)
+        if self.is_held and self.released_at is None and monotonic() >= self.expires_at:
+            log.warning("The lease %x has expired or was revoked", self.id)
         if not self.is_held and self.released_at is None:  # its key could delay other waiters
             self.abandon()
 
@@ -232,17 +236,38 @@ class Session:
         if not self.is_lost:  # the member counts from a later moment, so the client gives up first
             self.expires_at = sent_at + ttl
         if self.is_held and self.key:
-            self._keeper.start(self._check_key)  # a separate job, so that it delays no renewal
+            if not self._keeper.unchecked:
+                self._keeper.start(self._check_keys)  # a separate job, which delays no renewal
+            self._keeper.unchecked[self] = None
         return sent_at + ttl / RENEWALS_PER_TTL
 
+    async def _check_keys(self) -> None:
+        """End those of the keeper's unchecked sessions whose keys were deleted. The keys aren't
+        watched, because an open stream of gRPC can crash a child process that a holder starts."""
+        unchecked = self._keeper.unchecked
+        try:
+            while batch := list(islice(unchecked, CHECKED_KEYS_MAX)):
+                are_present = len(batch) > 1 and await self._all_have_keys(batch)
+                for session in batch:
+                    if not are_present and not session.is_lost:
+                        await session._check_key()
+                    del unchecked[session]
+        finally:
+            unchecked.clear()
+
+    async def _all_have_keys(self, sessions: list[Session]) -> bool:
+        """Check several keys with one call. Also returns False if that fails."""
+        client = self._client.with_options(timeout_seconds=RENEWAL_SECONDS_MAX)
+        try:
+            response = await client.txn([session.guard for session in sessions])
+        except CallFailed:
+            return False
+        return bool(response.succeeded)
+
     async def _check_key(self) -> None:
-        """End the session if its lock's key was deleted. The key isn't watched, because an open
-        stream of gRPC can crash a child process that the holder starts."""
         client = self._client.with_options(timeout_seconds=RENEWAL_SECONDS_MAX)
         with suppress(CallFailed):  # the next renewal checks again
-            response = await client.txn([self.guard])
-            # A transaction without operations is serializable, so the member may be behind.
-            if not response.succeeded and response.header.revision >= self.revision:
+            if not (await client.txn([self.guard])).succeeded:
                 self.end()
 
     async def _keep_revoking(self) -> None:
@@ -291,6 +316,8 @@ class Keeper(Background):
     def __init__(self, _: Transport) -> None:
         super().__init__()
         self.is_closing = False
+        self.unchecked: dict[Session, None] = {}
+        """The renewed locks whose keys must be checked. One job does that while there are any."""
 
     async def finish_revocations(self, seconds: float) -> None:
         """Revoke the leases of waiting locks, and give each revocation up to `seconds` from its

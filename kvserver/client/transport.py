@@ -87,8 +87,8 @@ REFUSALS = (NO_CONNECTION, NO_LEADER, NOT_FOR_LEARNER)
 """The beginnings of the errors after which a write is sent again."""
 SIGN_IN_SECONDS = 4.0
 """The time for signing in, unless the client waits for the cluster."""
-SIGN_IN_RESEND_SECONDS = 3.0
-"""Longer than for a renewal, because a member checks only a few passwords per second."""
+RESEND_SECONDS = 3.0
+"""The interval between the copies of a sign-in, and the longest between those of a renewal."""
 RETRY_SECONDS = 0.2
 CALL_SECONDS_MIN = 0.05
 CALLS_MAX = 100
@@ -168,7 +168,9 @@ class Transport:
         no member serves it within `seconds`."""
         deadline = monotonic() + seconds
         if select_method in (renewal, renewal_at_proxy):
-            send = partial(self._resend, select_method, request, deadline, LATE_SECONDS)
+            # More frequent copies would overload a client that has many leases.
+            interval = min(max(seconds / 3, LATE_SECONDS), RESEND_SECONDS)
+            send = partial(self._resend, select_method, request, deadline, interval)
         else:
             send = partial(self._call, Current.READS, select_method, request, deadline)
         return await self._in_turn(request, partial(self._with_failover, send, deadline), deadline)
@@ -280,19 +282,20 @@ class Transport:
         interval_seconds: float,
         metadata: Metadata,
     ) -> Any:
-        """Send a small request at intervals and after each move, and return the first response.
-        Earlier calls continue, because they may only be slow."""
+        """Send a small request at intervals and after each move or election, and return the first
+        response. Earlier calls continue, because they may only be slow."""
         calls: dict[Any, Endpoint] = {}
         ended = Inbox[Any]()
         pending = Pending(deadline)
-        moves = None
+        sent_in = None
         due_at = 0.0
         try:
             self.monitor.begin(pending)
             while True:
-                is_due = monotonic() >= due_at or moves != self._channels.moves
+                situation = (self._channels.moves, self.monitor.raft_term)
+                is_due = monotonic() >= due_at or situation != sent_in
                 if not calls or (is_due and monotonic() < deadline):
-                    moves = self._channels.moves
+                    sent_in = situation
                     due_at = monotonic() + interval_seconds
                     seconds = _left(deadline)
                     call = self._start(Current.CONTROL, select_method, request, seconds, metadata)
@@ -568,7 +571,7 @@ class Transport:
             deadline = max(deadline, usual)
             if needed_by < math.inf:
                 deadline = max(deadline, needed_by)
-        send = partial(self._resend, _authenticate, request, deadline, SIGN_IN_RESEND_SECONDS)
+        send = partial(self._resend, _authenticate, request, deadline, RESEND_SECONDS)
         try:
             response = run(self._with_failover(send, deadline, ()))
         except CallFailed as error:

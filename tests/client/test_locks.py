@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import Context, copy_context
 from functools import cache, partial
 from types import SimpleNamespace
+from typing import Any
 
 import grpc
 import pytest
@@ -27,6 +28,7 @@ from kvserver.client import (
     Code,
     LockLost,
     Unavailable,
+    waiting,
 )
 from kvserver.client.concurrency import BEGINNINGS_MAX
 from kvserver.client.key_calls import KeyCalls
@@ -178,19 +180,26 @@ async def test_lease_is_renewed_while_revocations_hang(member: Member, monkeypat
 
 
 @pytest.mark.usefixtures("frequent_renewals")
-def test_lock_is_kept_if_a_member_has_not_applied_its_key_yet(
+def test_keys_of_many_locks_are_checked_together_and_only_a_deleted_one_is_lost(
     etcd: Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    checks = threading.Semaphore(0)
+    locks = [etcd.lock(f"{name}-{number}", ttl_seconds=600) for number in range(5)]
+    for lock in locks:
+        lock.acquire()
+    txn = KeyCalls.txn
+    was_batched = threading.Event()
 
-    async def outdated(*_: object) -> TxnResponse:
-        checks.release()
-        return TxnResponse(header={"revision": 1}, succeeded=False)
+    async def slow_txn(client: KeyCalls, when: list[Any], *operations: Any) -> TxnResponse:
+        if len(when) > 1:
+            was_batched.set()
+        await waiting.sleep(0.1)
+        return await txn(client, when, *operations)
 
-    with etcd.lock(name, ttl_seconds=600) as lock, monkeypatch.context() as patch:
-        patch.setattr(KeyCalls, "txn", outdated)
-        assert checks.acquire(timeout=SECONDS_MAX) and checks.acquire(timeout=SECONDS_MAX)
-        assert not lock.is_lost
+    monkeypatch.setattr(KeyCalls, "txn", slow_txn)
+    assert was_batched.wait(SECONDS_MAX)
+    etcd.delete(locks[2].key)
+    assert locks[2].wait_lost(SECONDS_MAX)
+    assert [lock.release() for lock in locks] == [True, True, False, True, True]
 
 
 def test_held_lock_has_no_watch(etcd: Client, name: str, monkeypatch) -> None:
