@@ -198,6 +198,13 @@ class SnapshotReceiver:
                 pass
             await asyncio.sleep(RETRY_SECONDS)
             raise KeydeckError(str(error)) from None
+        except (KeydeckError, asyncio.CancelledError) as error:
+            self._log.warn(
+                "failed to receive a database snapshot",
+                sender=format_id(message.from_),
+                error=str(error) or "the connection was closed",
+            )
+            raise
         finally:
             stats.end(is_received, self._loop.time() - started)
         network.check_sender(message.from_)  # the sender may have been removed meanwhile

@@ -142,6 +142,7 @@ def test_rows_that_end_before_the_last_frame_are_discarded(
         process = lag(scripted)
         scripted.until(lambda: has_logged(scripted, scripted.leader.name, "unexpected EOF"))
     assert not has_logged(scripted, process.name, "received a database")
+    assert has_logged(scripted, process.name, "failed to receive")
     wait_until_caught_up(scripted, process.name)
     assert not has_received(process)
 

@@ -25,5 +25,5 @@ def progress_bar(*, counts_bytes: bool = False) -> Iterator[Update]:
     counts = byte_counts if counts_bytes else (progress.MofNCompleteColumn(),)
     parts = (progress.BarColumn(), *counts, progress.TimeRemainingColumn())
     with progress.Progress(*parts, console=Console(file=sys.__stdout__), transient=True) as bar:
-        task = bar.add_task("")
+        task = bar.add_task("", total=None)
         yield lambda done, total: bar.update(task, completed=done, total=total)

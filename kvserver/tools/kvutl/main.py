@@ -59,6 +59,8 @@ def run(arguments: Sequence[str]) -> int:
     guide = [f"Guide: {guides.command(link)}"] if link else []
 
     def advise(message: str) -> list[str]:
+        if "expected sha256" in message:
+            return ["Hint: The file is damaged. Copy it again, or use another backup.", *guide]
         calls_cluster = "save" in arguments
         return advice_for(message) if calls_cluster else guide
 
