@@ -258,7 +258,8 @@ def database_of_a_sender_that_dies_during_a_flush(scripted: Scripted) -> bool:
     old, receiver = scripted.leader, scripted.followers[0]
     for key in (b"1", b"2", b"3", b"4"):  # more than the connection buffers
         scripted.ask(old.name, rpc.PutRequest(key=key, value=bytes(400_000)))
-    receiver.machine.fsync_seconds = 0.2
+    scripted.run(1.0)  # until the receiver has flushed its own database
+    receiver.flush._latency = lambda: 1.0
     send_database(old, receiver)
     scripted.until(lambda: has_received(receiver, "0"))  # the backend file
     scripted.until(lambda: receiver.flush.is_busy)
