@@ -144,24 +144,25 @@ class SnapshotSender:
             await asyncio.sleep(min(2 ** (failures - 1), self._limits.stall_seconds))
 
     async def _send(self, peer: Peer, message: Message) -> None:
-        with peer.urls.attempt() as url:
+        # The state is taken first, so that it lacks the entry with which a restarted member
+        # publishes itself. After a snapshot, etcd refuses proposals until it has applied an entry.
+        snapshot, view = self._state.applied_state()
+        with closing(view), peer.urls.attempt() as url:
+            started = self._loop.time()
+            fields = {"to": format_id(peer.id), "snapshot_index": snapshot.index}
+            size = self._state.database_bytes
+            self._log.info("sending a database snapshot", **fields, size=size)
             probe = await self._client.request(
                 url, "GET", PROBING_PATH, timeout_seconds=self._limits.stall_seconds
             )
-            snapshot, view = self._state.applied_state()
-            with closing(view):
-                started = self._loop.time()
-                fields = {"to": format_id(peer.id), "snapshot_index": snapshot.index}
-                size = self._state.database_bytes
-                self._log.info("sending a database snapshot", **fields, size=size)
-                if ROWS_HEADER in probe.headers:
-                    path = ROWS_PATH
-                    database = self._frames(view)
-                else:
-                    path = IMAGE_PATH
-                    database = self._pages(ImageBuilder(view), await self._meta_pages(view))
-                body = self._body(message._replace(snapshot=snapshot), database)
-                await self._upload(url, path, body, size)
+            if ROWS_HEADER in probe.headers:
+                path = ROWS_PATH
+                database = self._frames(view)
+            else:
+                path = IMAGE_PATH
+                database = self._pages(ImageBuilder(view), await self._meta_pages(view))
+            body = self._body(message._replace(snapshot=snapshot), database)
+            await self._upload(url, path, body, size)
         took = round(self._loop.time() - started, 3)
         self._log.info("sent a database snapshot", **fields, took=took)
 

@@ -164,6 +164,25 @@ def test_new_member_does_not_warn_of_reads_while_it_receives_the_database(
     assert not has_logged(scripted, learner.name, "ReadIndex")
 
 
+def test_database_is_that_of_the_moment_before_the_receiver_is_probed(
+    scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, receiver = scripted.leader, scripted.followers[0]
+    request = leader.network.client.request
+
+    async def slow_request(*arguments: Any, **options: Any) -> Any:
+        await asyncio.sleep(1.0)
+        return await request(*arguments, **options)
+
+    monkeypatch.setattr(leader.network.client, "request", slow_request)
+    scripted.run(1.0)
+    index = leader.core.member.applied_index
+    send_database(leader, receiver)
+    scripted.ask(leader.name, rpc.PutRequest(key=b"later"))
+    scripted.until(lambda: has_received(receiver, "0"))
+    assert has_received(receiver, f"{index:016x}")
+
+
 def test_concurrent_database_transfers_are_limited(scripted: Scripted) -> None:
     first, second = scripted.followers
     send_database(scripted.leader, first)
