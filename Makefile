@@ -64,7 +64,7 @@ INSTALLED = KEYDECK_WHEEL="$(abspath $(WHEEL))" KEYDECK_PROGRAMS="$(CURDIR)/buil
 test: $(STAMP) ## Run the tests that need only Python (about seven minutes)
 	$(PYTEST) -n 4 $(ARGS)
 
-test-integration: $(STAMP) ## Run the tests with etcd, Chromium and compiled programs (about 25 minutes)
+test-integration: $(STAMP) ## Run the tests with etcd, Chromium and compiled programs (about 30 minutes)
 	$(PREPARE) integration
 	$(INSTALLED) $(PYTEST) -n 4 --tier=integration $(ARGS)
 
