@@ -59,12 +59,6 @@ tls_member() { # N
     --peer-trusted-ca-file peer-ca.crt --peer-client-cert-auth
 }
 
-restored_member() { # N FILE FLAG…
-  kvutl snapshot restore "${@:2}" --name "m$1" --data-dir "m$1.data" --initial-cluster $THREE \
-    --initial-advertise-peer-urls "http://10.0.0.$1:2380"
-  member "$1"
-}
-
 # Overwrites one key until a small quota is reached.
 fill_database() {
   while openssl rand -hex 500000 | kvctl put filler; do :; done
