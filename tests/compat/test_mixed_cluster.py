@@ -132,7 +132,14 @@ def test_keydeck_sends_its_database_to_an_etcd_follower(
         late.put(b"before", b"it was stopped")
         late.process.kill()
         outgrow_the_log(cluster.leader(cluster.members[:2]))
-        late.process.start()
+        late.process.spawn()
+
+        def is_ready_after_a_write() -> bool:
+            # After a snapshot, etcd refuses to publish itself until it has applied an entry.
+            cluster[0].put(b"meanwhile", b"")
+            return late.process.answers()
+
+        wait_until(is_ready_after_a_write, SECONDS_MAX, "the follower is ready")
         revision = late.put(b"after", b"it came back")
         check_database(cluster, late, revision)
         assert len(late.members()) == 3

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,15 +15,13 @@ from console.cluster_api import OutcomeUnknown
 from console.cluster_api.client_pool import clients
 from console.domain.roles import Role
 from console.models import LOCAL, AuditRow, Cluster
-from kvserver.client import CallFailed
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port, free_ports
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.leader import wait_until_in_sync
 from tests.console.support.pages import Page, errors, fact, plain, select, states, text_of, texts
-from tests.console.support.store import CALL_SECONDS_MAX
-from tests.support.members.clusters import join, running_cluster
+from tests.support.members.clusters import ClusterMember, join, running_cluster
 from tests.support.members.servers import KEYDECK, ServerProcess, kinds, wait_until
 
 pytestmark = pytest.mark.integration
@@ -54,22 +53,23 @@ def settled(three: list[ServerProcess]) -> None:
 
     Peer connections count as healthy only a few seconds after they open (spec/cluster.md §3.6).
     """
-    client = three[0].client()
-    urls = [f"http://127.0.0.1:{free_ports(1)[0]}"]
+    with closing(ClusterMember(wait_until_in_sync(three))) as leader:
+        learner = leader.add(f"http://127.0.0.1:{free_port()}", is_learner=True).member
+        wait_until_applied(three)
+        leader.remove(learner.ID)
+    wait_until_applied(three)
 
-    def accepts() -> bool:
-        request = rpc_pb2.MemberAddRequest(peerURLs=urls, isLearner=True)
-        try:
-            added = client.write(lambda s: s.cluster.MemberAdd, request, CALL_SECONDS_MAX).member
-        except CallFailed as error:
-            assert error.message == "etcdserver: unhealthy cluster"
-            return False
-        remove = rpc_pb2.MemberRemoveRequest(ID=added.ID)
-        client.write(lambda s: s.cluster.MemberRemove, remove, CALL_SECONDS_MAX)
-        return True
 
-    wait_until(accepts, SECONDS_MAX, "the members know each other well")
-    client.close()
+def wait_until_applied(voters: list[ServerProcess]) -> None:
+    """Wait until the running members have applied the last membership change.
+
+    A follower may respond before the leader has applied the change. Until then, an etcd leader
+    drops the next change (spec/cluster.md §3).
+    """
+    for server in voters:
+        if server.running():
+            with closing(ClusterMember(server)) as member:
+                member.get(b"a linearizable read")
 
 
 @pytest.fixture(autouse=True)
@@ -95,6 +95,7 @@ def page(name: str, /, **query: str) -> str:
 
 def ids(three: list[ServerProcess]) -> dict[str, str]:
     """Return the hexadecimal member IDs by name, or by first peer URL for unnamed members."""
+    wait_until_applied(three)
     client = three[0].client()
     request = rpc_pb2.MemberListRequest()
     response = client.read(lambda s: s.cluster.MemberList, request, SECONDS_MAX)
@@ -275,6 +276,7 @@ def test_member_is_added_started_promoted_and_removed(
 
         wait_until(may_be_promoted, SECONDS_MAX, "the learner has caught up")
         assert as_operator.post(page("promote_member"), {"member": member_id}).status_code == 302
+        wait_until_applied(three)
         clear_sampler_cache()
         assert "4 of 4 healthy" in as_operator.get(page("overview")).text
         moved = f"http://127.0.0.1:{free_ports(1)[0]}"
@@ -282,6 +284,7 @@ def test_member_is_added_started_promoted_and_removed(
             page("update_member"), {"member": member_id, "peer_urls": f"{peer}\n{moved}"}
         )
         assert changed.status_code == 302
+        wait_until_applied(three)
         clear_sampler_cache()
         without = as_operator.post(page("remove_member"), {"member": member_id})
         assert (without.status_code, errors(without)) == (422, {"reason"})
@@ -321,7 +324,6 @@ def test_membership_change_rejected_by_the_server_shows_its_error(
         response = as_operator.post(page("promote_member"), {"member": member_id})
         assert response.status_code == 422
         assert "in sync with leader" in text_of(response, "#checks-error")
-        assert "in sync with leader" in response.text
         assert audit()[-1] == ("promote member", "refused")
     finally:
         clear_sampler_cache()
@@ -405,6 +407,7 @@ def test_failed_member_is_replaced_step_by_step(as_operator, three, kind: str, b
         target = link(step)
         response = post_until_accepted(as_operator, target.partition("?")[0], target, fields)
         assert "/members/replace?" in response.headers["Location"]
+        wait_until_applied(three[:3])
 
     follow("remove", reason="it is dead")
     follow("add")
