@@ -12,7 +12,14 @@ from typing import NamedTuple
 PACKAGE = Path(__file__).resolve().parent
 DIRECTORY = PACKAGE / "docs" if (PACKAGE / "docs").is_dir() else PACKAGE.parent / "docs"
 """The documentation, in the installed package or in a checkout."""
-PAGES = ("tutorial.md", "guides/*.md", "explanations/*.md", "versions.md")
+PAGES = (
+    "tutorial.md",
+    "guides/*.md",
+    "alerts.md",
+    "python-examples.md",
+    "explanations/*.md",
+    "versions.md",
+)
 
 
 class Section(NamedTuple):
@@ -54,4 +61,4 @@ def command(link: str) -> str:
 
 def for_finding(finding_id: str) -> str:
     """Return the link for a problem that the diagnosis or an alert reports."""
-    return f"monitoring#{finding_id}"
+    return f"alerts#{finding_id}"

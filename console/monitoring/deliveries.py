@@ -133,7 +133,7 @@ def _queue(alert: Alert, recipient: NotificationTarget, event: str, state: str) 
 
 
 def _payload(alert: Alert, recipient: NotificationTarget, event: str) -> dict[str, Any]:
-    """The message as webhooks receive it. docs/guides/monitoring.md documents the fields."""
+    """The message as webhooks receive it. docs/alerts.md documents the fields."""
     ended = alert.resolution or "This problem is no longer detected."
     return {
         "version": 1,

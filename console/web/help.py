@@ -242,7 +242,7 @@ GUIDES = {
     "users": "users",
     "enable_auth": "users#enable-authentication",
     "team_access": "users#give-a-team-a-prefix",
-    "overview": "monitoring#what-to-do-for-each-alert",
+    "overview": "alerts",
     "charts": "monitoring",
     "members": "clusters",
     "member": "monitoring#find-out-why-it-is-slow",

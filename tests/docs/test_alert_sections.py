@@ -1,4 +1,4 @@
-"""The monitoring guide has one section for each kind of alert and finding."""
+"""The page on alerts has one section for each kind of alert and finding."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def prometheus_alerts() -> list[str]:
     return [rule["alert"] for group in groups for rule in group["rules"] if "alert" in rule]
 
 
-def test_sections_of_the_monitoring_guide_are_the_kinds_of_alerts() -> None:
-    guide = (REPOSITORY / "docs/guides/monitoring.md").read_text()
+def test_sections_of_the_page_on_alerts_are_the_kinds_of_alerts() -> None:
+    guide = (REPOSITORY / "docs/alerts.md").read_text()
     assert set(re.findall(r"^### (.+)\n\n[^#]", guide, re.MULTILINE)) == {
         *literal_kinds(),
         *BACKUP_KINDS,

@@ -142,9 +142,7 @@ def test_lasting_problem_fires_and_resolves_once_with_one_key(observe, recipient
 def test_payload_has_the_documented_fields(observe, recipient) -> None:
     hook = recipient()
     observe(FULL)
-    example = re.search(
-        r"```json(.*?)```", (REPOSITORY / "docs/guides/monitoring.md").read_text(), re.S
-    )
+    example = re.search(r"```json(.*?)```", (REPOSITORY / "docs/alerts.md").read_text(), re.S)
     assert example and json.loads(example[1]).keys() == hook.received[0].keys()
 
 
@@ -313,7 +311,7 @@ def test_error_with_one_cluster_does_not_stop_the_others(observe, monkeypatch) -
 
 def test_firing_alert_links_to_its_section_of_the_guide(observe, as_root) -> None:
     observe(FULL)
-    assert select(as_root.get(reverse("alerts")), "a[href='/guides/monitoring#database-full']")
+    assert select(as_root.get(reverse("alerts")), "a[href='/guides/alerts#database-full']")
 
 
 def test_silenced_alert_is_sent_when_the_silence_expires(observe, recipient, as_root) -> None:

@@ -50,4 +50,4 @@ def test_help_of_a_page_links_to_its_guide(as_viewer) -> None:
 def test_banner_about_a_problem_links_to_its_section() -> None:
     verdict = verdict_for(diagnose(Observation(members=())), {})
     html = render_to_string("overview/_live.html", {"verdict": verdict, "cluster": {"slug": "a"}})
-    assert 'href="/guides/monitoring#no-response"' in html
+    assert 'href="/guides/alerts#no-response"' in html
