@@ -39,11 +39,13 @@ class JoinedCluster(NamedTuple):
 
 def fetch_members(
     url: str, timeout_seconds: float, tls: ClientTls | None
-) -> tuple[int, tuple[Member, ...]] | None:
-    """The cluster ID and the members, as the member at `url` reports them; None if it doesn't
-    answer."""
-    response = _get(url, "/members", timeout_seconds, tls)
-    return None if response is None else members_of(response)
+) -> tuple[int, tuple[Member, ...]]:
+    """The cluster ID and the members, as the member at `url` reports them. Raises
+    `PeerUnreachable`."""
+    found = members_of(_get(url, "/members", timeout_seconds, tls))
+    if found is None:
+        raise PeerUnreachable("the response is not a list of members")
+    return found
 
 
 def members_of(response: PeerResponse) -> tuple[int, tuple[Member, ...]] | None:
@@ -55,20 +57,22 @@ def members_of(response: PeerResponse) -> tuple[int, tuple[Member, ...]] | None:
         return None
 
 
-def _get(url: str, path: str, timeout_seconds: float, tls: ClientTls | None) -> PeerResponse | None:
-    """GET `path` from a member, blocking. Return None unless the status is 200. Uses a separate
-    thread and event loop, because the member's own loop is blocked during startup."""
+def _get(url: str, path: str, timeout_seconds: float, tls: ClientTls | None) -> PeerResponse:
+    """GET `path` from a member, blocking. Raises `PeerUnreachable` unless the status is 200. Uses a
+    separate thread and event loop, because the member's own loop is blocked during startup."""
 
-    async def get() -> PeerResponse | None:
+    async def get() -> PeerResponse:
         client = HttpClient(asyncio.get_running_loop(), tls, dial_seconds_max=timeout_seconds)
         try:
             async with asyncio.timeout(2 * timeout_seconds):  # also limits a TLS handshake
                 response = await client.request(url, "GET", path, timeout_seconds=timeout_seconds)
-        except (PeerUnreachable, TimeoutError):
-            return None
+        except TimeoutError:
+            raise PeerUnreachable("timed out") from None
         finally:
             client.stop()
-        return response if response.status == 200 else None
+        if response.status != 200:
+            raise PeerUnreachable(f"HTTP status {response.status}")
+        return response
 
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, get()).result()
@@ -78,10 +82,11 @@ def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: ClientTls
     """Raise `FatalError` if the cluster reports that this member has started before. A member that
     has lost its votes and its log must not rejoin (spec/cluster.md §2.1)."""
     for url in others:
-        found = fetch_members(url, PRESENCE_SECONDS_MAX, tls)
-        if found is None:
+        try:
+            _, members = fetch_members(url, PRESENCE_SECONDS_MAX, tls)
+        except PeerUnreachable:
             continue
-        for member in found[1]:
+        for member in members:
             if member.id == member_id and member.client_urls:
                 raise FatalError(f"member {format_id(member_id)} has already been bootstrapped")
         return
@@ -106,14 +111,21 @@ def join(
 def _await_members(urls: Sequence[str], tls: ClientTls | None) -> tuple[int, tuple[Member, ...]]:
     """Repeat `fetch_members` until one of `urls` responds. Peers reject this member's certificate
     until its DNS name resolves, which on Kubernetes can be after its start."""
+    if not urls:
+        raise FatalError(
+            f"{NOT_FETCHED} (this member has no data, and --initial-cluster names no other member)"
+        )
     clock = SystemClock()
     deadline = clock.monotonic() + JOIN_SECONDS_MAX
-    while urls and clock.monotonic() < deadline:
+    reasons: dict[str, str] = {}
+    while clock.monotonic() < deadline:
         for url in urls:
-            if found := fetch_members(url, JOIN_SECONDS_MAX, tls):
-                return found
+            try:
+                return fetch_members(url, JOIN_SECONDS_MAX, tls)
+            except PeerUnreachable as error:
+                reasons[url] = str(error) if url in str(error) else f"{url}: {error}"
         clock.sleep(JOIN_RETRY_SECONDS)
-    raise FatalError(NOT_FETCHED)
+    raise FatalError(f"{NOT_FETCHED} ({'; '.join(reasons.values())})")
 
 
 def _check_versions(others: Sequence[Member], tls: ClientTls | None) -> None:
@@ -146,10 +158,13 @@ def _first_responses(
 ) -> Iterator[bytes]:
     """Request `path` from each member, and yield the body of its first successful response."""
     for member in members:
-        responses = (_get(url, path, JOIN_SECONDS_MAX, tls) for url in member.peer_urls)
-        found = next((response for response in responses if response is not None), None)
-        if found is not None:
-            yield found.body
+        for url in member.peer_urls:
+            try:
+                response = _get(url, path, JOIN_SECONDS_MAX, tls)
+            except PeerUnreachable:
+                continue
+            yield response.body
+            break
 
 
 def match_members(

@@ -177,13 +177,23 @@ def test_joining_member_gives_up_if_its_peers_keep_rejecting_it(
         join("new", {"old": (url,), "new": ("http://127.0.0.1:1",)}, None, learners_max=1)
 
 
+def test_failed_join_gives_the_reason_for_each_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvserver.rafthttp.joining.JOIN_SECONDS_MAX", 0.5)
+    cluster = {f"m{port}": (f"http://127.0.0.1:{port}",) for port in (1, 2, 3)}
+    with pytest.raises(FatalError, match=r"URLs \(dial \S+:1: .+; dial \S+:2: .+\)$"):
+        join("m3", cluster, None, learners_max=1)
+
+
+def test_join_without_peers_says_that_the_member_has_no_data() -> None:
+    with pytest.raises(FatalError, match="this member has no data"):
+        join("m1", {"m1": ("http://127.0.0.1:1",)}, None, learners_max=1)
+
+
 async def test_member_that_lost_its_data_cannot_join_as_new(tmp_path: Path) -> None:
     """The start fails because the cluster already lists the member with client URLs (§2.1)."""
     async with running(tmp_path) as member:
         url = "http://" + member.log.find("serving peer traffic")[0]["address"]
-        found = await asyncio.to_thread(fetch_members, url, 60.0, None)
-        assert found is not None
-        _, (known,) = found
+        _, (known,) = await asyncio.to_thread(fetch_members, url, 60.0, None)
         assert known.name == "default"
         with pytest.raises(FatalError, match=f"member {known.id:x} has already been bootstrapped"):
             await asyncio.to_thread(refuse_if_bootstrapped, known.id, [url], None)
@@ -191,7 +201,7 @@ async def test_member_that_lost_its_data_cannot_join_as_new(tmp_path: Path) -> N
         with pytest.raises(FatalError, match="member count is unequal"):
             listed = {"default": (url,), "other": ("http://127.0.0.1:1",)}
             await asyncio.to_thread(join, "other", listed, None, 1)
-    assert await asyncio.to_thread(fetch_members, url, 1.0, None) is None
+    await asyncio.to_thread(refuse_if_bootstrapped, known.id, [url], None)  # no member responds
 
 
 async def test_member_publishes_its_name_and_urls_later_if_the_leader_rejects_proposals(
