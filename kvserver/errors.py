@@ -12,6 +12,8 @@ from enum import IntEnum
 
 DISK_STALLED = "the disk has stalled"
 """The error in the status of a member whose WAL write has outlasted the request timeout."""
+READ_ONLY_ADVICE = "Under systemd, add the directory to the unit's ReadWritePaths"
+"""The advice for EROFS. The units in deploy/ make all other directories read-only."""
 
 
 class Code(IntEnum):

@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Protocol
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from kvserver.backup.errors import Damaged, TargetError
-from kvserver.errors import BackupError
+from kvserver.errors import READ_ONLY_ADVICE, BackupError
 from kvserver.platform import system
 from kvserver.platform.clock import SystemClock
 
@@ -179,6 +179,8 @@ class Directory:
             yield
         except OSError as error:
             reason = (error.strerror or str(error)).lower()
+            if error.errno == errno.EROFS:
+                reason += f". {READ_ONLY_ADVICE}"
             where = error.filename if isinstance(error, PermissionError) else None
             raise TargetError(f"can't {action} {where or self.url}: {reason}") from None
 

@@ -32,13 +32,14 @@ nevertheless. A mode that gives access to the group only, such as to a backup ag
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
-from kvserver.errors import FatalError
+from kvserver.errors import READ_ONLY_ADVICE, FatalError
 from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.raft.errors import DIVERGED
 from kvserver.storage.filesystem import (
@@ -160,10 +161,16 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
                 make_directory(fs, directory)
             lock = _lock(fs, layout)
         except OSError as error:
+            if error.errno == errno.EROFS:
+                advice = READ_ONLY_ADVICE
+            else:
+                advice = (
+                    f"The server's user must be able to write to {layout.root} and to everything "
+                    "in it"
+                )
             raise DataDirError(
                 f"cannot access data directory: {error.filename or layout.root}: "
-                f"{(error.strerror or str(error)).lower()}. The server's user must be able to "
-                f"write to {layout.root} and to everything in it"
+                f"{(error.strerror or str(error)).lower()}. {advice}"
             ) from error
         _check(fs, layout, lock, log)
     return lock

@@ -214,6 +214,15 @@ def test_data_directory_that_cannot_be_created_gives_a_clear_error(tmp_path: Pat
         prepare(FS, DataDir.at(str(blocker / "data")))
 
 
+def test_read_only_data_directory_is_not_blamed_on_its_owner(layout: DataDir) -> None:
+    class ReadOnly(RealFileSystem):
+        def make_dir(self, path: str) -> None:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), path)
+
+    with pytest.raises(DataDirError, match=r"read-only file system\. Under systemd"):
+        prepare(ReadOnly(), layout)
+
+
 def test_etcd_database_next_to_an_old_format_number_is_kept_for_conversion(layout: DataDir) -> None:
     prepare_and_release(layout)
     Path(layout.member, "keydeck.format").write_text("2\n")
