@@ -37,7 +37,7 @@ class RevisionDrop:
 def _finding(before: int, after: int) -> Finding:
     return Finding(
         "revision-dropped",
-        Severity.WARN,
+        Severity.DANGER,
         "Changes were lost",
         f"The cluster's revision went back from {before:,} to {after:,}.",
         "Unless you have restored it, check whether it was started with an empty or old data"

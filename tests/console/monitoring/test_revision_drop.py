@@ -9,7 +9,7 @@ import pytest
 from console.models import Cluster
 from console.monitoring.revision_drop import SHOWN_SECONDS, RevisionDrop
 from console.monitoring.sampler import Sampler
-from kvserver.admin.diagnosis import Health
+from kvserver.admin.diagnosis import Health, Severity
 from tests.support.members.observations import health_of, responding, silent
 
 
@@ -25,7 +25,7 @@ def test_wiped_only_member_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     while polls:
         sampler.forget(cluster)
         worst = sampler.poll(cluster).health.findings[0]
-    assert worst.id == "revision-dropped"
+    assert (worst.id, worst.severity) == ("revision-dropped", Severity.DANGER)
     assert "from 50 to 1" in worst.summary
 
 
