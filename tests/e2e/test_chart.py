@@ -49,6 +49,7 @@ EFFECTS: dict[str, tuple[Any, list[str], str, Any]] = {
     "operator.resources": (LIMITS, [OPERATOR], f"{CONTAINER}.resources.limits.cpu", "7"),
     "console.endpoints": ("a:1,b:1", [CONSOLE], f"{CONTAINER}.args", ["--endpoints=a:1,b:1"]),
     "console.clientCertificate": ("a", [CONSOLE], f"{POD}.volumes.2.secret.secretName", "a"),
+    "console.etcdCluster": ("a", [CONSOLE], f"{CONTAINER}.env.4.value", "ns/a"),
     "console.hosts": (
         ["a.example"],
         [CONSOLE],
