@@ -25,6 +25,15 @@ other_machine() { # N
   start "m$1" env $(sed "$changes" /etc/keydeck/server.env) kvserver --data-dir "m$1.data"
 }
 
+restore_other_machine() { # N
+  local file=/var/lib/keydeck/restore.db
+  rm -r "m$1.data"
+  kvutl snapshot restore $file --data-dir "m$1.data" --name "m$1" \
+    --initial-advertise-peer-urls "https://10.0.0.$1:2380" --initial-cluster "${THREE//http/https}" \
+    --initial-cluster-token "$(sha256sum $file | cut -c1-16)" --bump-revision 1000000000 --mark-compacted
+  other_machine "$1"
+}
+
 run_unit() { # NAME
   local unit=/etc/systemd/system/$1.service
   case $1 in
@@ -37,11 +46,12 @@ run_unit() { # NAME
   eval "exec $(sed -n 's|^ExecStart=/opt/keydeck/bin/||p' "$unit")"
 }
 
-systemctl() { # enable --now UNIT, or restart UNIT…
+systemctl() { # enable --now UNIT, or start|stop|restart UNIT…
   local name
   for name in "${@:2}"; do
     if [[ $name = --now ]]; then continue; fi
     if [[ ${PIDS[$name]} ]]; then stop "$name"; fi
+    if [[ $1 = stop ]]; then continue; fi
     start "$name" run_unit "$name"
     if [[ $name = keydeck-console ]]; then eventually grep -q Ctrl-C "$LOGS/$name.log"; fi
   done
