@@ -44,6 +44,7 @@ def test_members_have_the_metrics_that_alerts_and_dashboard_use(
 ) -> None:
     text = "".join(file.read_text() for file in REPOSITORY.glob("deploy/chart/files/*"))
     used = set(re.findall(r"\b(?:etcd|grpc)_(?:[a-z]+_)+[a-z]+\b(?=[\[{ )])", text))
+    used.remove("etcd_debugging_server_alarms")  # exists only after an alarm; see tests/on_call
     path = f"/api/v1/namespaces/default/pods/{three['leader']}:2381/proxy/metrics"
     metrics = kubernetes.node.kubectl("get", "--raw", path)
     assert used and used <= set(re.findall(r"^\w+", metrics, re.MULTILINE))
