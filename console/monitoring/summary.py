@@ -12,6 +12,7 @@ from django.db.models import F, Max
 
 from console.cluster_api.certificates import Expiry, certificates
 from console.cluster_api.personal_credentials import with_stored_user
+from console.domain.charts.series import write_rate
 from console.domain.cluster.verdict import Verdict, verdict_for
 from console.models import Cluster, Sample, Snapshot
 from console.monitoring.alerts import console_verdict
@@ -146,7 +147,7 @@ def _writes(clusters: Sequence[Cluster]) -> dict[int, Writes]:
 
 def _line(revisions: dict[int, int], first: int, until: int) -> Writes:
     rates = {
-        slot: max(0, revisions[slot] - revisions[slot - 1]) / SLOT_SECONDS
+        slot: write_rate(revisions[slot] - revisions[slot - 1], SLOT_SECONDS) or 0.0
         for slot in range(first + 1, until + 1)
         if revisions.get(slot) and revisions.get(slot - 1)
     }

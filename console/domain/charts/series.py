@@ -23,6 +23,8 @@ LEADER_CHANGES_SECONDS = 15 * 60
 """The period over which leader changes are counted to detect an unstable leader."""
 GROWTH_WINDOW_SECONDS = 4 * 3600
 """The database size forecast looks this far into the past, and equally far into the future."""
+BUMP_REVISIONS_MIN = 500_000_000
+"""A step of this size comes from a restore with `--bump-revision`, which is usually a billion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,17 +140,21 @@ def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
     return Line(name, tuple((slot, found.get(slot)) for slot in span.slots))
 
 
+def write_rate(revisions: float, seconds: int) -> float | None:
+    """Return the writes per second for a change of the revision, or None if a restore caused it."""
+    return revisions / seconds if 0 <= revisions < BUMP_REVISIONS_MIN else None
+
+
 def rate(line: Line, slot_seconds: int) -> Line:
-    """Convert a time series to its growth per second. The first point after missing samples has the
-    average over that gap. Where the series decreases, as after a restore, there is no value."""
+    """Convert a series of revisions to writes per second. The first point after missing samples has
+    the average over that gap. At a restore, there is no value."""
     points: list[Point] = []
     before: tuple[int, float] | None = None
     for second, value in line.points:
         if value is None or before is None:
             points.append((second, None))
         else:
-            grown = value - before[1]
-            points.append((second, grown / (second - before[0]) if grown >= 0 else None))
+            points.append((second, write_rate(value - before[1], second - before[0])))
         if value is not None:
             before = (second, value)
     return Line(line.name, tuple(points))

@@ -56,6 +56,11 @@ def test_growth_rate_is_averaged_over_missing_samples_and_never_negative() -> No
     assert values(rate(line, 10)) == [None, 1.0, None, 2.0, None, 0.0]
 
 
+def test_revisions_that_a_restore_skips_are_not_counted_as_writes() -> None:
+    line = Line("revisions", ((0, 500), (10, 1_000_000_400), (20, 1_000_000_420)))
+    assert values(rate(line, 10)) == [None, None, 2.0]
+
+
 def test_adjacent_slots_are_joined_into_periods() -> None:
     assert runs([40, 0, 10], 10) == [(0, 20), (40, 50)]
 
