@@ -88,7 +88,11 @@ ADVICE = (
     Advice("too many operations in txn", "Split the transaction, or raise --max-txn-ops"),
     Advice("lease not found", "It may have expired. To see the leases: kvctl lease list"),
     Advice("member not found|bad member ID", "To see the IDs: kvctl member list"),
-    Advice("in sync with leader", "Start the learner, and try again when it has caught up"),
+    Advice(
+        "in sync with leader",
+        "Try again when the learner runs and has caught up. If it doesn't, check its peer URL and "
+        "read its log",
+    ),
     Advice("user name not found", "To see the users: kvctl user list"),
     Advice("role name not found", "To see the roles: kvctl role list"),
     Advice('"restore" for "kvctl snapshot"', "Use kvutl snapshot restore", "backup"),
