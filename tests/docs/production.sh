@@ -26,11 +26,10 @@ other_machine() { # N
 }
 
 restore_other_machine() { # N
-  local file=/var/lib/keydeck/restore.db
   rm -r "m$1.data"
-  kvutl snapshot restore $file --data-dir "m$1.data" --name "m$1" \
+  kvutl snapshot restore /var/lib/keydeck/restore.db --data-dir "m$1.data" --name "m$1" \
     --initial-advertise-peer-urls "https://10.0.0.$1:2380" --initial-cluster "${THREE//http/https}" \
-    --initial-cluster-token "$(sha256sum $file | cut -c1-16)" --bump-revision 1000000000 --mark-compacted
+    --initial-cluster-token restore-1 --bump-revision 1000000000 --mark-compacted
   other_machine "$1"
 }
 
