@@ -192,7 +192,9 @@ def test_stateful_set_keeps_its_data_and_an_emptied_member_waits_to_be_replaced(
     assert "`immutable` is set" in shell.run(f"{rendered} | {apply} 2>&1 || true")
     assert node.kubectl(*certificate) == before
 
-    node.helm("uninstall", "keydeck", "--wait", "--cascade=foreground")
+    node.helm("uninstall", "keydeck", "--cascade=foreground")
+    # Helm's own --wait sometimes gives up at once, because the StatefulSet "still exists".
+    node.kubectl("wait", "--for=delete", "statefulset/keydeck", "--timeout=5m")
     resized = "--set=cluster.enabled=true,cluster.replicas=5"
     assert "must stay 3" in node.helm("install", "keydeck", "deploy/chart", resized, fails=True)
     shell.run(install)  # which repeats the request to found a cluster
