@@ -122,7 +122,7 @@ def test_kvutl_escapes_bucket_names_only_on_a_terminal(tmp_path: Path) -> None:
     ("program", "arguments", "guide"),
     [
         ("kvctl", "get a", b"recovery find-out-what-is-wrong"),
-        ("kvctl", "doctor", b"monitoring no-response"),
+        ("kvctl", "doctor", b"alerts no-response"),
         ("kvutl", "snapshot status missing.db", b"backup"),
     ],
 )
