@@ -68,6 +68,14 @@ FAULTS: list[tuple[dict[str, str], list[str]]] = [
         ["EtcdQuorumLost critical m2", "EtcdQuorumLost critical m3"],
     ),
     ({member(ALARMS, labels='alarm_type="NOSPACE"'): ONE}, ["EtcdDatabaseFull critical m1"]),
+    (  # etcd counts the refused writes
+        {
+            member(ALARMS, labels='alarm_type="NOSPACE"'): "2+9x60",
+            member("etcd_mvcc_db_total_size_in_bytes"): "1020x60",
+        },
+        ["EtcdDatabaseFull critical m1", "EtcdDatabaseNearlyFull warning m1"],
+    ),
+    ({member(ALARMS, labels='alarm_type="NOSPACE"'): "716x60"}, []),  # etcd, after disarming
     ({member(ALARMS, labels='alarm_type="CORRUPT"'): ONE}, ["EtcdDataCorrupt critical m1"]),
     ({member("etcd_mvcc_db_total_size_in_bytes"): "900x60"}, ["EtcdDatabaseNearlyFull warning m1"]),
     (

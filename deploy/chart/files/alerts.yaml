@@ -33,7 +33,11 @@ groups:
           summary: "{{ $labels.instance }} doesn't answer, or is repairing itself"
           description: The others still have a quorum. Read its log, and start it again before another member fails.
       - alert: EtcdDatabaseFull
-        expr: max without(server_id) (etcd_debugging_server_alarms{alarm_type="NOSPACE"}) == 1
+        # etcd adds 1 for each refused write, but subtracts only 1 when the alarm is disarmed.
+        expr: >-
+          max without(server_id) (etcd_debugging_server_alarms{alarm_type="NOSPACE"}) == 1
+          or (max without(server_id) (etcd_debugging_server_alarms{alarm_type="NOSPACE"}) > 1
+          and ignoring(alarm_type) etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.9)
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses writes, because the database is full"
