@@ -164,9 +164,8 @@ def restore_task(restore: Mapping[str, Any], spec: ClusterSpec, source: Manifest
         f"--initial-cluster={name}={spec.peer_url(name)}",
         f"--initial-advertise-peer-urls={spec.peer_url(name)}",
         f"--initial-cluster-token={restore['metadata']['uid']}",
+        "--new-cluster",
     ]
-    if bump := restore["spec"].get("bumpRevision"):
-        flags += [f"--bump-revision={bump}", "--mark-compacted"]
     variables = {
         "URL": tasks.url_of(source, source.get("directory", "")),
         "FILE": source.get("file", ""),

@@ -142,7 +142,7 @@ def suffer(site: Site, source: list[str], restore: str) -> tuple[Client, list[An
         site.run(f"{etcdutl(etcd_release())} snapshot restore moment.db --data-dir restored.data")
     elif restore == "EtcdRestore":
         task = {"FILE": "", "TIME": "", "DATA": "restored.data", "RESULT": "result", "TMPDIR": "."}
-        site.run(restores.SCRIPT, **task, FLAGS="--bump-revision=1000000000 --mark-compacted")
+        site.run(restores.SCRIPT, **task, FLAGS="--new-cluster")
         output = (site.directory / "result").read_text()
     else:
         output = site.run(site.guide("kvutl snapshot restore", '--at "$before"'))

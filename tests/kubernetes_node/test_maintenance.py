@@ -78,14 +78,6 @@ S3_SERVER = {
 }
 
 
-def hash_kv(kubernetes: Kubernetes, name: str) -> tuple[int, int]:
-    """Return the HashKV over all revisions, and the current revision."""
-    found = kubernetes.read(
-        name, lambda stubs: stubs.maintenance.HashKV, rpc_pb2.HashKVRequest(revision=0)
-    )
-    return found.hash, found.header.revision
-
-
 def test_backup_is_verified_and_restored(kubernetes: Kubernetes) -> None:
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     target = {"persistentVolumeClaim": "backups"}
@@ -99,27 +91,26 @@ def test_backup_is_verified_and_restored(kubernetes: Kubernetes) -> None:
     kubernetes.node.apply(object_of("EtcdBackup", "first", {"cluster": "vault", "target": target}))
     kubernetes.wait_phase("etcdbackup", "first", "Completed")
     backup = kubernetes.get("etcdbackup", "first")["status"]
-    hash_before, revision = hash_kv(kubernetes, "vault")
+    current = kubernetes.read(
+        "vault", lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=b"k1")
+    )
+    revision = current.header.revision
     assert backup["verified"] and backup["revision"] == revision and backup["keys"] == 7
 
     spec = cluster("", replicas=1)["spec"]
-    same = {"name": "same", "backup": "first", "cluster": spec}
-    later = {**same, "name": "later", "bumpRevision": 1000}
+    later = {"name": "later", "backup": "first", "cluster": spec}
     kubernetes.node.apply(
-        object_of("EtcdRestore", "same", same),
         object_of("EtcdRestore", "later", later),
-        object_of("EtcdRestore", "over", {**same, "name": "vault"}),
+        object_of("EtcdRestore", "over", {**later, "name": "vault"}),
     )
     kubernetes.wait_phase("etcdrestore", "over", "Failed")
-    kubernetes.wait_phase("etcdrestore", "same", "Completed")
     kubernetes.wait_phase("etcdrestore", "later", "Completed")
-    assert hash_kv(kubernetes, "same") == (hash_before, revision)
     with pytest.raises(CallFailed, match="compacted"):
         past = rpc_pb2.RangeRequest(key=b"k1", revision=revision)
         kubernetes.read("later", lambda stubs: stubs.kv.Range, past)
     found = kubernetes.read("later", lambda stubs: stubs.kv.Range, rpc_pb2.RangeRequest(key=b"k1"))
-    assert found.kvs[0].value == b"15" and found.header.revision >= revision + 1000
-    kubernetes.node.kubectl("delete", "ec", "vault", "same", "later")
+    assert found.kvs[0].value == b"15" and found.header.revision > 10**12
+    kubernetes.node.kubectl("delete", "ec", "vault", "later")
 
 
 def test_scheduled_backups_are_uploaded_to_s3(kubernetes: Kubernetes) -> None:

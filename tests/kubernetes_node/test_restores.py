@@ -178,8 +178,8 @@ def test_api_server_rejects_invalid_schedules_and_restores(node: Node) -> None:
     errors = node.apply(*restores, fails=True)
     assert all(field in errors for field in changes), errors
 
-    cluster = {"image": KEYDECK, "bumpRevision": 1, "storage": {"size": "1Gi", "sise": "9Gi"}}
+    cluster = {"image": KEYDECK, "members": 1, "storage": {"size": "1Gi", "sise": "9Gi"}}
     node.apply(resource("EtcdRestore", "misspelled", **valid | {"cluster": cluster}))
     node.kubectl("wait", "er/misspelled", "--for=jsonpath={.status.phase}=Failed", "--timeout=2m")
     message = node.kubectl("get", "er/misspelled", "--output=jsonpath={.status.message}")
-    assert "spec.cluster.bumpRevision, spec.cluster.storage.sise" in message
+    assert "spec.cluster.members, spec.cluster.storage.sise" in message

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from statistics import linear_regression
 
 from kvserver.admin.diagnosis import Finding, Severity
+from kvserver.limits import REVISIONS_PER_SECOND
 
 Point = tuple[int, float | None]
 
@@ -24,7 +25,9 @@ LEADER_CHANGES_SECONDS = 15 * 60
 GROWTH_WINDOW_SECONDS = 4 * 3600
 """The database size forecast looks this far into the past, and equally far into the future."""
 BUMP_REVISIONS_MIN = 500_000_000
-"""A step of this size comes from a restore with `--bump-revision`, which is usually a billion."""
+"""A step of this size comes from a restore; etcd's guide adds a billion."""
+WRITES_PER_SECOND_MAX = REVISIONS_PER_SECOND // 2
+"""A higher rate comes from a restore too. Its step is small if it closely follows another."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +145,8 @@ def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
 
 def write_rate(revisions: float, seconds: int) -> float | None:
     """Return the writes per second for a change of the revision, or None if a restore caused it."""
-    return revisions / seconds if 0 <= revisions < BUMP_REVISIONS_MIN else None
+    revisions_max = min(BUMP_REVISIONS_MIN, seconds * WRITES_PER_SECOND_MAX)
+    return revisions / seconds if 0 <= revisions < revisions_max else None
 
 
 def rate(line: Line, slot_seconds: int) -> Line:

@@ -21,6 +21,7 @@ from console.web.layout import page_context
 from kvserver.admin.diagnosis import MemberHealth
 from kvserver.admin.observation import Member, Server
 from kvserver.backup import Period, time_text
+from kvserver.limits import REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
 
 TOOLS = {Server.KEYDECK: "kvutl", Server.ETCD: "etcdutl"}
 REJECTIONS = ("certificate-rejected", "credentials-rejected")
@@ -140,16 +141,30 @@ def _restore(first: Member | None, file: str, servers: list[Server]) -> list[tup
     """Return the commands that restore a backup as the first member of a new cluster."""
     name = shlex.quote(first.name) if first else "ITS-NAME"
     peer = shlex.quote(first.peer_urls[0]) if first and first.peer_urls else "http://HOST:2380"
-    token = f"restore-{now():%Y%m%d-%H%M%S}"
     flags = [
-        f"snapshot restore {file}",
         f"--name={name}",
-        f"--data-dir={name}.{token}",
+        f"--data-dir={name}.restore-{now():%Y%m%d-%H%M%S}",
         f"--initial-cluster={name}={peer}",
         f"--initial-advertise-peer-urls={peer}",
-        f"--initial-cluster-token={token}",
-        "--bump-revision=1000000000 --mark-compacted",
     ]
+    commands = []
+    for server in servers:
+        lines = [f"{TOOLS[server]} snapshot restore {file}", *flags]
+        lines += _new_cluster_flags(server, file)
+        commands.append((server.value, " \\\n  ".join(lines)))
+    return commands
+
+
+def _new_cluster_flags(server: Server, file: str) -> list[str]:
+    """Return the flags that choose the token and the revision. For etcdutl, the shell computes
+    them, so that the same command is right for a later restore."""
+    if server is Server.KEYDECK:
+        return ["--new-cluster"]
+    wanted = f"($(date +%s) - {REVISION_EPOCH_SECONDS}) * {REVISIONS_PER_SECOND}"
+    found = f"$(etcdutl snapshot status {file} | cut -d, -f2)"
     return [
-        (server, " \\\n  ".join([f"{TOOLS[server]} {flags[0]}", *flags[1:]])) for server in servers
+        "--initial-cluster-token=restore-$(date +%s)",
+        "--mark-compacted",
+        f"--bump-revision=$(( {wanted}",
+        f"  - {found} ))",
     ]

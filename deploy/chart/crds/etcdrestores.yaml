@@ -83,16 +83,6 @@ spec:
                     time: {description: "The moment to restore, such as 2026-03-02T17:03:00Z. The default is the newest.", type: string, format: date-time}
                     revision: {description: "The revision to restore, instead of a time.", type: integer, format: int64, minimum: 1}
                     timeline: {description: "The timeline to restore, if the backup has several; like kvctl's --timeline.", type: integer, format: int64, minimum: 1}
-                bumpRevision:
-                  description: >-
-                    A number to add to the backup's revision. Earlier revisions are marked as compacted, so that clients that have
-                    seen later ones read their keys again. Kubernetes needs this; 1000000000 is usual. Add as much again for each
-                    further attempt, or its revisions are used a second time.
-                  type: integer
-                  format: int64
-                  minimum: 0
-                  maximum: 1000000000000000
-                  default: 0
                 cluster:
                   description: The spec of the new EtcdCluster; see `kubectl explain etcdcluster.spec`. If it is invalid, the restore fails.
                   type: object

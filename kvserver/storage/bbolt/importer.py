@@ -8,7 +8,6 @@ stop the server are rejected here, with a message that names them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 
@@ -35,6 +34,7 @@ from kvserver.storage.backend.tables import (
     SCHEDULED_COMPACT_REVISION,
     TERM,
 )
+from kvserver.storage.bbolt.bump import Bump
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.tables import CLUSTER_VERSION_KEY, Tables
 from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, main_of, revision_key
@@ -51,14 +51,6 @@ ROW_MESSAGES: dict[str, type[Message]] = {
 }
 NUMBER_ROWS = ((AUTH, b"authRevision"), (META, CONSISTENT_INDEX), (META, TERM))
 PASSED_META = (FINISHED_COMPACT_REVISION, SCHEDULED_COMPACT_REVISION)
-
-
-class Bump(NamedTuple):
-    """A request to raise the revision of a restored store by `revisions`, and to mark all earlier
-    revisions as compacted (R5). Clients that have seen data newer than the backup then get a
-    compaction error and read again."""
-
-    revisions: int
 
 
 class Importer:
@@ -150,7 +142,7 @@ class Importer:
             self._rows(CLUSTER, [(key, value)])
 
     def _bump(self, bump: Bump) -> None:
-        revision = revision_key(main_of(self._last_revision) + bump.revisions, 0)
+        revision = revision_key(bump.revision_after(main_of(self._last_revision)), 0)
         self._backend.append(revision, b"")
         self._backend.put(META, SCHEDULED_COMPACT_REVISION, revision)
 

@@ -32,7 +32,8 @@ from kvserver.storage.backend.api import FileBackend
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import MEMBERS
 from kvserver.storage.bbolt.backup_file import open_backup
-from kvserver.storage.bbolt.importer import Bump, Importer
+from kvserver.storage.bbolt.bump import Bump
+from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image
 from kvserver.storage.bbolt.tables import Contents
 from kvserver.storage.datadir import LOCK_NAME, STAGING_NAME, DataDir, make_directory, prepare
@@ -68,6 +69,12 @@ class NewCluster:
     @property
     def local_id(self) -> int:
         return member_id(self.peer_urls[self.name], self.token)
+
+
+def random_token() -> str:
+    """Return a token that gives a cluster new IDs. With the old IDs, a member of the old cluster
+    could append its log to that of the restored member."""
+    return os.urandom(16).hex()
 
 
 def restore(

@@ -8,7 +8,7 @@ RECOVERY_ADVICE = (
     "Remove this member from its cluster and add it again with an empty data directory, or restore "
     "a snapshot. If you can do neither, `kvutl snapshot restore DATA-DIR/member/snap/db "
     "--skip-hash-check --data-dir NEW --name NAME --initial-cluster NAME=PEER-URL "
-    "--initial-advertise-peer-urls PEER-URL --initial-cluster-token NEW-TOKEN` makes a new cluster "
+    "--initial-advertise-peer-urls PEER-URL --new-cluster` makes a new cluster "
     "of this member's database, which may lack the latest writes."
 )
 RESTORE_ADVICE = (

@@ -17,13 +17,15 @@ from google.protobuf.message import DecodeError
 
 from kvserver import guides
 from kvserver.app.bootstrap import map_bytes
+from kvserver.platform.clock import SystemClock
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.api import Backend
 from kvserver.storage.backend.intact_rows import IntactRows, read_intact_rows
 from kvserver.storage.backend.lmdb import LmdbBackend
 from kvserver.storage.backend.tables import AUTH, CONSISTENT_INDEX, KEY, META, SMALL_TABLES, TERM
-from kvserver.storage.bbolt.importer import Bump, Importer
-from kvserver.storage.bbolt.restore import refuse_used_target, restore
+from kvserver.storage.bbolt.bump import ClockBump
+from kvserver.storage.bbolt.importer import Importer
+from kvserver.storage.bbolt.restore import random_token, refuse_used_target, restore
 from kvserver.storage.datadir import LOCK_NAME, DataDir, data_files, holds_etcd_database
 from kvserver.storage.filesystem import FileSystem, RealFileSystem, closing_handle
 from kvserver.storage.member_record import read_record
@@ -37,7 +39,6 @@ from kvserver.tools.kvutl.options import one_file, utl_command
 from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
 from kvserver.tools.kvutl.snapshot import new_cluster
 
-BUMP_REVISIONS = 1_000_000_000
 SET_ASIDE_GUIDE = "damage#get-back-the-data-that-a-repair-has-set-aside"
 
 
@@ -57,8 +58,7 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
     fs, target = RealFileSystem(), DataDir.at(output)
     source = data_directory(one_file(arguments, "salvage"), wal_dir)
     members = ",".join(f"{name}={url}" for url in urls.split(","))
-    # With the old cluster's IDs, its leader would append its log to that of the new member.
-    cluster = new_cluster(name, members, os.urandom(16).hex(), urls)
+    cluster = new_cluster(name, members, random_token(), urls)
     _check_directories(fs, source, target)
     if record := read_record(fs, source.member):
         refuse_wrong_wal_dir(fs, source, record, may_have_moved=bool(wal_dir))
@@ -74,12 +74,12 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
         size = os.path.getsize(source.database) if rows else 0
         with closing(LmdbBackend(path, map_bytes(size))) as backend:
             losses = [*(_copy(rows, backend) if rows else ()), *_replay(log, backend)]
-        bump = Bump(BUMP_REVISIONS) if losses else None
+        bump = ClockBump(SystemClock().wall()) if losses else None
         restore(fs, path, target, cluster, skip_hash_check=True, bump=bump)
     for loss in losses:
         print(f"✗ {loss}")
     if losses:
-        print(f"The revision was raised by {BUMP_REVISIONS}, so that clients read all keys again.")
+        print("The revision was raised, so that clients read all keys again.")
     elif not kept:
         print("Nothing is lost.")
     print(f"→ Start kvserver with --data-dir {output} --name {name}")

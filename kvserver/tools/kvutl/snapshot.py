@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import sys
 from functools import partial
@@ -11,11 +12,17 @@ import click
 from kvserver.backup import snapshot_file
 from kvserver.config.complete import parse_initial_cluster
 from kvserver.config.values import parse_urls
+from kvserver.platform.clock import SystemClock
 from kvserver.platform.url_resolution import resolve_host, resolved_url
 from kvserver.storage.bbolt.backup_file import open_backup
+from kvserver.storage.bbolt.bump import Bump, ClockBump, FixedBump
 from kvserver.storage.bbolt.digest import open_snapshot_file
-from kvserver.storage.bbolt.importer import Bump
-from kvserver.storage.bbolt.restore import NewCluster, RestoreRefused, refuse_used_target
+from kvserver.storage.bbolt.restore import (
+    NewCluster,
+    RestoreRefused,
+    random_token,
+    refuse_used_target,
+)
 from kvserver.storage.bbolt.restore import restore as restore_files
 from kvserver.storage.bbolt.status import image_status
 from kvserver.storage.datadir import DataDir
@@ -110,9 +117,14 @@ def verify(arguments: tuple[str, ...]) -> None:
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
 @click.option("--name", default="default", help="this member's name")
 @click.option("--initial-cluster", default="default=http://localhost:2380", help="NAME=URL,…")
-@click.option("--initial-cluster-token", default="etcd-cluster", help="the new cluster's token")
+@click.option("--initial-cluster-token", help="the new cluster's token (default etcd-cluster)")
 @click.option("--initial-advertise-peer-urls", default="http://localhost:2380", help="URL,…")
 @Switch.option("--skip-hash-check", help="for a file copied from a data directory")
+@Switch.option(
+    "--new-cluster",
+    "is_new_cluster",
+    help="choose a random token, and a revision above all that clients have seen; for one member",
+)
 @click.option("--bump-revision", type=INTEGER, default=0, help="go on so many revisions later")
 @Switch.option("--mark-compacted", help="all revisions before; with --bump-revision")
 @click.option("--initial-memory-map-size", type=INTEGER, default=0, hidden=True)
@@ -125,9 +137,10 @@ def restore(
     wal_dir: str,
     name: str,
     initial_cluster: str,
-    initial_cluster_token: str,
+    initial_cluster_token: str | None,
     initial_advertise_peer_urls: str,
     skip_hash_check: bool,
+    is_new_cluster: bool,
     bump_revision: int,
     mark_compacted: bool,
     initial_memory_map_size: int,
@@ -135,8 +148,13 @@ def restore(
     path = one_file(arguments, "snapshot restore")
     refuse_compressed(path)
     root = data_dir or f"{name}.etcd"
+    if initial_cluster_token is None:
+        initial_cluster_token = random_token() if is_new_cluster else "etcd-cluster"
     cluster = new_cluster(name, initial_cluster, initial_cluster_token, initial_advertise_peer_urls)
     bump = bump_of(bump_revision, is_marked=mark_compacted)
+    if is_new_cluster:
+        _check_new_cluster(cluster, bump)
+        bump = ClockBump(SystemClock().wall())
     fs, target = RealFileSystem(), DataDir.at(root, wal_dir)
     refuse_used_target(fs, target)  # before a long download
     write = partial(restore_files, fs, target=target, cluster=cluster, bump=bump)
@@ -147,6 +165,12 @@ def restore(
         with unwinding_on_signals(), progress_bar(counts_bytes=True) as update:
             write(path, skip_hash_check=skip_hash_check, on_progress=update)
         print(f"restored {path} to {root}", file=sys.stderr)
+        if len(cluster.peer_urls) > 1:
+            print(
+                f"Checksum: {_checksum(path, cluster, bump_revision)}. Start the members only if "
+                "all of them have printed this checksum.",
+                file=sys.stderr,
+            )
         return _warn_of_growth(os.path.getsize(path), target)
     if len(cluster.peer_urls) > 1:  # even one revision can differ in TTLs and passwords
         raise CommandFailed(
@@ -154,12 +178,35 @@ def restore(
             "`kvctl backup download URL FILE`, and copy it to each of them"
         )
     moment = find_moment(path, at, rev, timeline)
-    with snapshot_file(moment, drops_history=mark_compacted) as (file, restored):
+    with snapshot_file(moment, drops_history=bump is not None) as (file, restored):
         with unwinding_on_signals(), progress_bar(counts_bytes=True) as update:
             write(file, on_progress=update)
         done = f"restored revision {moment.revision} of {moment.target.url} to {root}"
         print(done, *report(moment, restored), sep="\n", file=sys.stderr)
     _warn_of_growth(restored.size_bytes, target)
+
+
+def _check_new_cluster(cluster: NewCluster, bump: Bump | None) -> None:
+    if bump is not None:
+        raise CommandFailed(
+            "--new-cluster chooses the revision: omit --bump-revision and --mark-compacted"
+        )
+    if len(cluster.peer_urls) > 1:
+        raise CommandFailed(
+            "--new-cluster restores one member: list only this one in --initial-cluster, start "
+            "it, and add the others with `kvctl member add`"
+        )
+
+
+def _checksum(path: str, cluster: NewCluster, bump_revision: int) -> str:
+    """Return a checksum of all that must be equal on the members of a restored cluster. The members
+    don't compare their data when they start."""
+    with open(path, "rb") as file:
+        digest = hashlib.file_digest(file, "sha256")
+    for member in cluster.members():
+        digest.update(member.id.to_bytes(8))
+    digest.update(bump_revision.to_bytes(8))
+    return digest.hexdigest()[:12]
 
 
 def _warn_of_growth(snapshot_bytes: int, target: DataDir) -> None:
@@ -201,4 +248,4 @@ def bump_of(revisions: int, *, is_marked: bool) -> Bump | None:
         raise CommandFailed("--mark-compacted required if --bump-revision, and the other way round")
     if not 0 <= revisions <= BUMP_MAX:
         raise CommandFailed(f"--bump-revision must be between 1 and {BUMP_MAX}")
-    return Bump(revisions) if revisions else None
+    return FixedBump(revisions) if revisions else None

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kvserver.errors import KeydeckError
 from kvserver.proto import rpc_pb2 as rpc
-from kvserver.storage.bbolt.importer import Bump
+from kvserver.storage.bbolt.bump import FixedBump
 from kvserver.storage.bbolt.restore import NewCluster, restore
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.filesystem import RealFileSystem
@@ -23,7 +23,7 @@ async def run(choose: Choices, directory: Path) -> None:
     file, data = directory / "snapshot", directory / "data"
     file.write_bytes(files.with_digest(files.image(files.tables(choose))))
     cluster = NewCluster("m0", {"m0": (OWN_URL,)}, "token")
-    bump = Bump(1000) if choose.one_in(3) else None
+    bump = FixedBump(1000) if choose.one_in(3) else None
     async with AsyncExitStack() as stack:
         try:
             restore(

@@ -405,10 +405,39 @@ def test_restore_with_bump_revision_raises_the_revision_and_schedules_a_compacti
     assert meta[b"finishedCompactRev"] == revision(2)
 
 
+def test_restore_as_new_cluster_repeats_neither_revision_nor_member_id(workdir: Path) -> None:
+    file = saved(workdir, {"key": RECORDS})
+    for directory in "first", "second":
+        assert run(["snapshot", "restore", file, "--new-cluster", "--data-dir", directory]) == 0
+    first = restored_tables("first")
+    second = restored_tables("second")
+    assert revision(10**12) < first["key"][-1][0] < second["key"][-1][0] < revision(10**14)
+    assert dict(second["meta"])[b"scheduledCompactRev"] == second["key"][-1][0]
+    assert first["members"] != second["members"]
+
+
+def test_restore_of_several_members_prints_a_checksum_that_shows_differences(
+    workdir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def checksum(name: str, records: list[Pair], *flags: str) -> str:
+        words = ["snapshot", "restore", saved(workdir, {"key": records}), f"--name={name}"]
+        words.append("--initial-cluster=" + ",".join(f"{n}=http://{n}:2380" for n in "abcde"))
+        assert run([*words, f"--initial-advertise-peer-urls=http://{name}:2380", *flags]) == 0
+        return capsys.readouterr().err.split("Checksum: ")[1]
+
+    expected = checksum("a", RECORDS)
+    assert checksum("b", RECORDS) == expected
+    assert checksum("c", RECORDS[:-1]) != expected
+    assert checksum("d", RECORDS, "--bump-revision=9", "--mark-compacted") != expected
+    assert checksum("e", RECORDS, "--initial-cluster-token=other") != expected
+
+
 @pytest.mark.parametrize(
     ("words", "output"),
     [
         (("--name", "n1"), 'couldn\'t find local name "n1" in the initial cluster configuration'),
+        (("--new-cluster", f"--initial-cluster=default={URL},b=http://b:1"), "restores one member"),
+        (("--new-cluster", "--bump-revision=1", "--mark-compacted"), "chooses the revision"),
         (("--initial-cluster", "default=foo"), "URL scheme must be"),
         (("--initial-advertise-peer-urls", "foo"), "URL scheme must be"),
         (("--initial-cluster", "default=http://a:1"), "missing from --initial-advertise-peer-urls"),

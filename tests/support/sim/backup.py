@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.backend.tables import KEY
-from kvserver.storage.bbolt.importer import Bump
+from kvserver.storage.bbolt.bump import FixedBump
 from kvserver.storage.bbolt.restore import NewCluster, restore
 from kvserver.storage.datadir import DataDir
 from kvserver.storage.mvcc.event import Event, event_of
@@ -30,7 +30,7 @@ class Backup:
                 model.delete_range(rpc.DeleteRangeRequest(key=key))
             else:
                 model.put(rpc.PutRequest(key=key, value=b"old.%d" % number))
-        self._bump = Bump(bump) if bump else None
+        self._bump = FixedBump(bump) if bump else None
         self._records = [(record.disk_key(), record.disk_value()) for record in model.stored]
         live = model.range_(rpc.RangeRequest(key=b"\0", range_end=b"\0")).kvs
         self.start = Start(model.revision + bump, list(live))

@@ -18,7 +18,9 @@ from console.domain.charts.series import (
     rate,
     runs,
     trend_findings,
+    write_rate,
 )
+from kvserver.limits import REVISIONS_PER_SECOND
 
 MIB = 1024 * 1024
 SPAN = Span(0, 600, 60)
@@ -54,6 +56,10 @@ def test_unresponsive_member_causes_a_gap_in_the_chart() -> None:
 def test_growth_rate_is_averaged_over_missing_samples_and_never_negative() -> None:
     line = Line("r", ((0, 10.0), (10, 20.0), (20, None), (30, 60.0), (40, 5.0), (50, 5.0)))
     assert values(rate(line, 10)) == [None, 1.0, None, 2.0, None, 0.0]
+
+
+def test_restore_a_minute_after_another_is_not_counted_as_writes() -> None:
+    assert write_rate(60 * REVISIONS_PER_SECOND, 20) is None
 
 
 def test_revisions_that_a_restore_skips_are_not_counted_as_writes() -> None:

@@ -1,0 +1,53 @@
+"""Chooses the revision of a restored cluster (spec/bbolt.md R5).
+
+Clients may have seen later revisions than the backup has. If the restored cluster used those again,
+a watch would resume and miss changes. So a restore raises the revision, and marks all earlier ones
+as compacted. The clients then get a compaction error, and read their keys again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kvserver.errors import KeydeckError
+from kvserver.limits import REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
+
+
+class WrongClock(KeydeckError):
+    """The machine's clock is too far behind to derive a revision from it."""
+
+
+@dataclass(frozen=True, slots=True)
+class FixedBump:
+    """Adds a number to the backup's revision, like etcdutl's `--bump-revision`."""
+
+    revisions: int
+
+    def revision_after(self, backup_revision: int) -> int:
+        return backup_revision + self.revisions
+
+
+@dataclass(frozen=True, slots=True)
+class ClockBump:
+    """Derives the revision from the time, so that each restore starts above all earlier clusters,
+    whichever backup it uses. Raises `WrongClock` for a time before 2025."""
+
+    unix_seconds: float
+
+    def __post_init__(self) -> None:
+        if self.unix_seconds < REVISION_EPOCH_SECONDS + 1:
+            raise WrongClock(
+                "this machine's clock shows a time before 2025, and the restored revision is "
+                "derived from it: set the clock, and try again"
+            )
+
+    def revision_after(self, backup_revision: int) -> int:
+        revision = int((self.unix_seconds - REVISION_EPOCH_SECONDS) * REVISIONS_PER_SECOND)
+        # A backup is ahead of the clock after a very large --bump-revision, for example. Unlike
+        # adding to the backup's revision, doubling gives older and newer backups the same result.
+        while revision <= backup_revision:
+            revision *= 2
+        return revision
+
+
+Bump = FixedBump | ClockBump
