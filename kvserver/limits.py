@@ -166,8 +166,8 @@ PEER_HASH_SECONDS: Final = 60.0
 """Timeout for a HashKV request to another member, which has to scan its whole database."""
 LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
 """The raft log that the leader keeps for a slow follower. While that receives a snapshot, a larger
-database raises the limit to its own size, but not above `LOG_HELD_MEMORY_SHARE`. A longer log is
-compacted, and the follower then needs a new snapshot."""
+database raises the limit to its own size. It is never above `LOG_HELD_MEMORY_SHARE`. A longer log
+is compacted, and the follower then needs a new snapshot."""
 LOG_HELD_MEMORY_SHARE: Final = 0.25
 CATCH_UP_MEMORY_SHARE: Final = 0.125
 """The part of the member's memory that large entries for slow followers may take all the time."""

@@ -35,7 +35,7 @@ def may_hold(log: MemoryStorage, last: int, database_bytes: int, memory_bytes: i
     for entry in log.slice(log.first_index, last):
         held_bytes += len(entry.data) + LOG_HELD_ENTRY_BYTES
     affordable_bytes = int(memory_bytes * LOG_HELD_MEMORY_SHARE)
-    return held_bytes <= max(LOG_HELD_BYTES_MAX, min(database_bytes, affordable_bytes))
+    return held_bytes <= min(max(LOG_HELD_BYTES_MAX, database_bytes), affordable_bytes)
 
 
 class LogRetention:

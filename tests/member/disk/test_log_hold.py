@@ -33,7 +33,8 @@ def log() -> MemoryStorage:
         (0, 10**12, 15),
         (13 * HELD_BYTES, 10**12, 18),
         (10**12, 48 * HELD_BYTES, 17),
-        (10**12, 1, 15),
+        (0, 512 * 1024 * 1024, 10),
+        (10**12, 1, 5),
     ],
 )
 def test_log_held_during_a_transfer_grows_with_the_database_within_the_memory(
