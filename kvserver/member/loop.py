@@ -430,6 +430,7 @@ class MemberLoop:
         self.header.set_term(self.node.term)
         if was_leader and not self.is_leader:
             self.lessor.demote()
+            self._network.abort_snapshots()
         self._notify_leadership()
 
     def _term_started(self) -> None:

@@ -137,6 +137,9 @@ class PeerNetwork:
             elif (remote := self._remotes.get(message.to)) is not None:
                 remote.send(message)
 
+    def abort_snapshots(self) -> None:
+        self._snapshots.abort()
+
     def _send_snapshot(self, message: Message) -> None:
         peer = self._peers.get(message.to)
         if peer is None:

@@ -41,6 +41,7 @@ from kvserver.rafthttp.transfer import (
     SIZE_HEADER,
     BodyReader,
     ProgressLog,
+    RunningTransfers,
     TransferLimits,
     read_envelope,
     submit_cleanup,
@@ -158,6 +159,7 @@ class SnapshotReceiver:
         self._open_backend = open_backend
         self._limits = limits
         self._thread = thread or ThreadPoolExecutor(1, thread_name_prefix="peer-receive")
+        self._running = RunningTransfers()
         self._lock = asyncio.Lock()
         self._transfers = 0
         self.flush_seconds = Histogram(exponential(0.001, 2, 14))
@@ -183,7 +185,7 @@ class SnapshotReceiver:
         stats.begin()
         is_received = False
         try:
-            async with self._lock:
+            async with self._running.run(message.term), self._lock:
                 await self._store(request, body, message.from_, snapshot)
             is_received = True
         except (OSError, FatalError) as error:

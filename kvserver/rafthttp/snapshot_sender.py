@@ -39,7 +39,9 @@ from kvserver.rafthttp.transfer import (
     ROWS_PATH,
     SIZE_HEADER,
     ProgressLog,
+    RunningTransfers,
     TransferLimits,
+    TransferOutdated,
     encode_envelope,
 )
 from kvserver.storage.backend.tables import TABLES
@@ -92,6 +94,7 @@ class SnapshotSender:
         self._thread = thread or ThreadPoolExecutor(1, thread_name_prefix="peer-snapshot")
         self._fs = fs or RealFileSystem()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._running = RunningTransfers()
         self._failures: Counter[int] = Counter()
         """For each member, the number of transfers that have failed since the last success."""
         self._free_bytes_min = 0
@@ -106,6 +109,10 @@ class SnapshotSender:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    def abort(self) -> None:
+        """Abort the running transfers, and report them to raft as failed."""
+        self._running.abort()
+
     def stop(self) -> None:
         for task in self._tasks:
             task.cancel()
@@ -117,7 +124,13 @@ class SnapshotSender:
         stats.begin()
         is_sent = False
         try:
-            await self._send(peer, message)
+            async with self._running.run(message.term):
+                await self._send(peer, message)
+        except TransferOutdated as error:
+            self._log.info(
+                "stopped sending a database snapshot", to=format_id(peer.id), reason=str(error)
+            )
+            self._raft.report_snapshot(peer.id, False)
         except (KeydeckError, OSError) as error:
             peer.down(f"snapshot: {error}")
             self._log.warn(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from kvserver.errors import KeydeckError
@@ -48,6 +49,49 @@ class TransferLimits(NamedTuple):
     """The number of rows at which the receiver starts a flush."""
     progress_seconds: float = 5.0
     """The interval at which both sides log the progress."""
+
+
+class TransferOutdated(KeydeckError):
+    """A transfer was aborted, because its sender is no longer the leader."""
+
+    def __init__(self) -> None:
+        super().__init__("the leader has changed")
+
+
+class RunningTransfers:
+    """Aborts transfers when their raft term has ended, because raft would ignore their snapshots.
+    Used only on the event loop."""
+
+    def __init__(self) -> None:
+        self._terms: dict[asyncio.Timeout, int] = {}
+        """The term of each transfer, by the timeout that aborts it."""
+
+    @asynccontextmanager
+    async def run(self, term: int) -> AsyncIterator[None]:
+        """Run the block as a transfer of `term`, and abort those of earlier terms. Raises
+        `TransferOutdated` if it is aborted, or if a transfer of a later term is running."""
+        latest = max(self._terms.values(), default=term)
+        if term < latest:
+            raise TransferOutdated
+        if term > latest:
+            self.abort()
+        timeout = asyncio.timeout(None)
+        try:
+            async with timeout:
+                self._terms[timeout] = term
+                yield
+        except TimeoutError:
+            if timeout.expired():
+                raise TransferOutdated from None
+            raise
+        finally:
+            self._terms.pop(timeout, None)
+
+    def abort(self) -> None:
+        """Abort all running transfers."""
+        for timeout in self._terms:
+            timeout.reschedule(0)
+        self._terms.clear()
 
 
 class ProgressLog:

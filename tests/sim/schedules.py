@@ -238,8 +238,8 @@ def database_of_a_removed_member(scripted: Scripted) -> bool:
 
 
 def database_of_a_sender_without_power(scripted: Scripted) -> bool:
-    """Check that a receiver accepts another database after a sender lost power during a transfer,
-    which leaves its connection open."""
+    """Check that a receiver cleans up and accepts another database after a sender lost power during
+    a transfer, which leaves its connection open."""
     old, (receiver, other, *_) = scripted.leader, scripted.followers
     scripted.ask(old.name, rpc.PutRequest(key=b"k", value=bytes(1_000_000)))
     send_database(old, receiver)
@@ -247,6 +247,8 @@ def database_of_a_sender_without_power(scripted: Scripted) -> bool:
     scripted.fabric.close_notice_chance = 0.0
     old.machine.crash()
     scripted.run(receiver.machine.settings.transfer_limits.stall_seconds + 1.0)
+    if has_received(receiver):
+        return True
     send_database(other, receiver)
     ended = scripted.cluster.invariants.transfers.ended
     scripted.until(lambda: bool(ended))

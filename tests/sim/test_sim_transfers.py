@@ -183,6 +183,34 @@ def test_database_is_that_of_the_moment_before_the_receiver_is_probed(
     assert has_received(receiver, f"{index:016x}")
 
 
+@pytest.mark.parametrize("change", ["power loss", "move-leader"])
+def test_transfer_of_a_former_leader_does_not_delay_that_of_the_new_one(
+    change: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    scripted = Scripted(transfer_limits=LIMITS._replace(stall_seconds=3600.0))
+    request.addfinalizer(scripted.close)
+    old = scripted.leader
+    receiver, other = scripted.followers
+
+    async def stalled_frames(view: object) -> AsyncIterator[bytes]:
+        await asyncio.sleep(3600.0)
+        yield LAST_FRAME
+
+    monkeypatch.setattr(old.network._snapshots, "_frames", stalled_frames)
+    send_database(old, receiver)
+    scripted.until(lambda: has_received(receiver))
+    ended = scripted.cluster.invariants.transfers.ended
+    if change == "power loss":
+        scripted.fabric.close_notice_chance = 0.0
+        old.machine.crash()
+        scripted.until(lambda: other.core.member.leader not in (0, old.member_id))
+    else:
+        old.loop.create_task(old.core.member.move_leader(other.member_id))
+        scripted.until(lambda: ended[False] == 1 and not has_received(receiver))
+    send_database(other, receiver)
+    scripted.until(lambda: ended[True] == 1 and not has_received(receiver))
+
+
 def test_concurrent_database_transfers_are_limited(scripted: Scripted) -> None:
     first, second = scripted.followers
     send_database(scripted.leader, first)

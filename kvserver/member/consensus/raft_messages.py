@@ -45,6 +45,9 @@ class Network(Protocol):
 
     def send(self, messages: Sequence[Message]) -> None: ...
 
+    def abort_snapshots(self) -> None:
+        """Stop sending databases, because this member is no longer the leader."""
+
     def active_since(self, number: int) -> float | None: ...
 
 

@@ -305,6 +305,9 @@ class SimNetwork:
             process.trace_sent(to, packet)
             self._fabric.send_raft(process, to, packet)
 
+    def abort_snapshots(self) -> None:
+        self._snapshots.abort()
+
     def _send_snapshot(self, message: Message) -> None:
         peer = self._peers.get(message.to)
         if peer is None:
