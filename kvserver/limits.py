@@ -137,6 +137,8 @@ JOIN_SECONDS_MAX: Final = 10.0
 """The timeout of a joining member's requests, and how long it retries the first one."""
 JOIN_RETRY_SECONDS: Final = 0.5
 PRESENCE_SECONDS_MAX: Final = 1.0
+QUORUM_CHECK_SECONDS_MAX: Final = 3.0
+"""The timeout of the requests with which `--force-new-cluster` looks for a quorum."""
 LEADER_ASK_SECONDS: Final = 0.05
 """Interval between two attempts to send an HTTP request to the leader."""
 SNAPSHOT_ENVELOPE_BYTES_MAX: Final = 64 * 1024 * 1024

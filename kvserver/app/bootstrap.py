@@ -67,8 +67,9 @@ class NewCluster:
     join: Callable[[], JoinedCluster] | None = None
     """A function that fetches the member list from an existing cluster. It is only set with
     `--initial-cluster-state existing`."""
-    check: Callable[[int], None] | None = None
-    """Raises an error if the member with the given ID has already been bootstrapped."""
+    check: Callable[[int, int], None] | None = None
+    """Takes the member ID and the cluster ID, and raises an error if the peers show that this
+    member must not found that cluster."""
     validate: Callable[[], None] = lambda: None
     """Raises an error for contradictory flags. Only called if the member has no data yet."""
     is_forced: bool = False
@@ -262,9 +263,10 @@ def _choose_ids(new_cluster: NewCluster) -> tuple[int, int, tuple[Member, ...]]:
         joined = new_cluster.join()
         return joined.member_id, joined.cluster_id, joined.members
     number = member_id(new_cluster.peer_urls, new_cluster.token)
+    cluster = cluster_id([member.id for member in new_cluster.members()])
     if new_cluster.check is not None:
-        new_cluster.check(number)
-    return number, cluster_id([member.id for member in new_cluster.members()]), ()
+        new_cluster.check(number, cluster)
+    return number, cluster, ()
 
 
 def _first_entries(new_cluster: NewCluster) -> tuple[HardState, list[Entry]]:

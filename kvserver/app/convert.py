@@ -18,13 +18,13 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
-from kvserver.app.bootstrap import map_bytes, with_ids_of_log
+from kvserver.app.bootstrap import map_bytes, with_ids_of_log, with_members
 from kvserver.apply.command import Kind, decode_command
 from kvserver.errors import FatalError, RequestError
 from kvserver.limits import QUOTA_BYTES_DEFAULT
 from kvserver.member.applying.conf_changes import change_membership
 from kvserver.membership import Membership
-from kvserver.membership.codec import decode_conf_state, encode_conf_state
+from kvserver.membership.codec import decode_conf_state, decode_member, encode_conf_state
 from kvserver.membership.legacy_image import (
     decode_legacy_image,
     encode_legacy_image,
@@ -47,6 +47,7 @@ from kvserver.storage.backend.tables import (
     STORAGE_VERSION,
     TERM,
 )
+from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image, PageMap
 from kvserver.storage.bbolt.spool import ImageBuilder
@@ -58,9 +59,9 @@ from kvserver.storage.datadir import (
     write_format,
 )
 from kvserver.storage.filesystem import FileSystem, closing_handle, file_bytes
-from kvserver.storage.member_record import read_record
+from kvserver.storage.member_record import MemberRecord, read_record
 from kvserver.storage.snap.snapshotter import Snapshotter, snapshot_db_name
-from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point
+from kvserver.storage.snap.starting_point import StartingPoint, open_starting_point, read_stored_log
 from kvserver.storage.wal.end_file import read_end
 from kvserver.storage.wal.errors import RECOVERY_ADVICE
 from kvserver.storage.wal.payload import decode_metadata
@@ -114,6 +115,21 @@ def from_etcd(
         write_format(fs, layout)
     took = monotonic() - began
     log.info("converted the data directory of etcd", revisions=progress.revisions, took=took)
+
+
+def record_of_etcd(fs: FileSystem, layout: DataDir) -> MemberRecord | None:
+    """Read the IDs and the peers from a data directory of etcd, without changing it. Returns None
+    if it has no log. Raises `FatalError`, or `ImageError` for a damaged database."""
+    if not has_segments(fs, layout.wal):
+        return None
+    log = read_stored_log(fs, layout.wal, Snapshotter(fs, layout.snap), None)
+    record = with_ids_of_log(MemberRecord(0, 0), log.contents.metadata)
+    with _open_image(fs, layout.database) as image:
+        rows = _rows(image, MEMBERS).values()
+    try:
+        return with_members(record, map(decode_member, rows))
+    except ValueError:
+        raise ImageError(f"{MEMBERS} holds an unreadable record") from None
 
 
 def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_LOGGER) -> str:

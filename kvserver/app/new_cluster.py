@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from kvserver.app.bootstrap import NewCluster
 from kvserver.config import Config
 from kvserver.errors import FatalError
 from kvserver.platform.url_resolution import Resolve, resolve_host, resolved_url
-from kvserver.rafthttp.joining import join, refuse_if_bootstrapped
+from kvserver.rafthttp.joining import join
+from kvserver.rafthttp.running_cluster import refuse_if_bootstrapped
 from kvserver.tls import ClientTls
 
 
@@ -17,7 +19,7 @@ def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
     contact other members."""
     cluster = {name: tuple(urls) for name, urls in config.initial_cluster.items()}
     urls = tuple(config.initial_cluster.get(config.name, config.initial_advertise_peer_urls))
-    others = [url for name, known in cluster.items() if name != config.name for url in known]
+    others = other_peer_urls(config)
     joins = config.initial_cluster_state == "existing"
 
     return NewCluster(
@@ -26,10 +28,16 @@ def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
         config.initial_cluster_token,
         cluster,
         join=(lambda: join(config.name, cluster, tls, config.max_learners)) if joins else None,
-        check=(lambda number: refuse_if_bootstrapped(number, others, tls)) if others else None,
+        check=partial(refuse_if_bootstrapped, urls=others, tls=tls) if others else None,
         validate=lambda: refuse_contradictions(config),
         is_forced=config.force_new_cluster,
     )
+
+
+def other_peer_urls(config: Config) -> list[str]:
+    """Return the URLs of the other members in `--initial-cluster`."""
+    named = config.initial_cluster.items()
+    return [url for name, urls in named if name != config.name for url in urls]
 
 
 def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> None:

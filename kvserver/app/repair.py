@@ -15,6 +15,7 @@ from itertools import count
 
 from kvserver.app.bootstrap import refuse_unmounted, with_members
 from kvserver.app.known_history import KnownHistory, OtherHistory, ReadTable
+from kvserver.app.new_cluster import other_peer_urls
 from kvserver.config import Config
 from kvserver.errors import DamagedDatabase, DamagedLog, FatalError
 from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES, WAL_SEGMENT_BYTES
@@ -131,8 +132,7 @@ class SelfRepair:
         attempts = count()
         urls = [url for peer in others for url in peer.peer_urls]
         # The others may have moved while this member was down.
-        named = self.config.initial_cluster.items()
-        urls += [url for name, given in named if name != self.config.name for url in given]
+        urls += other_peer_urls(self.config)
         while True:
             for url in dict.fromkeys(urls):
                 members = await self._checked_members(url, record, history, reason)

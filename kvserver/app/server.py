@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from kvserver.app.bootstrap import Recovered, defragment_above_threshold, recover
-from kvserver.app.convert import Limits, from_etcd
+from kvserver.app.convert import Limits, from_etcd, record_of_etcd
 from kvserver.app.core import Core, Dependencies
 from kvserver.app.listeners import Listeners
-from kvserver.app.new_cluster import new_cluster_from
+from kvserver.app.new_cluster import new_cluster_from, other_peer_urls
 from kvserver.app.services import Services, client_traffic
 from kvserver.app.systemd import notify_ready
 from kvserver.apply.command import OPERATIONS
@@ -45,11 +45,12 @@ from kvserver.raft.errors import DIVERGED
 from kvserver.rafthttp.http_client import HttpClient
 from kvserver.rafthttp.identity import Identity
 from kvserver.rafthttp.network import PeerNetwork
+from kvserver.rafthttp.running_cluster import FoundingRefused, refuse_if_quorum
 from kvserver.rafthttp.snapshot_sender import SnapshotSender
 from kvserver.storage.author_log import AuthorLog
 from kvserver.storage.datadir import DataDir, holds_etcd_database, prepare, reject_diverged
 from kvserver.storage.filesystem import RealFileSystem, replace_file
-from kvserver.storage.member_record import MemberRecord, write_record
+from kvserver.storage.member_record import MemberRecord, read_record, write_record
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport import Server as Transport
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
@@ -77,22 +78,36 @@ class MemberServer:
         self._fs = RealFileSystem(syncs=not config.unsafe_no_fsync, log=log)
         self._fatal: asyncio.Future[None] = loop.create_future()
         self._layout = DataDir.at(config.data_dir, config.wal_dir)
+        directories = (self._layout.root, self._layout.member)
+        created = [path for path in directories if not self._fs.exists(path)]
         self._lock = prepare(self._fs, self._layout, log)
         gc.disable()
         try:
             self._listeners = Listeners(config, self._clock, log)
             self._recovered = self._recover()
             self._build()
-        except BaseException:
+        except BaseException as error:
             gc.enable()
+            if isinstance(error, FoundingRefused):
+                self._remove_created(created)
             self._lock.release()
             raise
 
     # -- building
 
+    def _remove_created(self, created: list[str]) -> None:
+        """Remove the directories that a refused start has created. A restore would reject them."""
+        with suppress(OSError):
+            if self._layout.member in created:
+                self._fs.remove_tree(self._layout.member)
+            if self._layout.root in created:
+                os.rmdir(self._layout.root)
+
     def _recover(self) -> Recovered:
         config = self._config
-        if not config.force_new_cluster:
+        if config.force_new_cluster:
+            self._check_forced_start()
+        else:
             reject_diverged(self._fs, self._layout)
         if holds_etcd_database(self._fs, self._layout):
             limits = Limits(config.quota_bytes, config.max_learners, config.drops_v2_keys)
@@ -114,6 +129,15 @@ class MemberServer:
         if threshold:
             defragment_above_threshold(recovered.backend, threshold, self._log)
         return recovered
+
+    def _check_forced_start(self) -> None:
+        """Raise `FatalError` if `--force-new-cluster` would destroy a working cluster."""
+        if holds_etcd_database(self._fs, self._layout):
+            record = record_of_etcd(self._fs, self._layout)
+        else:
+            record = read_record(self._fs, self._layout.member)
+        if record is not None:
+            refuse_if_quorum(record, other_peer_urls(self._config), self._listeners.peer_client)
 
     def _build(self) -> None:
         loop = self._loop

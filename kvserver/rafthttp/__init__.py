@@ -16,6 +16,7 @@ kinds of streams in each direction make four long-lived connections for each pai
     snapshot_sender.py, snapshot_receiver.py   whole databases
     row_frames.py       their format between Keydeck members
     joining.py          the requests of a member that starts without data
+    running_cluster.py  refuses a start that would split or replace a running cluster
     health_checker.py, version_monitor.py      periodic requests for the time and the version
 
 Raft never waits for the network: a full queue drops messages and reports it. Used only on the event

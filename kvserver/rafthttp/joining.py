@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from kvserver.errors import FatalError
-from kvserver.limits import JOIN_RETRY_SECONDS, JOIN_SECONDS_MAX, PRESENCE_SECONDS_MAX
+from kvserver.limits import JOIN_RETRY_SECONDS, JOIN_SECONDS_MAX
 from kvserver.membership import Member
 from kvserver.membership.codec import member_of
 from kvserver.membership.ids import format_id, parse_id
@@ -42,7 +42,7 @@ def fetch_members(
 ) -> tuple[int, tuple[Member, ...]]:
     """The cluster ID and the members, as the member at `url` reports them. Raises
     `PeerUnreachable`."""
-    found = members_of(_get(url, "/members", timeout_seconds, tls))
+    found = members_of(fetch(url, "/members", timeout_seconds, tls))
     if found is None:
         raise PeerUnreachable("the response is not a list of members")
     return found
@@ -57,7 +57,7 @@ def members_of(response: PeerResponse) -> tuple[int, tuple[Member, ...]] | None:
         return None
 
 
-def _get(url: str, path: str, timeout_seconds: float, tls: ClientTls | None) -> PeerResponse:
+def fetch(url: str, path: str, timeout_seconds: float, tls: ClientTls | None) -> PeerResponse:
     """GET `path` from a member, blocking. Raises `PeerUnreachable` unless the status is 200. Uses a
     separate thread and event loop, because the member's own loop is blocked during startup."""
 
@@ -76,20 +76,6 @@ def _get(url: str, path: str, timeout_seconds: float, tls: ClientTls | None) -> 
 
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, get()).result()
-
-
-def refuse_if_bootstrapped(member_id: int, others: Iterable[str], tls: ClientTls | None) -> None:
-    """Raise `FatalError` if the cluster reports that this member has started before. A member that
-    has lost its votes and its log must not rejoin (spec/cluster.md §2.1)."""
-    for url in others:
-        try:
-            _, members = fetch_members(url, PRESENCE_SECONDS_MAX, tls)
-        except PeerUnreachable:
-            continue
-        for member in members:
-            if member.id == member_id and member.client_urls:
-                raise FatalError(f"member {format_id(member_id)} has already been bootstrapped")
-        return
 
 
 def join(
@@ -160,7 +146,7 @@ def _first_responses(
     for member in members:
         for url in member.peer_urls:
             try:
-                response = _get(url, path, JOIN_SECONDS_MAX, tls)
+                response = fetch(url, path, JOIN_SECONDS_MAX, tls)
             except PeerUnreachable:
                 continue
             yield response.body

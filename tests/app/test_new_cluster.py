@@ -22,8 +22,9 @@ from kvserver.rafthttp.joining import (
     fetch_members,
     join,
     match_members,
-    refuse_if_bootstrapped,
 )
+from kvserver.rafthttp.running_cluster import refuse_if_bootstrapped, refuse_if_quorum
+from kvserver.storage.member_record import MemberRecord, Peer
 from tests.support.members.in_process import running
 
 URLS = {f"m{port}": (f"http://127.0.0.1:{port}",) for port in (12380, 22380, 32380)}
@@ -101,12 +102,12 @@ def test_joining_member_finds_itself_in_the_member_list_by_resolving_its_peer_ur
 @contextmanager
 def other_member(answers: dict[str, object], rejections: int = 0) -> Iterator[str]:
     """Serve the given responses by path as a fake member, and yield its peer URL. The first
-    `rejections` connections are closed without a response."""
+    `rejections` connections, and those for other paths, are closed without a response."""
     requests = count()
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            if next(requests) < rejections:
+            if next(requests) < rejections or self.path not in answers:
                 return
             body = json.dumps(answers[self.path]).encode()
             self.send_response(200)
@@ -189,19 +190,72 @@ def test_join_without_peers_says_that_the_member_has_no_data() -> None:
         join("m1", {"m1": ("http://127.0.0.1:1",)}, None, learners_max=1)
 
 
+@pytest.mark.parametrize(
+    ("members", "refusal"),
+    [
+        ([], ""),
+        ([{"id": 2}], ""),
+        ([{"id": 1}, {"id": 2, "clientURLs": ["http://b:1"]}], ""),
+        ([{"id": 2, "clientURLs": ["http://b:1"]}], "has removed"),
+    ],
+)
+def test_founding_is_refused_only_if_a_peer_has_removed_the_member(
+    members: list[object], refusal: str
+) -> None:
+    with (
+        other_member({"/members": []}) as starting,
+        other_member({"/members": members}) as url,
+        pytest.raises(FatalError, match=refusal) if refusal else nullcontext(),
+    ):
+        refuse_if_bootstrapped(1, 9, [starting, url], None)
+
+
+@pytest.mark.parametrize(
+    ("roles", "cluster_id", "confirms_read", "is_refused"),
+    [
+        ("VV", 9, False, True),
+        ("VVV", 9, False, True),
+        ("LV", 9, False, True),
+        ("VVVVV", 9, True, True),
+        ("VVVVV", 9, False, False),
+        ("VL", 9, False, False),
+        ("VLV", 9, False, False),
+        ("LVV", 9, False, False),
+        ("VV", 8, True, False),
+        ("V", 9, True, False),
+    ],
+)
+def test_force_new_cluster_is_refused_only_if_an_ordinary_start_has_a_quorum(
+    roles: str, cluster_id: int, confirms_read: bool, is_refused: bool
+) -> None:
+    """Each role is V for a voter or L for a learner. The first member starts, and only the second
+    responds."""
+    answers: dict[str, object] = {"/downgrade/enabled": False} if confirms_read else {}
+    with other_member(answers) as url:
+        peers = tuple(
+            Peer(number, (url if number == 2 else f"http://127.0.0.1:{number}",), role == "L")
+            for number, role in enumerate(roles, 1)
+        )
+        answers["/members"] = [
+            {"id": peer.id, "peerURLs": peer.peer_urls, "isLearner": peer.is_learner}
+            for peer in peers
+        ]
+        with pytest.raises(FatalError, match="is refused") if is_refused else nullcontext():
+            refuse_if_quorum(MemberRecord(1, cluster_id, peers), [url], None)
+
+
 async def test_member_that_lost_its_data_cannot_join_as_new(tmp_path: Path) -> None:
     """The start fails because the cluster already lists the member with client URLs (§2.1)."""
     async with running(tmp_path) as member:
         url = "http://" + member.log.find("serving peer traffic")[0]["address"]
-        _, (known,) = await asyncio.to_thread(fetch_members, url, 60.0, None)
+        cluster, (known,) = await asyncio.to_thread(fetch_members, url, 60.0, None)
         assert known.name == "default"
         with pytest.raises(FatalError, match=f"member {known.id:x} has already been bootstrapped"):
-            await asyncio.to_thread(refuse_if_bootstrapped, known.id, [url], None)
-        await asyncio.to_thread(refuse_if_bootstrapped, 4711, [url], None)
+            await asyncio.to_thread(refuse_if_bootstrapped, known.id, cluster, [url], None)
         with pytest.raises(FatalError, match="member count is unequal"):
             listed = {"default": (url,), "other": ("http://127.0.0.1:1",)}
             await asyncio.to_thread(join, "other", listed, None, 1)
-    await asyncio.to_thread(refuse_if_bootstrapped, known.id, [url], None)  # no member responds
+    await asyncio.to_thread(refuse_if_bootstrapped, known.id, cluster, [url], None)  # no response
 
 
 async def test_member_publishes_its_name_and_urls_later_if_the_leader_rejects_proposals(

@@ -1,0 +1,110 @@
+"""Asks the peers for a running cluster, before a start that would split or replace it
+(spec/cluster.md §2.1, §2.4). Blocks. A peer that doesn't respond never prevents a start."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
+
+from kvserver.errors import FatalError
+from kvserver.limits import PRESENCE_SECONDS_MAX, QUORUM_CHECK_SECONDS_MAX
+from kvserver.membership import Member
+from kvserver.membership.ids import format_id
+from kvserver.rafthttp.http_client import PeerUnreachable
+from kvserver.rafthttp.joining import fetch, fetch_members
+from kvserver.rafthttp.new_term import READ_PATH
+from kvserver.storage.member_record import MemberRecord
+from kvserver.tls import ClientTls
+
+JOIN_ADVICE = "`kvctl member add`, and start it with --initial-cluster-state existing"
+
+
+class FoundingRefused(FatalError):
+    """A member without data was to found a cluster, but its peers already run one."""
+
+
+class _Response(NamedTuple):
+    """The cluster that the peer at `url` belongs to."""
+
+    url: str
+    cluster_id: int
+    members: tuple[Member, ...]
+
+
+def refuse_if_bootstrapped(
+    member_id: int, cluster_id: int, urls: Iterable[str], tls: ClientTls | None
+) -> None:
+    """Raise `FoundingRefused` if a peer at one of `urls` belongs to another cluster, or if this
+    member has started before or was removed. The IDs are those that the founding would give."""
+    for peer in _ask(urls, PRESENCE_SECONDS_MAX, tls):
+        if peer.cluster_id != cluster_id:
+            raise FoundingRefused(
+                f"this member has no data and would found the cluster {format_id(cluster_id)}, but "
+                f"{peer.url} belongs to the cluster {format_id(peer.cluster_id)}. To join that "
+                f"one, add this member with {JOIN_ADVICE}. To found a new one, stop that peer, and "
+                "give all members empty data directories and the same --initial-cluster and token"
+            )
+        started = {member.id for member in peer.members if member.client_urls}
+        if member_id in started:  # it has lost its votes and its log
+            raise FoundingRefused(
+                f"member {format_id(member_id)} has already been bootstrapped, but has no data. "
+                "Check --data-dir. If the data is lost, remove the member, add it again with "
+                f"{JOIN_ADVICE}"
+            )
+        # Until a member has started, the peer may not have applied all founding entries.
+        if started and all(member.id != member_id for member in peer.members):
+            raise FoundingRefused(
+                f"this member has no data and would take the ID {format_id(member_id)}, which the "
+                f"cluster at {peer.url} has removed. Make sure that it was added again with "
+                f"{JOIN_ADVICE}"
+            )
+
+
+def refuse_if_quorum(record: MemberRecord, more_urls: Iterable[str], tls: ClientTls | None) -> None:
+    """Raise `FatalError` if the member's cluster has a quorum, or would have one after an ordinary
+    start. `more_urls` are asked too, in case the recorded peers have moved."""
+    urls = [url for peer in record.peers if peer.id != record.member_id for url in peer.peer_urls]
+    if not urls:
+        return
+    responses = _ask([*urls, *more_urls], QUORUM_CHECK_SECONDS_MAX, tls)
+    peers = [peer for peer in responses if peer.cluster_id == record.cluster_id]
+    running = {peer.url for peer in peers}
+    # Counting works during an election. A read also finds a quorum that can't be reached from here.
+    is_majority = any(_is_majority(peer.members, running, record.member_id) for peer in peers)
+    if is_majority or any(_confirms_read(url, tls) for url in running):
+        raise FatalError(
+            "--force-new-cluster is refused, because enough members for a quorum are running "
+            f"({', '.join(sorted(running))}). It would remove them, and could lose writes. Nothing "
+            "was changed. Start without this flag; also look for ETCD_FORCE_NEW_CLUSTER and in the "
+            "configuration file. To continue with only this member's data, stop the others first"
+        )
+
+
+def _is_majority(members: Iterable[Member], running_urls: set[str], own_id: int) -> bool:
+    """Whether other voters are running, and are a majority together with this member."""
+    voters = {member.id: member.peer_urls for member in members if not member.is_learner}
+    others = {number for number, urls in voters.items() if running_urls.intersection(urls)}
+    available = (others | {own_id}).intersection(voters)
+    return bool(others) and len(available) > len(voters) // 2
+
+
+def _confirms_read(url: str, tls: ClientTls | None) -> bool:
+    try:
+        fetch(url, READ_PATH, QUORUM_CHECK_SECONDS_MAX, tls)
+    except PeerUnreachable:
+        return False
+    return True
+
+
+def _ask(urls: Iterable[str], timeout_seconds: float, tls: ClientTls | None) -> list[_Response]:
+    """Request the member list from all `urls` at once, and return the responses."""
+
+    def ask(url: str) -> _Response | None:
+        try:
+            return _Response(url, *fetch_members(url, timeout_seconds, tls))
+        except PeerUnreachable:
+            return None
+
+    with ThreadPoolExecutor() as threads:
+        return [response for response in threads.map(ask, dict.fromkeys(urls)) if response]

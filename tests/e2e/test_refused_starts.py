@@ -1,0 +1,66 @@
+"""Starts that would destroy or split a running cluster (spec/cluster.md §2.1, §2.4)."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.support.members.clusters import cluster_of
+from tests.support.members.servers import ETCD, KEYDECK_COMMAND, ServerProcess, program
+
+
+def files_of(directory: Path) -> dict[Path, bytes]:
+    return {
+        path: hashlib.sha1(path.read_bytes()).digest()
+        for path in directory.rglob("*")
+        if path.is_file() and path.suffix not in (".tmp", ".lock")
+    }
+
+
+def refusal(process: ServerProcess, *flags: str) -> str:
+    """Start a member with more flags, and return the last line that it logs before it fails."""
+    usual = process.flags
+    process.flags = (*usual, *flags)
+    process.spawn()
+    assert process.wait_exit(60) == 1
+    process.flags = usual
+    return process.log().splitlines()[-1]
+
+
+@pytest.mark.parametrize(("kind", "size"), [("keydeck", 2), (ETCD, 3)])
+def test_forgotten_force_new_cluster_is_refused_and_changes_no_file(
+    tmp_path: Path, kind: str, size: int
+) -> None:
+    commands = [program(kind)] * size
+    with cluster_of(tmp_path, *commands, flags=["--peer-auto-tls"], scheme="https") as cluster:
+        process = cluster[0].process
+        cluster[0].put(b"k", b"v")
+        process.terminate()
+        process.command = KEYDECK_COMMAND
+        before = files_of(process.data_dir)
+        assert "--force-new-cluster is refused" in refusal(process, "--force-new-cluster")
+        assert files_of(process.data_dir) == before
+        process.start()
+        assert cluster[0].get(b"k") == b"v"
+        assert len(cluster[0].members()) == size
+
+
+def test_empty_member_founds_nothing_next_to_a_running_cluster(tmp_path: Path) -> None:
+    flags = ["--strict-reconfig-check=false"]
+    with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=flags) as cluster:
+        remaining, replaced = cluster.members
+        process = replaced.process
+        cluster.lead(remaining)
+        remaining.remove(replaced.status().header.member_id)
+        process.kill()
+        shutil.rmtree(process.data_dir)
+        remaining.add(replaced.peer_url)
+
+        assert "has removed" in refusal(process)
+        assert "belongs to the cluster" in refusal(process, "--initial-cluster-token=other")
+        assert not process.data_dir.exists()
+        process.flags = (*process.flags, "--initial-cluster-state=existing")
+        process.start()
