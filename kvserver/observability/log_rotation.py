@@ -15,6 +15,7 @@ import shutil
 import threading
 from typing import NamedTuple
 
+from kvserver.observability.logs import Level
 from kvserver.platform import system
 from kvserver.platform.clock import Clock, SystemClock, local, utc
 
@@ -53,7 +54,7 @@ class FileSink:
         )
         self._open()
 
-    def write(self, line: str) -> None:
+    def write(self, line: str, level: Level) -> None:
         data = line.encode("utf-8", "backslashreplace")
         with self._lock:
             size_max = self._rotation.bytes_max

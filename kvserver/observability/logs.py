@@ -48,10 +48,18 @@ class Level(IntEnum):
 
 
 LEVELS = {level.name.lower(): level for level in Level}
+SYSLOG_PRIORITIES = {
+    Level.DEBUG: 7,
+    Level.INFO: 6,
+    Level.WARN: 4,
+    Level.ERROR: 3,
+    Level.PANIC: 2,
+    Level.FATAL: 2,
+}
 
 
 class Sink(Protocol):
-    def write(self, line: str) -> None:
+    def write(self, line: str, level: Level) -> None:
         """Write and flush one whole log line, including the newline."""
 
     def close(self) -> None: ...
@@ -164,7 +172,7 @@ class Logger:
                 named[f"{name.removesuffix('-id')}-name"] = self.member_names[value]
         line = self._line(level, timestamp(self._clock.wall()), caller, msg, named)
         for sink in self._sinks:
-            sink.write(line)
+            sink.write(line, level)
 
 
 def _field_name(name: str) -> str:
@@ -226,11 +234,23 @@ def _place(frame: FrameType, line: int) -> str:
     return f"{path}:{line}"
 
 
+def is_journal(descriptor: int) -> bool:
+    """Whether systemd has connected this file descriptor to its journal."""
+    try:
+        found = os.fstat(descriptor)
+    except OSError:
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{found.st_dev}:{found.st_ino}"
+
+
 class StreamSink:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
+        self._is_journal = is_journal(descriptor)
 
-    def write(self, line: str) -> None:
+    def write(self, line: str, level: Level) -> None:
+        if self._is_journal:  # journald removes the prefix
+            line = f"<{SYSLOG_PRIORITIES[level]}>{line}"
         data = line.encode("utf-8", "backslashreplace")
         while data:
             try:
@@ -252,10 +272,11 @@ class JournalSink:
         self._address = address
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 
-    def write(self, line: str) -> None:
+    def write(self, line: str, level: Level) -> None:
         message = line.rstrip("\n").encode("utf-8", "backslashreplace")
         length = len(message).to_bytes(8, "little")
-        data = b"SYSLOG_IDENTIFIER=etcd\nMESSAGE\n" + length + message + b"\n"
+        fields = b"PRIORITY=%d\nSYSLOG_IDENTIFIER=etcd\n" % SYSLOG_PRIORITIES[level]
+        data = fields + b"MESSAGE\n" + length + message + b"\n"
         try:
             self._socket.sendto(data, self._address)
         except OSError:

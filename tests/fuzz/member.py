@@ -71,7 +71,7 @@ class InlineExecutor(ThreadPoolExecutor):
 class Log:
     """A log sink that treats every logged exception as a failure, even if the member continues."""
 
-    def write(self, line: str) -> None:
+    def write(self, line: str, level: int) -> None:
         error = sys.exception()
         if error is not None and line.startswith('{"level":"error"'):
             virtual_loop().failures.append(error)

@@ -9,6 +9,7 @@ import pytest
 
 from kvserver.config import load
 from kvserver.observability.log_rotation import FileSink, Rotation
+from kvserver.observability.logs import Level
 from tests.observability.clocks import NOON, FixedClock
 
 DAY = 86_400.0
@@ -26,7 +27,7 @@ def filled(
     sink = FileSink(str(directory / "etcd.log"), rotation, clock)
     for number in range(lines):
         clock.now += seconds_apart
-        sink.write(f"line{number:03}\n")
+        sink.write(f"line{number:03}\n", Level.WARN)
     sink.close()
     return sink
 
@@ -35,7 +36,7 @@ def test_log_file_is_appended_to_and_readable_by_its_owner_only(tmp_path: Path) 
     path = tmp_path / "log"
     for text in ("one\n", "two\n"):
         sink = FileSink(str(path))
-        sink.write(text)
+        sink.write(text, Level.WARN)
         sink.close()
     assert path.read_text() == "one\ntwo\n"
     assert path.stat().st_mode & 0o077 == 0
@@ -94,7 +95,7 @@ def test_rotated_files_are_compressed(tmp_path: Path) -> None:
     (tmp_path / "etcd-2026-01-01T00-00-00.000000.log").write_text("left")
     (tmp_path / "etcd-2026-01-01T00-00-00.000000.log.partial").write_text("ha")
     sink = FileSink(str(tmp_path / "etcd.log"), Rotation(bytes_max=10, is_compressed=True))
-    sink.write("more than there is room for\n")
+    sink.write("more than there is room for\n", Level.WARN)
     sink.close()
     assert [name for name in names(tmp_path) if not name.endswith(".gz")] == ["etcd.log"]
 
@@ -103,11 +104,11 @@ def test_log_file_that_cannot_be_renamed_keeps_growing(tmp_path: Path) -> None:
     path = tmp_path / "there" / "etcd.log"
     path.parent.mkdir()
     sink = FileSink(str(path), Rotation(bytes_max=10), FixedClock(NOON))
-    sink.write("line000\n")
+    sink.write("line000\n", Level.WARN)
     path.unlink()
     path.parent.rmdir()
     for number in range(1, 4):
-        sink.write(f"line{number:03}\n")
+        sink.write(f"line{number:03}\n", Level.WARN)
     sink.close()
 
 

@@ -24,7 +24,7 @@ from tests.observability.clocks import NOON, FixedClock
 
 
 class Lines(list[str]):
-    def write(self, line: str) -> None:
+    def write(self, line: str, level: int) -> None:
         self.append(line)
 
     def close(self) -> None:
@@ -117,20 +117,31 @@ def test_log_lines_are_not_buffered() -> None:
     os.close(writing)
 
 
+def test_only_the_stream_to_the_journal_gets_priorities(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with open(tmp_path / "journal", "wb") as journal, open(tmp_path / "other", "wb") as other:
+        found = os.fstat(journal.fileno())
+        monkeypatch.setenv("JOURNAL_STREAM", f"{found.st_dev}:{found.st_ino}")
+        Logger((StreamSink(journal.fileno()), StreamSink(other.fileno()))).warn("slow")
+    assert (tmp_path / "journal").read_text() == "<4>" + (tmp_path / "other").read_text()
+
+
 def test_journal_sink_writes_log_entries_in_the_systemd_journal_format(tmp_path: Path) -> None:
     address = str(tmp_path / "journal")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as journal:
         journal.bind(address)
         sink = JournalSink(address)
-        sink.write("line\n")
+        sink.write("line\n", Level.WARN)
         data = journal.recv(1000)
         sink.close()
+    assert data.startswith(b"PRIORITY=4\n")
     assert data.endswith(b"MESSAGE\n" + (4).to_bytes(8, "little") + b"line\n")
 
 
 def test_logging_continues_if_the_systemd_journal_is_missing(tmp_path: Path) -> None:
     sink = JournalSink(str(tmp_path / "none"))
-    sink.write("line\n")
+    sink.write("line\n", Level.WARN)
     sink.close()
 
 

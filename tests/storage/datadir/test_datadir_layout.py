@@ -30,7 +30,7 @@ class Lines:
     def __init__(self) -> None:
         self.text = ""
 
-    def write(self, line: str) -> None:
+    def write(self, line: str, level: int) -> None:
         self.text += line
 
     def close(self) -> None:

@@ -26,7 +26,7 @@ class Lines:
     def __init__(self) -> None:
         self.lines: list[dict[str, Any]] = []
 
-    def write(self, line: str) -> None:
+    def write(self, line: str, level: int) -> None:
         logged_exceptions.check(line)
         self.lines.append(json.loads(line))
 
