@@ -14,6 +14,7 @@ from kvserver.client import Client
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import FAILOVER_CODES, CallFailed, is_token_expired
 from kvserver.client.stubs import MethodSelector
+from kvserver.client.tls import explained
 from kvserver.client.transport import Metadata
 from kvserver.client.waiting import monotonic
 from kvserver.errors import Code
@@ -73,7 +74,7 @@ def fan_out(
             pending.append((endpoint, call, timer))
         if others_seconds is not None:
             _cancel_slow([call for _, call, _ in pending], seconds, others_seconds)
-        return [_collect(endpoint, call, timer) for endpoint, call, timer in pending]
+        return [_collect(client, endpoint, call, timer) for endpoint, call, timer in pending]
 
     results = send(endpoints, metadata)
     rejected = [one.endpoint for one in results if one.failure and is_token_expired(one.failure)]
@@ -86,13 +87,14 @@ def fan_out(
     return results
 
 
-def _collect(endpoint: Endpoint, call: Any, timer: Timer) -> EndpointResult:
+def _collect(client: Client, endpoint: Endpoint, call: Any, timer: Timer) -> EndpointResult:
     try:
         return EndpointResult(endpoint, call.result(), None, timer.seconds())
     except grpc.FutureCancelledError:
         failure = CallFailed(Code.CANCELLED, "slower than the others", str(endpoint), was_sent=True)
     except grpc.RpcError as error:
         failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
+        failure = explained(client.config, endpoint, failure)
     return EndpointResult(endpoint, None, failure, timer.seconds())
 
 

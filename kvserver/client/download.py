@@ -13,6 +13,7 @@ import grpc
 from kvserver.client.config import Endpoint
 from kvserver.client.errors import CallFailed
 from kvserver.client.stubs import MethodSelector
+from kvserver.client.tls import explained
 from kvserver.client.transport import Metadata, Transport
 from kvserver.client.waiting import run
 
@@ -38,7 +39,10 @@ class Download:
             responses = self._receive()
             return chain(list(islice(responses, 1)), responses)
 
-        self._responses = run(transport.with_token(start))
+        try:
+            self._responses = run(transport.with_token(start))
+        except CallFailed as failure:
+            raise explained(transport.config, endpoint, failure) from None
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the messages. Raises `CallFailed` if the stream breaks, but not after `cancel`."""

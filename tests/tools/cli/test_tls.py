@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.access.certificates import Authority
 from tests.support.members.in_process import running
 from tests.support.members.servers import PROGRAMS
 from tests.tools.cli.calling import call
@@ -56,3 +57,14 @@ async def test_unsupported_key_type_is_named(tmp_path: Path, key_type: str) -> N
 )
 def test_incomplete_tls_files_are_refused(flag: str, problem: str) -> None:
     assert problem in call("--endpoints=https://127.0.0.1:1", flag.format(__file__), "get", "k").err
+
+
+async def test_commands_for_one_endpoint_say_that_it_requires_tls(tmp_path: Path) -> None:
+    cert, key = Authority().issue("member", "127.0.0.1").write(tmp_path, "member")
+    files = {"cert_file": str(cert), "key_file": str(key)}
+    urls = ("https://127.0.0.1:0",)
+    async with running(tmp_path / "data", listen_client_urls=urls, **files) as member:
+        for words in f"snapshot save {tmp_path}/file", "endpoint status", "defrag":
+            command = [PROGRAMS / "kvctl", f"--endpoints={member.address}", *words.split()]
+            result = await asyncio.to_thread(subprocess.run, command, capture_output=True)
+            assert b"requires TLS" in result.stderr, words
