@@ -87,7 +87,10 @@ ADVICE = (
     ),
     Advice("too many operations in txn", "Split the transaction, or raise --max-txn-ops"),
     Advice("lease not found", "It may have expired. To see the leases: kvctl lease list"),
-    Advice("member not found|bad member ID", "To see the IDs: kvctl member list"),
+    Advice(
+        "member not found|bad member ID|^strconv.ParseUint",
+        "No member has this name or ID. To see them: kvctl member list",
+    ),
     Advice(
         "in sync with leader",
         "Try again when the learner runs and has caught up. If it doesn't, check its peer URL and "

@@ -27,27 +27,28 @@ from kvserver.tools.kvctl.connection import (
     failure_cause,
     failure_text,
     member_endpoints,
-    parse_id,
     print_advice,
 )
+from kvserver.tools.kvctl.members import find_member_id
 
 # -- move-leader
 
 
 @ctl_command(
     "move-leader",
-    arguments="<memberID>",
+    arguments="<name|ID>",
     help="Make another member the leader. The endpoints must include the current one.",
 )
 def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "move-leader command needs 1 argument")
-    target = parse_id(arguments[0], "{}")
     connection = Connection(settings)
     results = connection.fan_out(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
     for result in results:
         found = result.response
         if found is not None and found.header.member_id == found.leader:
-            response = connection.client.with_options(endpoint=result.endpoint).move_leader(target)
+            leader = connection.client.with_options(endpoint=result.endpoint)
+            target = find_member_id(leader, arguments[0], "{}")
+            response = leader.move_leader(target)
             connection.output.show(
                 [f"Leadership transferred from {found.leader:x} to {target:x}"], response
             )

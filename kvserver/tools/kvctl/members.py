@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -27,6 +28,8 @@ from kvserver.tools.kvctl.connection import (
 from kvserver.tools.kvctl.keys import CONSISTENCY, parse_consistency
 
 BAD_MEMBER_ID = "bad member ID arg ({}), expecting ID in Hex"
+FULL_ID = re.compile("[0-9a-fA-F]{14,16}")
+"""Shorter text may be a name, such as db1."""
 
 
 member = CtlGroup("member", help="List, add, change and remove members.")
@@ -120,36 +123,51 @@ def _member_added_lines(
     yield 'ETCD_INITIAL_CLUSTER_STATE="existing"'
 
 
+def find_member_id(client: Client, text: str, error: str = BAD_MEMBER_ID) -> int:
+    """Return the ID of the member whose name or hexadecimal ID is `text`. `error` is etcdctl's
+    message for other text, as for `parse_id`."""
+    if text and not FULL_ID.fullmatch(text):
+        members = client.list_members(serializable=True).members
+        ids: list[int] = [one.ID for one in members if text in (one.name, f"{one.ID:x}")]
+        if len(ids) > 1:
+            listed = ", ".join(f"{number:x}" for number in ids)
+            bad_arguments(f"several members are named {quoted(text)}; give one ID of {listed}")
+        if ids:
+            return ids[0]
+    return parse_id(text, error)
+
+
 def _change_member(
-    settings: CtlSettings, member_id: int, change: Callable[[Client, int], Any], done: str
+    settings: CtlSettings, name_or_id: str, change: Callable[[Client, int], Any], done: str
 ) -> None:
     connection = Connection(settings)
+    member_id = find_member_id(connection.client, name_or_id)
     response = change(connection.client, member_id)
     line = f"Member {member_id:16x} {done} cluster {response.header.cluster_id:16x}"
     connection.output.show([line], response, data=hex_members(response) if settings.hex else None)
 
 
-def _member_argument(arguments: Sequence[str]) -> int:
+def _member_argument(arguments: Sequence[str]) -> str:
     expect_count(arguments, 1, "member ID is not provided")
-    return parse_id(arguments[0], BAD_MEMBER_ID)
+    return arguments[0]
 
 
-@member.command("remove", arguments="<memberID>", help="Remove a member from the cluster.")
+@member.command("remove", arguments="<name|ID>", help="Remove a member from the cluster.")
 def remove_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _change_member(settings, _member_argument(arguments), Client.remove_member, "removed from")
 
 
-@member.command("update", arguments="<memberID>", help="Change the peer URLs of a member.")
+@member.command("update", arguments="<name|ID>", help="Change the peer URLs of a member.")
 @click.option("--peer-urls", default="", help="the new URLs, separated by commas")
 def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: str) -> None:
-    number = _member_argument(arguments)
+    name_or_id = _member_argument(arguments)
     if not peer_urls:
         bad_arguments("member peer urls not provided")
     _change_member(
-        settings, number, lambda c, n: c.update_member(n, _urls(peer_urls)), "updated in"
+        settings, name_or_id, lambda c, n: c.update_member(n, _urls(peer_urls)), "updated in"
     )
 
 
-@member.command("promote", arguments="<memberID>", help="Let a learner vote.")
+@member.command("promote", arguments="<name|ID>", help="Let a learner vote.")
 def promote_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _change_member(settings, _member_argument(arguments), Client.promote_member, "promoted in")
