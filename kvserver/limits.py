@@ -334,6 +334,14 @@ class BackendLimits:
 WORK_LIMITS: Final = WorkLimits()
 BACKEND_LIMITS: Final = BackendLimits()
 
+CERTIFICATE_DAYS_MIN: Final = 21
+"""A certificate is reported if it expires in fewer than this many days."""
+REVISIONS_PER_SECOND: Final = 100_000
+"""How fast the revision grows that a restore derives from the clock: faster than a cluster writes.
+It still stays below 10^14 until 2056, for clients that keep only 14 digits, as those in Lua do."""
+REVISION_EPOCH_SECONDS: Final = 1_735_689_600
+"""The Unix time at which that revision was 0: the start of 2025. Neither number may ever change."""
+
 assert TXN_OPS_MAX > 0
 assert LEASE_COST_BYTES < PUT_COST_BYTES < REQUEST_BYTES_MAX
 assert HEARTBEAT_SECONDS * 5 <= ELECTION_SECONDS
@@ -346,9 +354,3 @@ assert INFLIGHT_BYTES_MAX + APPEND_BYTES_MAX + REQUEST_BYTES_MAX < PEER_STREAM_B
 assert WAL_PAGE_BYTES % SECTOR_BYTES == 0
 assert REQUEST_BYTES_MAX < IMAGE_PAGE_RUN_BYTES_MAX
 assert SNAPSHOT_READ_BYTES % SNAPSHOT_CHUNK_BYTES == 0
-
-REVISIONS_PER_SECOND: Final = 100_000
-"""How fast the revision grows that a restore derives from the clock: faster than a cluster writes.
-It still stays below 10^14 until 2056, for clients that keep only 14 digits, as those in Lua do."""
-REVISION_EPOCH_SECONDS: Final = 1_735_689_600
-"""The Unix time at which that revision was 0: the start of 2025. Neither number may ever change."""

@@ -16,7 +16,14 @@ from kvserver.admin.activity import (
     sustained_p99_seconds,
     with_metrics,
 )
-from kvserver.admin.metrics import LAST_REPAIR, QUOTA, VERSION, Metrics, read_metrics
+from kvserver.admin.metrics import (
+    CERTIFICATE_END,
+    LAST_REPAIR,
+    QUOTA,
+    VERSION,
+    Metrics,
+    read_metrics,
+)
 from kvserver.admin.observation import Member
 from kvserver.client import ClientConfig, Endpoint
 
@@ -26,7 +33,7 @@ READ_SECONDS_MAX = 3.0
 WAIT_SECONDS = 0.3
 """How long a poll waits for new metrics. A slower reading is used by the next poll."""
 ETCD_VERSION = "etcd_server_version"
-NAMES = (LAST_REPAIR, QUOTA, VERSION, ETCD_VERSION, *ACTIVITY_METRICS)
+NAMES = (CERTIFICATE_END, LAST_REPAIR, QUOTA, VERSION, ETCD_VERSION, *ACTIVITY_METRICS)
 NO_METRICS = Metrics(())
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from kvserver.admin.diagnosis import LATENCY_LIMITS
 from kvserver.admin.metrics import (
+    CERTIFICATE_END,
     CPU,
     LATENCIES,
     MEMORY,
@@ -88,7 +89,7 @@ def sustained_p99_seconds(intervals: Sequence[Activity]) -> dict[str, float]:
 
 
 def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, float]) -> Member:
-    """Add what only a member's metrics tell: its program, its last repair and its latencies."""
+    """Add what only a member's metrics tell, such as its program and its latencies."""
     if member.status is None or not metrics.samples:
         return member
     version = "".join(labels["version"] for labels, _ in metrics.values(VERSION))
@@ -100,5 +101,9 @@ def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, flo
         server=Server.KEYDECK if version else Server.ETCD,
     )
     return replace(
-        member, status=status, last_repair=metrics.last_repair(), p99_seconds=p99_seconds
+        member,
+        status=status,
+        last_repair=metrics.last_repair(),
+        certificate_ends={labels["flag"]: end for labels, end in metrics.values(CERTIFICATE_END)},
+        p99_seconds=p99_seconds,
     )

@@ -14,8 +14,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
-from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
+from kvserver.admin.observation import Cause, Member, MemberStatus, Observation, Server
 from kvserver.errors import DISK_STALLED, NoLeader
+from kvserver.limits import CERTIFICATE_DAYS_MIN
 from kvserver.platform.clock import utc
 
 ELECTION_SECONDS_MAX = 3.0
@@ -31,8 +32,6 @@ FREE_BYTES_MIN = 100_000_000
 SKEW_SECONDS_MAX = 2.0
 """The largest clock difference that isn't reported. It exceeds one second because members report
 their time in whole seconds."""
-CERTIFICATE_DAYS_MIN = 21
-"""A certificate is reported if it expires in fewer than this many days."""
 DAY_SECONDS = 86_400
 LATENCY_LIMITS = (
     ("fsync", 0.01, "Writing the log to disk", "Give it a faster, dedicated disk."),
@@ -498,7 +497,12 @@ SILENT_FINDINGS: dict[State | Cause, tuple[str, str, str, str]] = {
         "Check the CA certificate, the server name, the client certificate, and the expiry date "
         "and key type of the member's certificate.",
     ),
-    State.DOWN: ("member-down", "{names} {be} down", "{names} {be} down", "Start {them} again."),
+    State.DOWN: (
+        "member-down",
+        "{names} {be} down",
+        "{names} {be} down",
+        "Start {them} again. If that fails, the end of the log says why.",
+    ),
     State.DAMAGED: (
         "member-damaged",
         "{names} {be} damaged",
@@ -548,7 +552,8 @@ def _check_silent_members(
         first, command = group[0].member, ""
         if observation.has_quorum and observation.peers and key in (State.DOWN, State.NOT_STARTED):
             advice += " Remove or replace a member only if it is permanently lost."
-            command = f"kvctl member remove {first.hex_id}"
+            if key is State.NOT_STARTED:
+                command = f"kvctl member remove {first.hex_id}"
         yield Finding(id_, Severity.WARN, title, f"{summary}.", advice, command, first.id)
     if observation.list_failure and any(row.member.status for row in rows):
         summary = f"The member list could not be read ({observation.list_failure})."
@@ -571,10 +576,18 @@ def _check_endpoints(observation: Observation) -> Iterator[Finding]:
 
 
 def _check_certificates(observation: Observation) -> Iterator[Finding]:
-    for endpoint, end in sorted(observation.certificate_ends.items(), key=lambda item: item[1]):
+    ends = {f"of {endpoint}": end for endpoint, end in observation.certificate_ends.items()}
+    soon = observation.wall_seconds + CERTIFICATE_DAYS_MIN * DAY_SECONDS
+    for member in observation.members:
+        seen = observation.certificate_ends.get(member.reached_at)
+        for flag, end in member.certificate_ends.items():
+            is_listed = flag == "cert-file" and end == seen
+            if end < soon and not is_listed:
+                ends[f"in --{flag} of {member.label}"] = end
+    for place, end in sorted(ends.items(), key=lambda item: item[1]):
         days = int((end - observation.wall_seconds) // DAY_SECONDS)
         verb = "expired" if days < 0 else "expires"
-        summary = f"The certificate of {endpoint} {verb} on {utc(end):%Y-%m-%d}."
+        summary = f"The certificate {place} {verb} on {utc(end):%Y-%m-%d}."
         advice = "Renew it. Members read the files again for new connections."
         if days < 0:
             title = "Certificate expired"
@@ -707,14 +720,20 @@ def _check_clocks(members: Sequence[Member]) -> Iterator[Finding]:
 
 
 def _check_versions(members: Sequence[Member]) -> Iterator[Finding]:
-    versions = {member.label: member.status.version for member in members if member.status}
-    if len(set(versions.values())) > 1:
-        listed = ", ".join(f"{name} {version}" for name, version in versions.items())
-        summary = f"The members run different versions: {listed}."
-        advice = (
-            "Finish the upgrade or downgrade. Upgrading the last old member raises the cluster's "
-            "version."
-        )
+    statuses = [member.status for member in members if member.status]
+    versions = {status.version for status in statuses}
+    if len(versions) > 1:
+        summary = f"The members run different versions: {_programs(members)}"
+        if {status.server for status in statuses} >= {Server.KEYDECK, Server.ETCD}:
+            advice = (
+                "This is expected during a move from etcd. Keep one etcd member until you are "
+                "sure: without it, the cluster's version rises, and going back is harder."
+            )
+        else:
+            advice = (
+                "Finish the upgrade or downgrade. Upgrading the last old member raises the "
+                "cluster's version."
+            )
         yield Finding("versions-differ", Severity.WARN, "Versions differ", summary, advice)
     elif versions:
         yield Finding("versions", Severity.OK, "Versions", _programs(members))

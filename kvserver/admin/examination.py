@@ -6,9 +6,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from ipaddress import ip_address
 from itertools import pairwise
-from urllib.parse import urlsplit
 
 from kvserver.admin.activity import (
     SUSTAINED_INTERVALS,
@@ -21,20 +19,48 @@ from kvserver.admin.activity import (
 from kvserver.admin.auth_status import auth_status
 from kvserver.admin.diagnosis import LATENCY_LIMITS, Finding, Health, Severity, diagnose
 from kvserver.admin.endpoint_guard import EndpointGuard
-from kvserver.admin.metrics import LAST_REPAIR, LATENCIES, QUOTA, VERSION, Metrics, read_metrics
+from kvserver.admin.metrics import (
+    CERTIFICATE_END,
+    LAST_REPAIR,
+    LATENCIES,
+    QUOTA,
+    VERSION,
+    Metrics,
+    read_metrics,
+)
 from kvserver.admin.observation import Member
 from kvserver.admin.observer import Observer, certificate_end
+from kvserver.admin.unfinished_work import (
+    FORCED,
+    PEER_URL,
+    check_flags,
+    check_learners,
+    check_urls,
+    is_on_network,
+)
 from kvserver.client import CallFailed, Client, Endpoint
 from kvserver.platform.clock import SystemClock
 
 RETRY_SECONDS = 0.5
+PEER_PORT_SECONDS = 1.0
+"""The timeout for a peer port, which a firewall often hides from clients."""
 INTERVAL_SECONDS = 1.0
 INTERVALS_MAX = 5
 ROUND_TRIPS_MIN = 10
 UNCOMPACTED_REVISIONS_MAX = 10_000
 COMPACTED = "etcd_debugging_mvcc_compact_revision"
 AUTO_COMPACTION = "keydeck_auto_compaction_enabled"
-METRICS = (LAST_REPAIR, QUOTA, VERSION, COMPACTED, AUTO_COMPACTION, *LATENCIES.values())
+METRICS = (
+    CERTIFICATE_END,
+    FORCED,
+    PEER_URL,
+    LAST_REPAIR,
+    QUOTA,
+    VERSION,
+    COMPACTED,
+    AUTO_COMPACTION,
+    *LATENCIES.values(),
+)
 
 
 def examine(client: Client, seconds: float) -> Health:
@@ -48,13 +74,8 @@ def examine(client: Client, seconds: float) -> Health:
     samplers = [_Sampler(client, member, seconds) for member in observation.members]
     if observation.has_quorum:
         _watch_disks(samplers)
-    certificate_ends = {}
-    for url in (member.reached_at for member in observation.members):
-        if url.startswith("https") and (
-            end := certificate_end(client.config, Endpoint.parse(url), seconds)
-        ):
-            certificate_ends[url] = end
     members = tuple(sampler.measured_member() for sampler in samplers)
+    certificate_ends = _certificate_ends(client, members, seconds)
     health = diagnose(replace(observation, members=members, certificate_ends=certificate_ends))
     if not health.has_quorum:
         return health
@@ -63,9 +84,33 @@ def examine(client: Client, seconds: float) -> Health:
         *_check_samples(samplers, health),
         *check_compaction(health.revision, [one.readings[0] for one in samplers if one.readings]),
         *check_exposure(client, members),
+        *check_learners(health),
     ]
+    if health.has_member_list:
+        findings += check_urls(members)
+        for sampler in samplers:
+            if sampler.readings:
+                findings += check_flags(sampler.member, sampler.readings[0], len(members))
     findings.sort(key=lambda finding: -finding.severity)
     return replace(health, findings=tuple(findings))
+
+
+def _certificate_ends(
+    client: Client, members: Sequence[Member], seconds: float
+) -> dict[str, float]:
+    """Return when the certificate at each URL expires. A peer port is asked only if the member's
+    metrics don't tell, because it logs the rejected connection."""
+    timeouts = {member.reached_at: seconds for member in members}
+    for member in members:
+        if not member.runs_keydeck:
+            timeouts |= dict.fromkeys(member.peer_urls, PEER_PORT_SECONDS)
+    ends = {}
+    for url, timeout in timeouts.items():
+        if url.startswith("https"):
+            with suppress(ValueError):  # a URL that clients can't parse
+                if end := certificate_end(client.config, Endpoint.parse(url), timeout):
+                    ends[url] = end
+    return ends
 
 
 class _Sampler:
@@ -152,9 +197,10 @@ def check_compaction(revision: int, readings: Sequence[Metrics]) -> Iterator[Fin
 
 
 def check_exposure(client: Client, members: Sequence[Member]) -> Iterator[Finding]:
-    """Report client URLs that other machines can use without TLS, or without any credentials."""
+    """Report client URLs that other machines can use without TLS, or without any credentials, and
+    users whose permissions aren't enforced."""
     urls = {url for member in members for url in (*member.endpoints, member.reached_at)}
-    exposed = sorted(filter(_is_on_network, urls))
+    exposed = sorted(filter(is_on_network, urls))
     plain = [url for url in exposed if url.startswith("http://")]
     if plain:
         summary = f"Values and passwords cross the network unencrypted: {', '.join(plain)}."
@@ -163,19 +209,20 @@ def check_exposure(client: Client, members: Sequence[Member]) -> Iterator[Findin
     # If this client has a certificate, the members probably require one.
     unguarded = plain if client.config.tls_certificate else exposed
     with suppress(CallFailed):  # it needs the role root, or etcd 3.5
-        if unguarded and not auth_status(client).enabled:
+        if auth_status(client).enabled:
+            return
+        if client.list_users().users:
+            yield Finding(
+                "auth-disabled",
+                Severity.WARN,
+                "Authentication is off",
+                "Users exist, but authentication is off, so every client has full access.",
+                "Make sure that all clients have their credentials, then enable it.",
+                "kvctl auth enable",
+            )
+        elif unguarded:
             summary = f"Anyone who can reach {', '.join(unguarded)} can read and change all keys."
             advice = "Create users, and enable authentication."
             yield Finding(
                 "no-users", Severity.WARN, "No users", summary, advice, "kvctl guide users"
             )
-
-
-def _is_on_network(url: str) -> bool:
-    if not url.startswith("http"):
-        return False
-    host = urlsplit(url).hostname or ""
-    try:
-        return not ip_address(host).is_loopback
-    except ValueError:
-        return host != "localhost"

@@ -84,6 +84,8 @@ class Member:
     clock_offset_seconds: float | None = None
     last_repair: tuple[str, float] | None = None
     """The part that the member last found damaged, and when it repaired itself, in Unix seconds."""
+    certificate_ends: Mapping[str, float] = field(default_factory=dict)
+    """When its certificates and CAs expire, in Unix seconds by flag. Only Keydeck reports them."""
     also_reached_at: tuple[str, ...] = ()
     """The other endpoints at which it responded, such as a load balancer."""
 

@@ -16,7 +16,8 @@ from urllib.parse import urlsplit
 from kvserver.config import Config
 from kvserver.errors import FatalError
 from kvserver.http.repair_app import RepairApp
-from kvserver.observability.logs import Logger
+from kvserver.limits import CERTIFICATE_DAYS_MIN
+from kvserver.observability.logs import Logger, timestamp
 from kvserver.platform.clock import Clock
 from kvserver.tls import ClientTls, ServerTls, TlsSettings
 from kvserver.transport import Server as Transport
@@ -48,6 +49,7 @@ class Listeners:
         name = "" if config.peer_trusted_ca_file else config.discovery_srv
         self.peer_client = ClientTls(peers, log.warn, name)
         """The TLS settings for connections to other members."""
+        self._warn_of_expiry()
 
     # -- listening
 
@@ -128,6 +130,25 @@ class Listeners:
         self._log.info(message, address=address, url=url)
 
     # -- TLS
+
+    def certificate_ends(self) -> dict[str, float]:
+        """Return the Unix time at which each certificate or CA expires, by the name of its flag."""
+        ends: dict[str, float] = {}
+        for prefix, tls in ("", self._clients), ("peer-", self._peers):
+            if tls is not None:
+                ends |= {prefix + flag: end for flag, end in tls.certificate_ends().items()}
+        return ends
+
+    def _warn_of_expiry(self) -> None:
+        for flag, end in self.certificate_ends().items():
+            days = (end - self._clock.wall()) / 86_400
+            if days < CERTIFICATE_DAYS_MIN:
+                self._log.warn(
+                    "a certificate has expired" if days < 0 else "a certificate expires soon",
+                    flag=f"--{flag}",
+                    not_after=timestamp(end),
+                    advice="Renew it. The member reads the file again for new connections",
+                )
 
     def admits_clients_as_peers(self) -> bool:
         """Whether both ports trust the same CA, and the names of peers aren't restricted."""

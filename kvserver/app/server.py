@@ -20,6 +20,7 @@ from kvserver.apply.command import OPERATIONS
 from kvserver.auth.passwords import hash_password
 from kvserver.config import Config
 from kvserver.errors import FatalError, KeydeckError
+from kvserver.http.metrics.server import register_certificates
 from kvserver.http.repair_app import RepairApp, RepairProgress
 from kvserver.limits import (
     PEER_DIAL_SECONDS_BASE,
@@ -171,6 +172,8 @@ class MemberServer:
         self._core = Core(self._config, self._recovered, deps)
         self._removed = self._core.member.inbox.removed
         self._services = Services(self._core, deps, self._layout)
+        registry = self._services.monitoring_app.registry
+        register_certificates(registry, self._listeners.certificate_ends)
 
     def _save_record(self, record: MemberRecord) -> None:
         def write() -> None:

@@ -11,6 +11,7 @@ from kvserver.tls.certificates import (
     refuse_revoked,
     revoked_serials,
 )
+from kvserver.tls.expiry import certificate_ends
 from kvserver.tls.origin import check_origin
 from kvserver.tls.reloading import Reloading
 from kvserver.tls.settings import TlsSettings, Warn
@@ -66,14 +67,23 @@ class ServerTls:
             settings.client_key_file,
         )
         self._settings = settings
-        self._context = Reloading(files, lambda: settings.server_context(protocols), warn)
+        self._loaded = Reloading(
+            files, lambda: (settings.server_context(protocols), certificate_ends(settings)), warn
+        )
         crl = settings.crl_file
         self._revoked = Reloading((crl,), lambda: revoked_serials(crl), warn) if crl else None
         self._resolver = resolver or SystemResolver()
         self._checks_origin = checks_origin and settings.demands_certificates
 
     def context(self) -> ssl.SSLContext:
-        return self._context.value()
+        context, _ = self._loaded.value()
+        return context
+
+    def certificate_ends(self) -> dict[str, float]:
+        """Return when the certificates in use expire. After a failed renewal, they are not those
+        in the files."""
+        _, ends = self._loaded.value()
+        return ends
 
     async def check(self, tls: ssl.SSLObject, remote: str) -> None:
         """Raise `TlsRefused` if the client's certificate is revoked, has no allowed name or, with

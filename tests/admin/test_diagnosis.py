@@ -242,6 +242,14 @@ def test_problem_of_one_member_has_a_finding_with_advice(
     assert command in health.problems[0].command
 
 
+def test_move_from_etcd_names_the_programs_and_keeps_the_way_back() -> None:
+    new = responding(1, server=Server.KEYDECK, keydeck_version="0.1.0")
+    old = responding(2, server=Server.ETCD, version="3.4.23")
+    [finding] = health_of([new, old]).problems
+    assert "m1 runs Keydeck 0.1.0, m2 runs etcd 3.4.23" in finding.summary
+    assert "Keep one etcd member" in finding.advice
+
+
 def test_corrupt_alarm_singles_out_no_member() -> None:
     health = health_of([M1, responding(2, errors=("memberID:2 alarm:CORRUPT",))])
     assert health.rows[0].state is health.rows[1].state

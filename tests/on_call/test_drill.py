@@ -156,16 +156,15 @@ def member_is_replaced(drill: Drill) -> None:
     site.kill(lost)
     shutil.rmtree(site.directory / "data" / lost)
     drill.expect_alert("EtcdMemberDown", "warning", lost)
-    drill.retry(drill.expect_finding("member-down", lost)["command"])
+    assert "command" not in drill.expect_finding("member-down", lost)
+    drill.retry(f"kvctl member remove {lost}")
     drill.expect_log(leader, "removed member", lost)
     drill.retry(f"kvctl member add {lost} --learner --peer-urls https://10.0.0.{lost[1]}:2380")
     drill.expect_log(leader, "added member")
     site.start_member(lost, "existing")
     # etcd's followers can't forward a promotion that only a certificate authorizes.
     at_leader = f"export ETCDCTL_ENDPOINTS=https://10.0.0.{leader[1]}:2379"
-    drill.retry(
-        f"{at_leader}; kvctl member promote $(kvctl member list | grep ' {lost},' | cut -d, -f1)"
-    )
+    drill.retry(f"{at_leader}; kvctl member promote {lost}")
     drill.expect_log(leader, "promote member", lost)
 
 

@@ -33,7 +33,9 @@ def down(*names: str) -> dict[str, str]:
 
 FSYNC = "etcd_disk_wal_fsync_duration_seconds_bucket"
 ALARMS = "etcd_debugging_server_alarms"
+CERTIFICATE = member("keydeck_certificate_expiry_timestamp_seconds", labels='flag="peer-cert-file"')
 HEALTHY = {
+    CERTIFICATE: f"{22 * 86400}x60",
     **{member("up", name): ONE for name in ("m1", "m2", "m3")},
     **{member("etcd_server_has_leader", name): ONE for name in ("m1", "m2", "m3")},
     member("etcd_server_quota_backend_bytes"): "1000x60",
@@ -88,6 +90,7 @@ FAULTS: list[tuple[dict[str, str], list[str]]] = [
         ["EtcdManyLeaderChanges warning m1"],
     ),
     ({member("etcd_server_proposals_failed_total"): "0+1x60"}, ["EtcdProposalsFail warning m1"]),
+    ({CERTIFICATE: f"{20 * 86400}x60"}, ["KeydeckCertificateExpires warning m1"]),
     ({f"keydeck_backup_lag_seconds{BACKUP}": "90x60"}, ["KeydeckBackupBehind critical backup"]),
     ({f"keydeck_backup_gaps{BACKUP}": ONE}, []),
     ({f"keydeck_backup_gaps{BACKUP}": "0x50 1x9"}, ["KeydeckBackupNewTimeline warning backup"]),

@@ -82,6 +82,12 @@ groups:
         annotations:
           summary: "Writes through {{ $labels.instance }} fail"
           description: Its log says why.
+      - alert: KeydeckCertificateExpires
+        expr: keydeck_certificate_expiry_timestamp_seconds - time() < 21 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate in --{{ $labels.flag }} of {{ $labels.instance }} has {{ $value | humanizeDuration }} left"
+          description: Renew it. The member reads the file again for new connections.
   - name: keydeck-backup
     rules:
       - alert: KeydeckBackupBehind

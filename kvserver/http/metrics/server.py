@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import platform
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from kvserver.apply.alarms import alarm_name
@@ -95,6 +95,26 @@ def register_settings(registry: Registry, config: Config) -> None:
         "keydeck_auto_compaction_enabled",
         "1 if --auto-compaction-retention is set.",
         lambda: bool(config.auto_compaction_seconds or config.auto_compaction_revisions),
+    )
+    registry.gauge(
+        "keydeck_force_new_cluster_enabled",
+        "1 if --force-new-cluster is set.",
+        lambda: config.force_new_cluster,
+    )
+    registry.labelled(
+        "keydeck_advertised_peer_url",
+        "gauge",
+        "1 for each URL in --initial-advertise-peer-urls.",
+        lambda: [({"url": url}, 1) for url in dict.fromkeys(config.initial_advertise_peer_urls)],
+    )
+
+
+def register_certificates(registry: Registry, ends: Callable[[], Mapping[str, float]]) -> None:
+    registry.labelled(
+        "keydeck_certificate_expiry_timestamp_seconds",
+        "gauge",
+        "When the certificate or CA that a flag names expires. Missing without TLS.",
+        lambda: [({"flag": flag}, end) for flag, end in ends().items()],
     )
 
 

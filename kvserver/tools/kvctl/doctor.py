@@ -30,8 +30,8 @@ PREFIX_SHARE_MAX = 0.5
     "doctor",
     arguments=" ",
     help="Look for problems: quorum, alarms, space, slow disks and networks, clocks, versions, "
-    "certificates, compaction, unprotected ports and prefixes with very many keys. Each problem "
-    "comes with advice. The exit code is 1 if there is a problem.",
+    "certificates, compaction, unprotected ports, wrong URLs, unfinished setup steps and prefixes "
+    "with very many keys. Each problem comes with advice. The exit code is 1 if there is one.",
 )
 @click.option("--backup", default="", metavar="URL", help="also check this continuous backup")
 def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> None:

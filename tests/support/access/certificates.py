@@ -47,10 +47,12 @@ class Authority:
         """Create an intermediate authority whose certificate this authority signs."""
         return Authority(name, self)
 
-    def issue(self, common_name: str, *hosts: str) -> Identity:
+    def issue(self, common_name: str, *hosts: str, **options: Any) -> Identity:
         """Issue a certificate for a server at `hosts` (names or addresses), or for a client."""
         # trustme always lists alternative names, and Go rejects an empty list.
-        leaf = self._ca.issue_cert(*hosts or ["client@example.com"], common_name=common_name)
+        leaf = self._ca.issue_cert(
+            *hosts or ["client@example.com"], common_name=common_name, **options
+        )
         return Identity(leaf.cert_chain_pems[0].bytes(), leaf.private_key_pem.bytes())
 
     def issue_client(self, *common_names: str) -> Identity:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,33 @@ async def test_certificate_is_read_with_mutual_tls_1_2(tmp_path: Path) -> None:
     async with running(tmp_path / "data", listen_client_urls=urls, **files, **flags) as member:
         with Client(f"https://{member.address}", ca_file=ca, **files) as client:
             assert (await asyncio.to_thread(examine, client, 60)).has_finding("certificate")
+
+
+async def test_expiring_peer_certificate_is_reported_until_its_renewal_is_complete(
+    tmp_path: Path,
+) -> None:
+    authority = Authority()
+    soon = datetime.now(UTC) + timedelta(days=2)
+    certificate, key = authority.issue("old", not_after=soon).write(tmp_path, "peer")
+    files = {"peer_cert_file": str(certificate), "peer_key_file": str(key)}
+    async with running(tmp_path / "data", **files) as member:
+        assert member.log.find("a certificate expires soon")[0]["flag"] == "--peer-cert-file"
+        renewed = authority.issue("new")
+        with Client(member.address) as client:
+            certificate.write_bytes(renewed.certificate)
+            health = await asyncio.to_thread(examine, client, 60)
+            assert health.has_finding("certificate-expiring")
+            assert health.has_finding("wrong-peer-url")
+            key.write_bytes(renewed.key)
+            health = await asyncio.to_thread(examine, client, 60)
+            assert not health.has_finding("certificate-expiring")
+
+
+def test_users_without_authentication_are_reported(kvctl, done) -> None:
+    done("user", "add", "shop", "--no-password")
+    result = kvctl("doctor")
+    done("user", "delete", "shop")
+    assert "✗ Users exist, but authentication is off" in result.out
 
 
 def test_earlier_writes_give_no_verdict_on_the_disk(kvctl, done) -> None:

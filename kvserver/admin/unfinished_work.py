@@ -1,0 +1,132 @@
+"""Finds omitted steps in the setup of a cluster that works at the moment.
+
+Only `kvctl doctor` reports them. They are normal while a change is under way, so the console raises
+no alerts for them, and the operator doesn't wait for them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from kvserver.admin.diagnosis import Finding, Health, Severity
+from kvserver.admin.metrics import Metrics
+from kvserver.admin.observation import Member
+from kvserver.admin.observer import LOCAL_HOSTS
+from kvserver.platform.url_resolution import resolve_host, resolved_url
+
+FORCED = "keydeck_force_new_cluster_enabled"
+PEER_URL = "keydeck_advertised_peer_url"
+CLIENT_URL_ADVICE = "Restart it with its own address and scheme in --advertise-client-urls."
+
+
+def check_learners(health: Health) -> Iterator[Finding]:
+    """Report learners that are ready to be promoted."""
+    for row in health.rows:
+        member = row.member
+        if member.is_learner and row.is_dependable:
+            yield Finding(
+                "learner-not-promoted",
+                Severity.WARN,
+                "Learner not promoted",
+                f"{member.label} has caught up, but is still a learner and doesn't vote.",
+                "Promote it, so that it can stand in for a member that fails.",
+                f"kvctl member promote {member.hex_id}",
+                member.id,
+            )
+
+
+def check_flags(member: Member, metrics: Metrics, member_count: int) -> Iterator[Finding]:
+    """Report the flags of a Keydeck member that contradict the member list."""
+    if metrics.total(FORCED) and member_count > 1:
+        yield Finding(
+            "force-new-cluster",
+            Severity.WARN,
+            "Forgotten --force-new-cluster",
+            f"{member.label} runs with --force-new-cluster. If it restarts while the other members "
+            "are down, it removes them.",
+            "Restart it without this flag.",
+            member_id=member.id,
+        )
+    # A member with data needs no such flag, so the default, localhost, means nothing.
+    given = [labels["url"] for labels, _ in metrics.values(PEER_URL)]
+    if any(map(_is_remote, given)) and not _have_common_url(given, member.peer_urls):
+        yield _wrong_peer_url(member, f"it was started with {', '.join(given)}")
+
+
+def check_urls(members: Sequence[Member]) -> Iterator[Finding]:
+    """Report URLs in the member list that can't lead to their member, or that lack its TLS."""
+    for member in members:
+        others = [other for other in members if other is not member]
+        if member.peer_urls and (problem := _peer_url_problem(member, others)):
+            yield _wrong_peer_url(member, problem)
+        if member.endpoints and (problem := _client_url_problem(member, others)):
+            yield Finding(
+                "wrong-client-url",
+                Severity.WARN,
+                "Wrong client URL",
+                f"{member.label} has the client URL {', '.join(member.endpoints)}, but {problem}.",
+                CLIENT_URL_ADVICE,
+                member_id=member.id,
+            )
+
+
+def _peer_url_problem(member: Member, others: Sequence[Member]) -> str:
+    other_urls = [url for other in others for url in other.peer_urls]
+    if any(map(_is_remote, other_urls)) and not any(map(_is_remote, member.peer_urls)):
+        return "other machines can't reach it there"
+    plain = [url for url in member.peer_urls if url.startswith("http://")]
+    if plain and "peer-cert-file" in member.certificate_ends:
+        return "it has a peer certificate, which needs https://"
+    if plain and any(url.startswith("https://") for url in other_urls):
+        return "other members use https://"
+    if any(map(_is_remote, plain)) and member.reached_at.startswith("https://"):
+        return "its clients use TLS, and this port gives the same access without it"
+    return ""
+
+
+def _client_url_problem(member: Member, others: Sequence[Member]) -> str:
+    other_urls = {url for other in others for url in other.endpoints}
+    if other_urls.issuperset(member.endpoints):  # a load balancer may be an additional URL
+        return "another member has the same"
+    if any(map(_is_remote, other_urls)) and not any(map(_is_remote, member.endpoints)):
+        return "other machines can't reach it there"
+    without_tls = member.reached_at.replace("https://", "http://")
+    if without_tls in member.endpoints and member.reached_at not in member.endpoints:
+        return "it serves https:// there"
+    return ""
+
+
+def _wrong_peer_url(member: Member, problem: str) -> Finding:
+    return Finding(
+        "wrong-peer-url",
+        Severity.WARN,
+        "Wrong peer URL",
+        f"{member.label} has the peer URL {', '.join(member.peer_urls)}, but {problem}.",
+        "Check its --listen-peer-urls and --initial-advertise-peer-urls. Flags don't change the "
+        f"member list; `kvctl member update {member.hex_id} --peer-urls URL` does.",
+        member_id=member.id,
+    )
+
+
+def _have_common_url(first: Sequence[str], second: Sequence[str]) -> bool:
+    if set(first).intersection(second):
+        return True
+    resolved = {resolved_url(url, resolve_host) for url in first}
+    return any(resolved_url(url, resolve_host) in resolved for url in second)
+
+
+def _is_remote(url: str) -> bool:
+    """Whether `url` leads to the same machine from everywhere. 0.0.0.0 doesn't."""
+    return is_on_network(url) and urlsplit(url).hostname not in LOCAL_HOSTS
+
+
+def is_on_network(url: str) -> bool:
+    """Whether other machines can connect to a server that listens at `url`."""
+    if not url.startswith("http"):
+        return False
+    host = urlsplit(url).hostname or ""
+    try:
+        return not ip_address(host).is_loopback
+    except ValueError:
+        return host != "localhost"
