@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import shlex
+import subprocess
+import time
 from dataclasses import replace
 
 import pytest
@@ -15,8 +19,16 @@ from console.pages.members.views import start_command_context
 from kvserver.admin.diagnosis import diagnose
 from kvserver.admin.observation import Cause, Observation, Server
 from kvserver.errors import DISK_STALLED
+from kvserver.storage.bbolt.backup_file import open_backup
+from kvserver.storage.bbolt.bump import ClockBump
+from kvserver.storage.bbolt.status import image_status
 from tests.console.support.pages import select, states, text_of, texts
+from tests.storage.bbolt.images import revision as revision_key
+from tests.storage.bbolt.images import store_image
 from tests.support.members.observations import health_of, responding, silent
+from tests.support.members.servers import PROGRAMS
+from tests.support.programs.etcd_binaries import etcd_release
+from tests.support.storage.snapshots import key_value
 
 OLD, NEW = responding(1, leader_id=0), responding(2, leader_id=0, raft_index=101)
 LOST = [silent(number) for number in (3, 4, 5)]
@@ -68,6 +80,22 @@ def test_restore_command_is_for_a_running_member_and_names_it(page_for) -> None:
 def test_commands_are_for_the_server_that_the_survivor_runs(page_for, running, programs) -> None:
     page = page_for(health_of([responding(1, leader_id=0, server=running), *LOST]))
     assert [command.split()[0] for command in texts(page, "main pre")] == programs
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("running", Server)
+def test_restore_command_derives_the_revision_from_the_clock(page_for, running, tmp_path) -> None:
+    page = page_for(health_of([responding(1, leader_id=0, server=running), *LOST]))
+    command = select(page, "main pre")[-1].get_text()
+    image = store_image({"key": [(revision_key(10**11), key_value(b"a", b"1", 10**11))]})
+    (tmp_path / "BACKUP-FILE").write_bytes(image + hashlib.sha256(image).digest())
+    path = f"{etcd_release().etcd.parent}:{PROGRAMS}:{os.defpath}"
+    lowest = ClockBump(int(time.time())).revision_after(0)
+    subprocess.run(command, shell=True, check=True, cwd=tmp_path, env={"PATH": path})
+    [database] = tmp_path.glob("m1.*/member/snap/db")
+    with open_backup(str(database), needs_digest=False) as contents:
+        restored = image_status(contents).revision
+    assert lowest <= restored <= ClockBump(time.time()).revision_after(0)
 
 
 def test_snapshot_without_a_quorum_is_taken_from_the_newest_member() -> None:
