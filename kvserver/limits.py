@@ -192,8 +192,8 @@ PURGE_INTERVAL_SECONDS: Final = 30.0
 SNAPSHOT_CHUNK_BYTES: Final = 32_768
 SNAPSHOT_READ_BYTES: Final = 1024 * 1024
 """Size of the pieces in which a thread writes and reads a database image."""
-SNAPSHOT_STREAMS_MAX: Final = 4
-"""Maximum number of concurrent backups. Each needs a copy of the whole database on disk."""
+SNAPSHOT_STREAMS_MAX: Final = 16
+"""The backups that are sent at a time; more wait. Each needs a copy of the database on disk."""
 SNAPSHOT_DISK_RESERVE_BYTES: Final = 32 * 1024 * 1024
 """The disk space that a backup's temporary file must leave free for the WAL."""
 IMAGE_PAGE_RUN_BYTES_MAX: Final = 1024**3

@@ -52,6 +52,9 @@ class SnapshotService:
         self._log = log
         # One thread: the calls of one backup stay in order, its closing included.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
+        self._slots = asyncio.Semaphore(SNAPSHOT_STREAMS_MAX)
+        # Files are built one after another, so that only slow clients make them pile up on disk.
+        self._building = asyncio.Lock()
         self.streams = 0
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
@@ -64,11 +67,13 @@ class SnapshotService:
         async for body in stream:
             await self._interceptor.parse_message(stream, rpc_pb2.SnapshotRequest, body)
             break
+        async with self._slots:
+            await self._serve(stream)
+
+    async def _serve(self, stream: AnyStream) -> None:
         # Only now, because a client can hold its request back until it has lost the permission.
         await self._interceptor.wait_for_token(stream)
         self._interceptor.open_stream(stream, learner_ok=True)
-        if self.streams >= SNAPSHOT_STREAMS_MAX:
-            raise errors.RequestTooManyRequests
         self.streams += 1
         started = self._loop.time()
         try:
@@ -87,15 +92,15 @@ class SnapshotService:
             self.streams -= 1
 
     async def _build_and_send(self, stream: AnyStream) -> None:
-        with closing(ImageBuilder(self._open_view())) as builder:
-            file = SpoolFile(self._directory)
-            try:
-                await self._build(builder, file)
-                await self._send(stream, builder, file)
-            finally:
-                # Close only after the thread has finished, so that the descriptor isn't reused
-                # before.
-                self._thread.submit(file.close)
+        file = SpoolFile(self._directory)
+        try:
+            async with self._building:
+                with closing(ImageBuilder(self._open_view())) as builder:
+                    await self._build(builder, file)
+            await self._send(stream, builder, file)
+        finally:
+            # Close only after the thread has finished, so that the descriptor isn't reused before.
+            self._thread.submit(file.close)
 
     async def _build(self, builder: ImageBuilder, file: SpoolFile) -> None:
         """Write a snapshot of the database to `file`, in bbolt format."""

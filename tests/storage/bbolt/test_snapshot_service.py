@@ -12,7 +12,6 @@ import grpc
 import grpc.aio
 import pytest
 
-from kvserver import errors
 from kvserver.limits import SNAPSHOT_STREAMS_MAX
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import Interceptor
@@ -156,18 +155,16 @@ async def test_cancelled_snapshot_releases_its_stream_and_database_view(tmp_path
         assert len(messages[-1].blob) == 32
 
 
-async def test_number_of_concurrent_snapshots_is_limited(tmp_path: Path) -> None:
+async def test_more_snapshots_than_are_sent_at_a_time_all_finish(tmp_path: Path) -> None:
     served = Served(tmp_path)
-    served.fill(3000, 4000)
+    served.fill(100, 4000)
     async with served.stub() as stub:
-        calls = [stub.Snapshot(rpc_pb2.SnapshotRequest()) for _ in range(SNAPSHOT_STREAMS_MAX)]
-        for call in calls:
-            await call.read()
-        with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await stub.Snapshot(rpc_pb2.SnapshotRequest()).read()
-        assert refused.value.details() == errors.RequestTooManyRequests.message
-        for call in calls:
-            call.cancel()
+
+        async def checksum() -> bytes:
+            return [part.blob async for part in stub.Snapshot(rpc_pb2.SnapshotRequest())][-1]
+
+        checksums = await asyncio.gather(*[checksum() for _ in range(2 * SNAPSHOT_STREAMS_MAX)])
+    assert len(set(checksums)) == 1
 
 
 async def test_full_disk_fails_the_snapshot_request_but_does_not_stop_the_member(
