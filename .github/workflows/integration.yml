@@ -23,6 +23,7 @@ jobs:
         with:
           path: |
             ~/.cache/keydeck/etcd-*
+            ~/.cache/keydeck/h2spec-*
             ~/.cache/keydeck/seaweedfs
           key: integration-${{ hashFiles('tests/support/programs/etcd_binaries.py', 'tests/support/programs/tools.py') }}
       - run: make test-integration

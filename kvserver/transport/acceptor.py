@@ -239,7 +239,10 @@ class ProtocolDetector(asyncio.Protocol):
         if data.startswith(preface):
             self._become_http2()
         elif data and not preface.startswith(data):
-            self._become_http1()
+            if self._tls is not None and self._tls.selected_alpn_protocol() == "h2":
+                self._hand_over().close()  # RFC 9113 §3.4
+            else:
+                self._become_http1()
 
     def _become_http2(self) -> None:
         acceptor, remote = self._acceptor, self.remote

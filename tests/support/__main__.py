@@ -36,6 +36,7 @@ def check_system_packages(tier: Tier) -> None:
 def install_programs(tier: Tier) -> None:
     etcd_release()
     go_load()
+    tools.h2spec_program()
     tools.seaweedfs_programs()
     if tier is Tier.SYSTEM:
         for name in VERSIONS:

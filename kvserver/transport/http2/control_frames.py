@@ -54,6 +54,8 @@ class ControlFrames:
             raise ConnectionFault(PROTOCOL_ERROR, "PRIORITY on stream 0")
         if len(payload) != 5:
             raise ConnectionFault(FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
+        if frames.uint31_at(payload, 0) == stream_id:
+            raise ConnectionFault(PROTOCOL_ERROR, "stream depends on itself")
 
     def _on_rst_stream(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:

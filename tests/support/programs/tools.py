@@ -24,6 +24,7 @@ from tests.support.tiers import Tier, missing, require_tier
 SYSTEM_PACKAGES = Path(__file__).parents[2] / "system-packages.txt"
 BUILD_SECONDS_MAX = 1800
 GO_VERSION = "1.26"
+H2SPEC_VERSION = "2.2.1"
 KUBERNETES_VERSION = "1.34"
 NEWEST_PYTHON = "3.15"
 GO_SETTINGS = {
@@ -82,6 +83,14 @@ def coredns_programs() -> Path:
 def seaweedfs_programs() -> Path:
     """The directory with `weed`, an S3 server."""
     return from_conda("seaweedfs", "seaweedfs", tier=Tier.INTEGRATION)
+
+
+def h2spec_program() -> Path:
+    """h2spec, a conformance suite for HTTP/2 servers."""
+    module = "github.com/summerwind/h2spec"
+    modules = [f"{module}@v{H2SPEC_VERSION}+incompatible"]
+    programs = {"h2spec": f"{module}/cmd/h2spec"}
+    return from_go(f"h2spec-{H2SPEC_VERSION}", modules, programs, Tier.INTEGRATION) / "h2spec"
 
 
 def newest_python() -> Path:
