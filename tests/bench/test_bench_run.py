@@ -29,6 +29,12 @@ def test_apiserver_benchmark_runs_both_sizes(capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.system("bench")
+def test_bystander_benchmark_times_puts_and_events(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--only=bystander", "--rounds=1", "--scale=0.01"])
+    assert capsys.readouterr().out.count("| slowest ") == 2
+
+
+@pytest.mark.system("bench")
 def test_console_benchmark_follows_links_to_pages_and_tabs(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -1,5 +1,5 @@
 // Command load sends a burst of concurrent calls with etcd's Go client, and checks every response.
-// It exits with status 1 if a call fails. See tests/e2e/test_heavy_load.py.
+// It exits with status 1 if a call fails. See tests/e2e/test_heavy_load.py and bench/bystander.py.
 package main
 
 import (
@@ -33,6 +33,8 @@ var (
 	valueBytes  = flag.Int("value-bytes", 1000, "the size of each value")
 	compress    = flag.Bool("gzip", false, "compress requests")
 	useHTTP2    = flag.Bool("http2", false, "call the gateway with HTTP/2")
+	repeats     = flag.Int("repeats", 1, "how often each call is made")
+	bystander   = flag.Bool("bystander", false, "time puts and their events on the first connection")
 )
 
 // A burst has what all calls share.
@@ -114,6 +116,29 @@ func (b *burst) call(client *clientv3.Client, number int) {
 	}
 }
 
+// timePuts puts a watched key until done is closed. It prints the longest times from the start of a
+// put to its response and to its event.
+func (b *burst) timePuts(client *clientv3.Client, events clientv3.WatchChan, done <-chan struct{}) {
+	var slowestPut, slowestEvent time.Duration
+	for {
+		began := time.Now()
+		var put sync.WaitGroup
+		put.Go(func() {
+			must(client.Put(b.ctx, "bystander", "value"))
+			slowestPut = max(slowestPut, time.Since(began))
+		})
+		expect("events", len((<-events).Events), 1)
+		slowestEvent = max(slowestEvent, time.Since(began))
+		put.Wait()
+		select {
+		case <-done:
+			fmt.Printf("put %.4f s, event %.4f s, all calls ", slowestPut.Seconds(), slowestEvent.Seconds())
+			return
+		case <-time.After(5 * time.Millisecond):
+		}
+	}
+}
+
 func main() {
 	flag.Parse()
 	const timeout = 3 * time.Minute
@@ -141,11 +166,24 @@ func main() {
 		must(clients[0].Put(ctx, b.key(number), b.value))
 	}
 
+	done := make(chan struct{})
+	var timing sync.WaitGroup
+	if *bystander {
+		events := clients[0].Watch(ctx, "bystander", clientv3.WithCreatedNotify())
+		<-events
+		timing.Go(func() { b.timePuts(clients[0], events, done) })
+	}
 	began := time.Now()
 	var group sync.WaitGroup
 	for number := range *calls {
-		group.Go(func() { b.call(clients[number%len(clients)], number) })
+		group.Go(func() {
+			for range *repeats {
+				b.call(clients[number%len(clients)], number)
+			}
+		})
 	}
 	group.Wait()
+	close(done)
+	timing.Wait()
 	fmt.Printf("%.2f s\n", time.Since(began).Seconds())
 }
