@@ -19,6 +19,7 @@ from kvserver.admin.activity import (
 from kvserver.admin.metrics import (
     CERTIFICATE_END,
     LAST_REPAIR,
+    MEMORY_SHORTAGE,
     QUOTA,
     VERSION,
     Metrics,
@@ -33,7 +34,15 @@ READ_SECONDS_MAX = 3.0
 WAIT_SECONDS = 0.3
 """How long a poll waits for new metrics. A slower reading is used by the next poll."""
 ETCD_VERSION = "etcd_server_version"
-NAMES = (CERTIFICATE_END, LAST_REPAIR, QUOTA, VERSION, ETCD_VERSION, *ACTIVITY_METRICS)
+NAMES = (
+    CERTIFICATE_END,
+    LAST_REPAIR,
+    MEMORY_SHORTAGE,
+    QUOTA,
+    VERSION,
+    ETCD_VERSION,
+    *ACTIVITY_METRICS,
+)
 NO_METRICS = Metrics(())
 
 

@@ -105,5 +105,6 @@ def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, flo
         status=status,
         last_repair=metrics.last_repair(),
         certificate_ends={labels["flag"]: end for labels, end in metrics.values(CERTIFICATE_END)},
+        memory_shortage=metrics.memory_shortage(),
         p99_seconds=p99_seconds,
     )

@@ -248,6 +248,7 @@ def diagnose(observation: Observation) -> Health:
         *_check_repairs(observation),
         *_check_space(rows, alarms),
         *_check_raft(observation, rows, leader),
+        *_check_memory(members),
         *_check_latencies(members),
         *_check_clocks(members),
         *_check_versions(members),
@@ -681,6 +682,21 @@ def _check_raft(
         yield Finding("leaders-differ", Severity.WARN, "Leaders differ", summary, advice, command)
     elif leader and observation.has_quorum:
         yield Finding("leader", Severity.OK, "Leader", f"The leader is {leader.label}.")
+
+
+def _check_memory(members: Sequence[Member]) -> Iterator[Finding]:
+    for member in members:
+        if member.memory_shortage is not None:
+            seconds, address = member.memory_shortage
+            yield Finding(
+                "memory-short",
+                Severity.WARN,
+                f"{member.label}: calls wait for memory",
+                f"Calls to {member.label} have been waiting for memory for {seconds:.0f} s. "
+                f"The client at {address or 'a Unix socket'} holds the most.",
+                "Check that client and its network, or raise --memory-budget-bytes.",
+                f"kvctl clients list --endpoints={shlex.quote(member.reached_at)}",
+            )
 
 
 def _check_latencies(members: Sequence[Member]) -> list[Finding]:

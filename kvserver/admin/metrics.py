@@ -27,6 +27,7 @@ DEFRAGMENTED = "keydeck_defrag_progress_ratio"
 VERSION = "keydeck_version"
 LAST_REPAIR = "keydeck_last_repair_timestamp_seconds"
 CERTIFICATE_END = "keydeck_certificate_expiry_timestamp_seconds"
+MEMORY_SHORTAGE = "keydeck_memory_budget_shortage_seconds"
 REQUESTS = "grpc_server_handled_total"
 CPU = "process_cpu_seconds_total"
 MEMORY = "process_resident_memory_bytes"
@@ -61,6 +62,11 @@ class Metrics:
         """Return the value for `Member.last_repair`."""
         found = [(labels.get("part", "data"), at) for labels, at in self.values(LAST_REPAIR)]
         return found[0] if found else None
+
+    def memory_shortage(self) -> tuple[float, str] | None:
+        """Return the value for `Member.memory_shortage`."""
+        found = [(seconds, labels["client"]) for labels, seconds in self.values(MEMORY_SHORTAGE)]
+        return max(found, default=None)
 
     def p99_seconds(self, since: Metrics | None = None) -> dict[str, float]:
         """Return the 99th percentile of each latency histogram in `LATENCIES` that has data. If

@@ -86,6 +86,9 @@ class Member:
     """The part that the member last found damaged, and when it repaired itself, in Unix seconds."""
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
     """When its certificates and CAs expire, in Unix seconds by flag. Only Keydeck reports them."""
+    memory_shortage: tuple[float, str] | None = None
+    """For how many seconds calls have been waiting for memory, and the address of the client that
+    holds the most."""
     also_reached_at: tuple[str, ...] = ()
     """The other endpoints at which it responded, such as a load balancer."""
 

@@ -22,7 +22,7 @@ from kvserver.observability.histogram import Histogram, exponential
 from kvserver.platform.scheduler import Job, WorkQueue, do_nothing
 from kvserver.storage.backend.api import Upcoming
 from kvserver.storage.mvcc import range_cursor
-from kvserver.transport.memory_share import SMALL_BYTES
+from kvserver.transport.memory_share import ORDINARY_BYTES, SMALL_BYTES
 from kvserver.transport.remote import Remote
 
 
@@ -67,7 +67,7 @@ class _Read:
     is_write: bool
     store_generation: int
     reserved_bytes: int = 0
-    """The memory that the read holds in the budget, or waits for."""
+    """The size of response for which the read holds memory in the budget, or waits."""
     is_read_ahead: bool = False
     """Whether the records for this read's next step have been loaded into memory."""
 
@@ -149,21 +149,23 @@ class SlicedReads:
             return False
         size = cursor.answer.size_bytes() if is_complete else cursor.answer.held_bytes
         before = read.reserved_bytes
-        if size <= SMALL_BYTES or size * call.response_copies <= before:
+        if size <= max(SMALL_BYTES, before):
             return False
-        needed = max(size, cursor.answer.held_bytes) * call.response_copies
-        read.reserved_bytes = needed if is_complete else 2 * needed
+        size = max(size, cursor.answer.held_bytes)
+        if not is_complete:
+            size = 2 * size if size > ORDINARY_BYTES else min(2 * size, ORDINARY_BYTES)
+        read.reserved_bytes = size
+        copies = call.response_copies
         account = call.remote.responses
-        if before:
-            has_room = account.fits(read.reserved_bytes, released_bytes=before)
-        else:
-            has_room = account.has_room(read.reserved_bytes)
-        if has_room:
-            account.hold(read, read.reserved_bytes)
+        # A read that has just turned out to be large must not overtake the large ones that wait.
+        is_new = not before or before <= ORDINARY_BYTES < size
+        has_turn = not is_new or account.has_turn(size)
+        account.release(read)
+        if has_turn and account.fits(size, copies):
+            account.hold(read, size * copies)
             return False
         cursor.restart()
-        account.release(read)
-        account.wait(read, read.reserved_bytes, partial(self._admitted, read), is_first=before > 0)
+        account.wait(read, size, partial(self._admitted, read), copies)
         call.on_cancel = partial(account.release, read)
         return True
 

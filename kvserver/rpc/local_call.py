@@ -136,6 +136,8 @@ class LocalStream:
     """An in-process streaming RPC. Requests come from an iterator; `take` returns the responses.
     They count in the memory budget until they are taken or `close` is called."""
 
+    response_copies = RESPONSE_COPIES
+
     def __init__(
         self,
         metadata: Metadata,
@@ -187,9 +189,9 @@ class LocalStream:
 
     def admit(self, size: int) -> bool:
         account = self.remote.streams
-        if size <= SMALL_BYTES or self.done or account.fits(size * RESPONSE_COPIES):
+        if size <= SMALL_BYTES or self.done or account.fits(size, RESPONSE_COPIES):
             return True
-        account.notify_room(self._room_request, size * RESPONSE_COPIES, self._notify_writable)
+        account.notify_room(self._room_request, size, self._notify_writable, RESPONSE_COPIES)
         return False
 
     def _high_water_bytes(self) -> int:
@@ -242,6 +244,12 @@ class LocalStream:
     async def take(self) -> list[bytes] | None:
         """Wait for the next response and return its parts, or None if the stream has ended
         normally. If the stream has failed, raise its error, once."""
+        # Only now has the client taken the previous response. A frozen one gets no further one.
+        if self._is_full and self.queued_bytes <= self._high_water_bytes() // 2:
+            self._is_full = False
+            self._drained.set()
+            if self.on_writable is not None:
+                self._loop.call_soon(self._notify_writable)
         while not self._replies:
             if self.done:
                 if self._failures:
@@ -252,11 +260,6 @@ class LocalStream:
         parts = self._replies.popleft()
         self.queued_bytes -= sum(map(len, parts))
         self.remote.streams.hold(self, self.queued_bytes * RESPONSE_COPIES)
-        if self._is_full and self.queued_bytes <= self._high_water_bytes() // 2:
-            self._is_full = False
-            self._drained.set()
-            if self.on_writable is not None:
-                self._loop.call_soon(self._notify_writable)
         return parts
 
     def close(self) -> None:

@@ -49,7 +49,9 @@ class TransportLimits:
     memory_ceiling_bytes: int = 256 * 1024 * 1024
     """The memory for everything that connections hold. Above it, the largest ones are closed."""
     memory_advice: str = ""
-    """What the log suggests when a connection is closed to free memory."""
+    """What the log suggests when memory is short."""
+    shortage_seconds: float = 3.0
+    """How long calls wait for memory before that is reported. Many clients give up after 5 s."""
     stall_seconds: float = 15.0
     """How long a client may make no progress while it holds memory that work waits for."""
     connections_max: int = 2**31 - 1

@@ -4,7 +4,10 @@ The budget has three shares (memory_share.py), so that no kind of work starves a
 
 - `responses`: unary responses, from the start of the read until they are sent.
 - `streams`: the unsent messages of streams, such as watch events.
-- `requests`: large requests, from their flow-control window until they are answered.
+- `requests`: large requests, from their arrival until they are answered.
+
+Until a large request has arrived and has room in `requests`, it is in `uploads`, which comes on top
+of the budget. So slow senders hold nothing that complete requests wait for.
 
 Connections report only that they have grown. They are all measured after enough growth, and
 repeatedly while work waits, so no code has to report that output was sent.
@@ -30,6 +33,7 @@ CONNECTION_BYTES: Final = 10 * 1024
 POLL_SECONDS: Final = 0.005
 POLL_FACTOR: Final = 10
 """While work waits, the pause after a measurement is at least this many times its duration."""
+WAITING: Final = "calls are waiting for memory"
 STALLED: Final = "closed a connection that holds memory and makes no progress"
 FLOODED: Final = "closed a connection because open connections and calls use too much memory"
 
@@ -43,7 +47,8 @@ class Usage(NamedTuple):
     """The unsent output of unary calls."""
     stream_bytes: int = 0
     """The unsent output of streams."""
-    largest_output_bytes: int = 0
+    largest_response_bytes: int = 0
+    largest_stream_bytes: int = 0
     is_receiving: bool = False
     """Whether memory is reserved for a request that hasn't arrived completely."""
     shared: Sequence[tuple[int, int]] = ()
@@ -63,6 +68,13 @@ class Holder(Protocol):
         """Return how much the client has sent and received in total."""
 
     def abort(self) -> None: ...
+
+
+class Shortage(NamedTuple):
+    """For how long calls have been waiting for a share, and the client that holds most of it."""
+
+    seconds: float
+    address: str
 
 
 class _Progress(NamedTuple):
@@ -87,7 +99,11 @@ class MemoryBudget:
         self.streams = Share("streams", 3 * eighth, queue, self._poll)
         # Parsing, the log and the store each copy a request, so this share is the smallest.
         self.requests = Share("requests", eighth, queue, self._poll)
-        self.shares = [self.responses, self.streams, self.requests]
+        self.uploads = Share("uploads", 3 * eighth, queue, self._poll)
+        self.shares = [self.responses, self.streams, self.requests, self.uploads]
+        self.shortages: dict[Share, Shortage] = {}
+        """The shares in which calls have been waiting for `shortage_seconds` or longer."""
+        self._waiting_since: dict[Share, float] = {}
         self.closed_total = {"stalled": 0, "flood": 0}
         """The number of closed connections, by reason."""
         self._loop = queue.scheduler.loop
@@ -107,6 +123,7 @@ class MemoryBudget:
         """Return the `Remote` for a new connection, with its accounts."""
         return Remote(
             "",
+            uploads=Account(self.uploads),
             requests=Account(self.requests),
             responses=Account(self.responses),
             streams=Account(self.streams),
@@ -138,6 +155,8 @@ class MemoryBudget:
         self._growth_bytes = 0
         usages = {connection: connection.measure() for connection in self._connections()}
         self._update_accounts(usages)
+        for share in self.shares:
+            self._report_shortage(share, usages, began)
         self._close_stalled(usages, began)
         self._close_floods(usages)
         self._measured_at = self._clock()
@@ -151,17 +170,46 @@ class MemoryBudget:
         for connection, usage in usages.items():
             remote = connection.remote
             remotes.append(remote)
-            remote.responses.unsent_bytes = usage.response_bytes
-            remote.streams.unsent_bytes = usage.stream_bytes
+            stream_bytes = usage.stream_bytes
             for content, size in usage.shared:
                 before = counted.get(content, 0)
-                remote.streams.unsent_bytes -= min(size, before)
+                stream_bytes -= min(size, before)
                 counted[content] = max(size, before)
-            for account in (remote.requests, remote.responses, remote.streams):
+            remote.responses.set_unsent(usage.response_bytes, usage.largest_response_bytes)
+            remote.streams.set_unsent(stream_bytes, min(stream_bytes, usage.largest_stream_bytes))
+            for account in _accounts(remote):
                 account.is_anonymous = not (remote.has_user or remote.certificate)
+        self.uploads.recount([remote.uploads for remote in remotes])
         self.requests.recount([remote.requests for remote in remotes])
         self.responses.recount([remote.responses for remote in remotes])
         self.streams.recount([remote.streams for remote in remotes])
+
+    def _report_shortage(self, share: Share, usages: dict[Holder, Usage], now: float) -> None:
+        """Update the share's entry in `shortages`, and log the beginning of a shortage."""
+        if not share.waiting:
+            self._waiting_since.pop(share, None)
+            self.shortages.pop(share, None)
+            return
+        seconds = now - self._waiting_since.setdefault(share, now)
+        if seconds < self._limits.shortage_seconds:
+            return
+        address = ""
+        held_bytes = 0
+        for connection in usages:
+            for account in _accounts(connection.remote):
+                if account.share is share and account.used_bytes > held_bytes:
+                    address = connection.remote.address
+                    held_bytes = account.used_bytes
+        if share not in self.shortages:
+            fields = {
+                "share": share.name,
+                "waiting-calls": share.waiting_count,
+                "largest-client": address,
+                "largest-client-bytes": held_bytes,
+                "advice": self._limits.memory_advice,
+            }
+            self._log("warn", WAITING, fields)
+        self.shortages[share] = Shortage(seconds, address)
 
     def _close_stalled(self, usages: dict[Holder, Usage], now: float) -> None:
         """Close the stalled connection that holds the most memory that work waits for, if there is
@@ -196,7 +244,7 @@ class MemoryBudget:
         if sum(sizes.values()) <= ceiling_bytes:
             return
         # The budget admits a response of any size, so the largest one doesn't count.
-        outputs = {holder: _largest_bytes(holder.remote, usage) for holder, usage in usages.items()}
+        outputs = {holder: _largest_bytes(holder.remote) for holder in usages}
         exempt = max(outputs, key=lambda holder: outputs[holder])
         sizes[exempt] -= outputs[exempt]
         total = sum(sizes.values())
@@ -222,13 +270,17 @@ class MemoryBudget:
         connection.abort()
 
 
+def _accounts(remote: Remote) -> list[Account]:
+    return [remote.uploads, remote.requests, remote.responses, remote.streams]
+
+
 def _blocked_on_client(remote: Remote, usage: Usage) -> list[Account]:
     """Return the accounts whose memory is freed only if the client reads or sends."""
     accounts = []
     if usage.is_receiving:
-        accounts.append(remote.requests)
+        accounts.append(remote.uploads)
     # A stream can hold the result of a read until it has sent all of it.
-    if usage.response_bytes or (usage.stream_bytes and remote.responses.held_bytes):
+    if usage.response_bytes or (usage.stream_bytes and remote.responses.holds):
         accounts.append(remote.responses)
     if usage.stream_bytes:
         accounts.append(remote.streams)
@@ -243,10 +295,9 @@ def _total_bytes(remote: Remote, usage: Usage) -> int:
     return size
 
 
-def _largest_bytes(remote: Remote, usage: Usage) -> int:
+def _largest_bytes(remote: Remote) -> int:
     """Return the size of a connection's largest response, whether it is being built or sent."""
-    holds = [*remote.responses.holds.values(), *remote.streams.holds.values()]
-    return max([usage.largest_output_bytes, *holds])
+    return max(remote.responses.tally.largest_bytes, remote.streams.tally.largest_bytes)
 
 
 def _anonymity(remote: Remote) -> int:

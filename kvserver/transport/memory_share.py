@@ -1,10 +1,12 @@
-"""A share of the memory budget, and the queue of the work that waits for it.
+"""A share of the memory budget, and the queues of the work that waits for it.
 
 Each connection has an `Account` in each `Share`. Its *room* is the share's free memory minus what
-it holds itself. So one connection takes at most half of a share, and a slow client leaves room for
-the others. While the room exceeds a quarter of the share, work of any size may start. The last
-quarter is only for work that is much smaller than the room, so a get doesn't wait for lists.
-Connections take turns, and the work of one connection starts in order.
+it holds itself, so one connection takes at most half. The largest piece of work isn't counted,
+because a response of any size must be served.
+
+Work starts if it leaves room for smaller work: twice its own size, or half of the share if it is
+larger than `ORDINARY_BYTES`. So no number of lists makes a get wait. Otherwise it queues behind its
+connection's work of a similar size, and the queues take turns.
 
 Work must release what it holds in a share before it waits for that share. Then only running work
 and unsent output hold memory, and waiting can't deadlock. Used only on the event loop."""
@@ -14,17 +16,61 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvserver.platform.scheduler import WorkQueue, do_nothing
 
 SMALL_BYTES: Final = 16 * 1024
 """Requests, responses and stream messages up to this size never wait for memory."""
+ORDINARY_BYTES: Final = 3 * 1024 * 1024
+"""Work up to this size never waits for larger work. By default, that is enough for a watch event
+with the largest value and its previous value."""
 UNLIMITED_BYTES: Final = 2**60
-ROOM_FACTOR: Final = 16
-"""In the last quarter of a share, work needs this many times its size as room."""
-BATCHES_PER_SHARE: Final = 64
-"""A stream's next batch of output may take one part in this many of the room."""
+BATCHES_PER_SHARE: Final = 32
+"""A stream's next batch of output may take one part in this many of the room for large work."""
+
+
+class Waiter(NamedTuple):
+    """Work that waits to hold `copies` times `size` bytes."""
+
+    size: int
+    copies: int
+    start: Callable[[], None]
+
+
+class Tally:
+    """The total size of some pieces of work, and the size of the largest one."""
+
+    def __init__(self) -> None:
+        self.total_bytes = 0
+        self.largest_bytes = 0
+        self._counts: dict[int, int] = {}
+        """The number of pieces of each size."""
+
+    @property
+    def counted_bytes(self) -> int:
+        return self.total_bytes - self.largest_bytes
+
+    def resize(self, before: int, after: int) -> None:
+        """Change the size of one piece. A size of 0 means that the piece doesn't exist."""
+        counts = self._counts
+        if after:
+            counts[after] = counts.get(after, 0) + 1
+            self.total_bytes += after
+            self.largest_bytes = max(self.largest_bytes, after)
+        if before in counts:  # `Share.recount` drops the pieces of closed connections
+            self.total_bytes -= before
+            counts[before] -= 1
+            if not counts[before]:
+                del counts[before]
+                if before == self.largest_bytes:
+                    self.largest_bytes = max(counts) if counts else 0
+
+    def add(self, other: Tally) -> None:
+        self.total_bytes += other.total_bytes
+        self.largest_bytes = max(self.largest_bytes, other.largest_bytes)
+        for size, count in other._counts.items():
+            self._counts[size] = self._counts.get(size, 0) + count
 
 
 class Share:
@@ -40,13 +86,11 @@ class Share:
         """Work that has waited starts in `queue`. `on_wait` is called when work begins to wait."""
         self.name = name
         self.limit_bytes = limit_bytes
-        self.used_bytes = 0
-        self.anonymous_bytes = 0
-        """The part of `used_bytes` that connections without credentials hold."""
-        self.largest: Account | None = None
-        """The account that held the most at the last measurement, if that was very much."""
-        self.waiting: OrderedDict[Account, None] = OrderedDict()
-        """The accounts with waiting work, in the order of their turns."""
+        self.all_clients = Tally()
+        self.users = Tally()
+        """The work of connections with credentials. Other clients must not make them wait."""
+        self.waiting: OrderedDict[tuple[Account, int], OrderedDict[object, Waiter]] = OrderedDict()
+        """The queue of each account and size class, in the order of their turns."""
         self.waits_total = 0
         self.is_admitting = False
         """Whether memory was freed that waiting work may use. New work must not take it first."""
@@ -54,23 +98,22 @@ class Share:
         self._queue = queue
 
     @property
+    def used_bytes(self) -> int:
+        return self.all_clients.total_bytes
+
+    @property
     def waiting_count(self) -> int:
-        return sum([len(account.waiting) for account in self.waiting])
+        return sum([len(queue) for queue in self.waiting.values()])
 
     def recount(self, accounts: list[Account]) -> None:
         """Add up the accounts of all open connections, after they have been measured."""
-        self.used_bytes = 0
-        self.anonymous_bytes = 0
-        self.largest = None
-        largest_bytes = self.limit_bytes // 2
+        self.all_clients = Tally()
+        self.users = Tally()
         for account in accounts:
-            size = account.used_bytes
-            self.used_bytes += size
-            if account.is_anonymous:
-                self.anonymous_bytes += size
-            if size > largest_bytes:
-                self.largest = account
-                largest_bytes = size
+            if account.used_bytes:
+                self.all_clients.add(account.tally)
+                if not account.is_anonymous:
+                    self.users.add(account.tally)
         self.admit_waiting()
 
     def admit_waiting(self) -> None:
@@ -81,19 +124,21 @@ class Share:
 
     def _admit_next(self) -> None:
         self.is_admitting = False
-        for account in self.waiting:
-            owner, (size, start) = next(iter(account.waiting.items()))
-            if account.fits(size):
-                self.waiting.move_to_end(account)
+        for key, queue in self.waiting.items():
+            account = key[0]
+            owner, waiter = next(iter(queue.items()))
+            if account.fits(waiter.size, waiter.copies):
+                self.waiting.move_to_end(key)
                 account.stop_waiting(owner)
-                account.hold(owner, size)
+                account.hold(owner, waiter.size * waiter.copies)
                 self.admit_waiting()
-                start()
+                waiter.start()
                 return
 
 
 class Account:
-    """The memory that one connection uses in a share. All sizes are in bytes.
+    """The memory that one connection uses in a share. All sizes are in bytes. Work with `copies`
+    needs that many times its size, as for a conversion to JSON.
 
     An *owner* is any object that identifies a piece of work, such as its call. Every owner that
     was passed to a method must be passed to `release` in the end."""
@@ -102,95 +147,110 @@ class Account:
         """Without a `share`, nothing ever waits."""
         self.share = share or Share()
         self.is_anonymous = True
-        self.unsent_bytes = 0
-        """The output at the last measurement, and what has been queued since."""
-        self.held_bytes = 0
+        self.tally = Tally()
         self.holds: dict[object, int] = {}
-        self.waiting: OrderedDict[object, tuple[int, Callable[[], None]]] = OrderedDict()
+        self.waiting: dict[object, int] = {}
+        """The size that each owner waits for."""
+        self._unsent_bytes = 0
+        self._largest_unsent_bytes = 0
 
     @property
     def used_bytes(self) -> int:
-        return self.held_bytes + self.unsent_bytes
+        return self.tally.total_bytes
 
     @property
     def batch_bytes_max(self) -> int:
         """How much output a stream should produce at a time. It shrinks as the share fills, so that
-        even thousands of lagging streams leave room. Streams share batches of equal size, so it is
-        rounded to a power of two."""
-        size = max(self._room_bytes(0) // BATCHES_PER_SHARE, SMALL_BYTES)
+        lagging streams leave room. Streams share batches of equal size, so it is rounded to a power
+        of two."""
+        room_bytes = self._room_bytes() - self.share.limit_bytes // 2
+        size = max(room_bytes // BATCHES_PER_SHARE, SMALL_BYTES)
         return 1 << (size.bit_length() - 1)
 
-    def fits(self, size: int, released_bytes: int = 0) -> bool:
-        """Whether there is room for `size`, if this account releases `released_bytes` first."""
-        room_bytes = self._room_bytes(released_bytes)
-        if room_bytes > min(ROOM_FACTOR * size, self.share.limit_bytes // 4):
-            return True
-        # One huge response can fill the share for long. Other connections keep half of it.
-        largest = self.share.largest
-        if largest is None or largest is self or largest.is_anonymous != self.is_anonymous:
-            return False
-        return room_bytes + largest.used_bytes - size > self.share.limit_bytes // 2
+    def fits(self, size: int, copies: int = 1) -> bool:
+        """Whether work of this size would leave enough room for smaller work."""
+        # If it becomes the largest piece, the previous largest one is counted instead.
+        largest_bytes = self._competitors().largest_bytes
+        room_bytes = self._room_bytes()
+        room_bytes -= min(size * copies, largest_bytes)
+        room_bytes -= min(size * copies, self.tally.largest_bytes)
+        counted_bytes = min(size, largest_bytes)
+        if counted_bytes > ORDINARY_BYTES:
+            return room_bytes > self.share.limit_bytes // 2
+        return room_bytes > 2 * counted_bytes
 
-    def has_room(self, size: int) -> bool:
-        """Whether new work of this size may start now, without overtaking work that waits."""
-        if size <= SMALL_BYTES:
-            return True
-        return not self.waiting and not self.share.is_admitting and self.fits(size)
+    def has_room(self, size: int, copies: int = 1) -> bool:
+        """Whether new work of this size may start now."""
+        return size <= SMALL_BYTES or (self.has_turn(size) and self.fits(size, copies))
+
+    def has_turn(self, size: int) -> bool:
+        """Whether no waiting work comes before new work of this size."""
+        if self.waiting and (self, _size_class(size)) in self.share.waiting:
+            return False
+        return not self.share.is_admitting
 
     def hold(self, owner: object, size: int) -> None:
         """Count `size` for `owner` instead of its previous size, whether or not there is room."""
-        growth = size - self.holds.pop(owner, 0)
+        before = self.holds.pop(owner, 0)
         if size:
             self.holds[owner] = size
-        self.held_bytes += growth
-        self._count(growth)
-        if growth < 0:
+        self._resize(before, size)
+        if size < before:
             self.share.admit_waiting()
 
     def add_unsent(self, size: int) -> None:
-        """Count queued output until the next measurement."""
-        self.unsent_bytes += size
-        self._count(size)
+        """Count a queued response or message until the next measurement."""
+        self.set_unsent(self._unsent_bytes + size, max(self._largest_unsent_bytes, size))
 
-    def wait(
-        self, owner: object, size: int, start: Callable[[], None], *, is_first: bool = False
-    ) -> None:
-        """When there is room, hold `size` for `owner` and call `start`. With `is_first`, the work
-        goes to the front of the queue."""
-        if owner in self.waiting:
+    def set_unsent(self, total_bytes: int, largest_bytes: int) -> None:
+        """Set the size of all queued output, and that of its largest piece."""
+        growth = total_bytes - largest_bytes - (self._unsent_bytes - self._largest_unsent_bytes)
+        self.tally.total_bytes += growth
+        self.share.all_clients.total_bytes += growth
+        if not self.is_anonymous:
+            self.share.users.total_bytes += growth
+        self._resize(self._largest_unsent_bytes, largest_bytes)
+        self._unsent_bytes = total_bytes
+        self._largest_unsent_bytes = largest_bytes
+
+    def wait(self, owner: object, size: int, start: Callable[[], None], copies: int = 1) -> None:
+        """When there is room, hold it for `owner` and call `start`. An owner that asks twice, such
+        as a stream with several watches, waits for the smaller size."""
+        if owner in self.waiting and self.waiting[owner] <= size:
             return
+        self.stop_waiting(owner)
+        self.waiting[owner] = size
         share = self.share
-        self.waiting[owner] = size, start
-        share.waiting[self] = None
-        if is_first:
-            self.waiting.move_to_end(owner, last=False)
-            share.waiting.move_to_end(self, last=False)
+        queue = share.waiting.setdefault((self, _size_class(size)), OrderedDict())
+        queue[owner] = Waiter(size, copies, start)
         share.waits_total += 1
         share.on_wait()
 
-    def notify_room(self, owner: object, size: int, notify: Callable[[], None]) -> None:
-        """Call `notify` when there is room for `size`, without keeping it for `owner`."""
+    def notify_room(
+        self, owner: object, size: int, notify: Callable[[], None], copies: int = 1
+    ) -> None:
+        """Call `notify` when there is room, without keeping it for `owner`."""
 
         def start() -> None:
             self.release(owner)
             notify()
 
-        self.wait(owner, size, start)
+        self.wait(owner, size, start, copies)
 
-    async def reserve(self, owner: object, size: int) -> None:
-        """Wait until there is room, and hold `size` for `owner`."""
-        if self.has_room(size):
-            self.hold(owner, size)
+    async def reserve(self, owner: object, size: int, copies: int = 1) -> None:
+        """Wait until there is room, and hold it for `owner`."""
+        if self.has_room(size, copies):
+            self.hold(owner, size * copies)
             return
         admitted = asyncio.Event()
-        self.wait(owner, size, admitted.set)
+        self.wait(owner, size, admitted.set, copies)
         await admitted.wait()
 
-    async def wait_for_room(self, size: int) -> None:
-        """Wait until there is room for `size`. The caller must use it before it awaits again."""
+    async def wait_for_room(self, size: int, copies: int = 1) -> None:
+        """Wait until there is room. The caller must use it before it awaits again."""
         owner = object()
         try:
-            await self.reserve(owner, size)
+            await self.reserve(owner, size, copies)
         finally:
             self.release(owner)
 
@@ -200,18 +260,29 @@ class Account:
         self.hold(owner, 0)
 
     def stop_waiting(self, owner: object) -> None:
-        if self.waiting and self.waiting.pop(owner, None) is not None and not self.waiting:
-            del self.share.waiting[self]
+        if owner in self.waiting:
+            key = (self, _size_class(self.waiting.pop(owner)))
+            queue = self.share.waiting[key]
+            del queue[owner]
+            if not queue:
+                del self.share.waiting[key]
 
-    def _room_bytes(self, released_bytes: int) -> int:
-        """Return by how much the share's free memory exceeds what this account uses."""
-        share = self.share
-        used_bytes = share.used_bytes - released_bytes
-        if not self.is_anonymous:  # clients without credentials must not make users wait
-            used_bytes -= share.anonymous_bytes
-        return share.limit_bytes - used_bytes - (self.used_bytes - released_bytes)
+    def _competitors(self) -> Tally:
+        """Return the work that this connection's work may have to wait for."""
+        return self.share.all_clients if self.is_anonymous else self.share.users
 
-    def _count(self, growth: int) -> None:
-        self.share.used_bytes += growth
-        if self.is_anonymous:
-            self.share.anonymous_bytes += growth
+    def _room_bytes(self) -> int:
+        free_bytes = self.share.limit_bytes - self._competitors().counted_bytes
+        return free_bytes - self.tally.counted_bytes
+
+    def _resize(self, before: int, after: int) -> None:
+        if before != after:
+            self.tally.resize(before, after)
+            self.share.all_clients.resize(before, after)
+            if not self.is_anonymous:
+                self.share.users.resize(before, after)
+
+
+def _size_class(size: int) -> int:
+    """Return 0 for all large work. The sizes in another class differ by a factor below 2."""
+    return (ORDINARY_BYTES // size).bit_length()

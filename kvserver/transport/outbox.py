@@ -14,15 +14,15 @@ class Outbox:
     """Batches socket writes: each connection with pending output is written once per iteration of
     the event loop, or earlier when `flush` is called. Used only on the event loop."""
 
-    __slots__ = ("_loop", "_waiting")
+    __slots__ = ("_waiting", "loop")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+        self.loop = loop
         self._waiting: list[Sender] = []
 
     def add(self, sender: Sender) -> None:
         if not self._waiting:
-            self._loop.call_soon(self.flush)
+            self.loop.call_soon(self.flush)
         self._waiting.append(sender)
 
     def flush(self) -> None:

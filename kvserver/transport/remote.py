@@ -31,10 +31,11 @@ class Remote:
     """Whether a call on this connection has had a valid token or a user's certificate."""
     request_bytes: int = 0
     """Memory in which handlers keep parts of this connection's requests."""
+    uploads: Account = field(default_factory=Account, compare=False, repr=False)
     requests: Account = field(default_factory=Account, compare=False, repr=False)
     responses: Account = field(default_factory=Account, compare=False, repr=False)
     streams: Account = field(default_factory=Account, compare=False, repr=False)
-    """The connection's accounts in the three shares of the memory budget (memory_budget.py)."""
+    """The connection's accounts in the shares of the memory budget (memory_budget.py)."""
     grew: Callable[[int], None] = field(default=lambda size: None, compare=False, repr=False)
     """`MemoryBudget.grew` of the connection's server."""
 

@@ -217,6 +217,7 @@ def test_failures_to_connect_or_sign_in_never_give_destructive_advice() -> None:
         (responding(2, version="3.6.0"), "versions-differ", State.HEALTHY, ""),
         (responding(2, errors=("odd",)), "member-errors", State.ERRORS, ""),
         (replace(M2, p99_seconds={"fsync": 0.064}), "slow-fsync", State.HEALTHY, ""),
+        (replace(M2, memory_shortage=(5.0, "a:1")), "memory-short", State.HEALTHY, "kvctl clients"),
         (replace(M2, clock_offset_seconds=9.0), "clocks-differ", State.HEALTHY, ""),
         (
             responding(2, errors=("memberID:2 alarm:NOSPACE ",)),

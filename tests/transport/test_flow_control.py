@@ -208,7 +208,7 @@ async def test_call_is_answered_while_a_huge_response_of_its_connection_is_unsen
 
 
 async def test_large_requests_get_their_windows_in_order_as_earlier_ones_end() -> None:
-    limits = TransportLimits(memory_budget_bytes=3_200_000, window_update_seconds=math.inf)
+    limits = TransportLimits(memory_budget_bytes=1_200_000, window_update_seconds=math.inf)
     async with running(limits) as run:
         client = await RawClient.connect(run.port)
         client.send(frames.window_update(0, 2**30))
@@ -220,7 +220,7 @@ async def test_large_requests_get_their_windows_in_order_as_earlier_ones_end() -
         async def opened_windows(small_call: int) -> list[int]:
             client.call(small_call, b"x")
             await client.answered(small_call)
-            await run.until(lambda: not run.server.context.memory.requests.is_admitting)
+            await run.until(lambda: not run.server.context.memory.uploads.is_admitting)
             client.call(small_call + 2, b"x")
             await client.answered(small_call + 2)
             updates = [one for one in client.frames if one.kind == frames.WINDOW_UPDATE]

@@ -13,7 +13,7 @@ from kvserver.transport.errors import FLOW_CONTROL_ERROR
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.stream_table import NARROW_WINDOW_BYTES, WAITING_REQUESTS_MAX
 from kvserver.transport.limits import TransportLimits
-from kvserver.transport.memory_budget import STALLED, MemoryBudget, Usage
+from kvserver.transport.memory_budget import STALLED, WAITING, MemoryBudget, Usage
 from kvserver.transport.remote import Remote
 from tests.transport.raw import RawClient, block, replaced
 from tests.transport.running import message, running
@@ -65,6 +65,28 @@ async def test_connection_is_closed_only_if_it_has_stalled_and_work_waits(
     assert (now if reader.is_closed else None) == closed_at
 
 
+async def test_shortage_is_logged_once_after_some_seconds_and_ends_with_the_wait() -> None:
+    now = 0
+    logged: list[tuple[int, str]] = []
+    queue = Scheduler(asyncio.get_running_loop(), lambda: now).requests
+    budget = MemoryBudget(
+        queue, LIMITS, lambda: [reader], lambda _, text, fields: logged.append((now, text))
+    )
+    reader = SlowReader(budget.new_remote())
+    reader.remote.address = "reader:1"
+    waiting = budget.new_remote().responses
+    waiting.wait("list", 100_000, lambda: None)
+    while now < 10:
+        now += 1
+        budget.refresh()
+    assert logged == [(4, WAITING)]
+    assert budget.shortages == {budget.responses: (9, "reader:1")}
+    waiting.release("list")
+    now += 1
+    budget.refresh()
+    assert not budget.shortages
+
+
 async def test_connection_that_is_measured_while_it_closes_is_reported_once() -> None:
     now = 0
     queue = Scheduler(asyncio.get_running_loop(), lambda: now).requests
@@ -89,7 +111,7 @@ async def test_connection_that_is_measured_while_it_closes_is_reported_once() ->
 async def test_stalled_upload_makes_way_for_a_waiting_request(unfinished: bytes) -> None:
     async with running(TransportLimits(memory_budget_bytes=8, stall_seconds=0)) as run:
         stalled = await RawClient.connect(run.port, unfinished)
-        await run.until(lambda: run.server.context.memory.requests.used_bytes)
+        await run.until(lambda: run.server.context.memory.uploads.used_bytes)
         client = await RawClient.connect(run.port)
         client.call(1, bytes(40_000))
         assert (await client.answered(1))["grpc-status"] == "0"
@@ -149,22 +171,24 @@ async def test_pipelined_large_http_bodies_are_all_answered() -> None:
         writer.writelines([request % bytes(65_536) for request in (sized, chunked, sized)])
         for _ in range(3):
             await reader.readuntil(b"POST /  65536")
-        assert run.server.context.memory.requests.used_bytes == 0
+        assert run.server.context.memory.uploads.used_bytes == 0
         writer.close()
 
 
-async def test_large_responses_are_sent_oldest_first_and_small_ones_overtake_them() -> None:
+async def test_large_responses_are_sent_oldest_first_and_values_overtake_them() -> None:
     async with running() as run:
         hello = frames.PREFACE + frames.settings([(frames.SETTING_INITIAL_WINDOW_SIZE, 2**30)])
         client = await RawClient.connect(run.port, hello)
-        for stream_id, size in ((1, 200_000), (3, 200_000), (5, 10)):
-            client.call(stream_id, bytes(size))
+        for stream_id, size in ((1, 4_000_000), (3, 4_000_000), (5, 1_500_000)):
+            client.call(stream_id, b"", "/pkg.Svc/Never")
+            await run.until(lambda: run.service.calls)
+            run.service.calls.pop().reply(bytes(size))
         client.send(frames.window_update(0, 2**30))
         await client.answered(3)
         order = [frame.stream_id for frame in client.frames if frame.kind == frames.DATA]
         before_second = order[: order.index(3)]
         assert before_second.count(1) == order.count(1)
-        assert 5 in before_second[:-1]
+        assert before_second[:-1].count(5) == order.count(5)
         await client.close()
 
 
@@ -194,12 +218,27 @@ async def test_every_open_call_may_send_a_window_update() -> None:
         await client.close()
 
 
+async def test_all_open_calls_may_be_cancelled_at_once() -> None:
+    async with running(
+        TransportLimits(control_frames_burst=10, control_frames_per_second=0)
+    ) as run:
+        client = await RawClient.connect(run.port)
+        stream_ids = range(1, 200, 2)
+        for stream_id in stream_ids:
+            client.call(stream_id, b"", "/pkg.Svc/Never")
+            client.send(frames.window_update(stream_id, 5))
+        client.send(*[frames.rst_stream(stream_id, 8) for stream_id in stream_ids])
+        client.call(201, b"x")
+        assert (await client.answered(201))["grpc-status"] == "0"
+        await client.close()
+
+
 async def test_first_request_with_a_valid_token_does_not_wait_for_anonymous_ones() -> None:
     async with running(LIMITS) as run:
         run.server.context.is_valid_token = lambda token: token == "valid"
         anonymous = await RawClient.connect(run.port)
         anonymous.send(begun(1))
-        await run.until(lambda: run.server.context.memory.requests.used_bytes)
+        await run.until(lambda: run.server.context.memory.uploads.used_bytes)
         user = await RawClient.connect(run.port)
         head = block(*replaced(), ("token", "valid"))
         user.send(frames.frame(frames.HEADERS, frames.END_HEADERS, 1, head))

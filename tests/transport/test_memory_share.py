@@ -7,7 +7,7 @@ from functools import partial
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.transport.memory_share import SMALL_BYTES, Account, Share
+from kvserver.transport.memory_share import ORDINARY_BYTES, SMALL_BYTES, Account, Share
 from tests.support.members.manual_loop import ManualLoop
 
 MB = 1_000_000
@@ -27,13 +27,40 @@ def test_one_connection_takes_at_most_half_of_a_share() -> None:
     assert greedy.has_room(SMALL_BYTES)
 
 
-def test_large_work_leaves_room_for_much_smaller_work() -> None:
+def test_ordinary_work_leaves_room_for_smaller_work() -> None:
     *stalled, other = accounts(20)
     for account in stalled:
         while account.has_room(MB):
             account.add_unsent(MB)
         assert account.has_room(30_000)
     assert other.has_room(100_000)
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), st.integers(ORDINARY_BYTES + 1, 99 * MB) | st.none())))
+def test_no_large_work_takes_the_room_of_ordinary_work(steps) -> None:
+    share = Share("test", 64 * MB)
+    connections = [Account(share) for _ in range(4)]
+    for connection, size in steps:
+        account = connections[connection]
+        if size is None:
+            account.release(next(iter(account.holds), None))
+        elif account.has_room(size):
+            account.hold(object(), size)
+        else:
+            account.wait(object(), size, lambda: None)
+        assert all(one.has_room(ORDINARY_BYTES) for one in connections)
+
+
+def test_stream_that_waits_for_a_large_message_is_notified_of_room_for_a_small_one() -> None:
+    loop = ManualLoop()
+    holder, stream = accounts(2, loop)
+    notified: list[int] = []
+    holder.hold("huge", 100 * MB)
+    for size in (50 * MB, MB, 60 * MB):
+        stream.notify_room("watches", size, partial(notified.append, size))
+    stream.share.admit_waiting()
+    loop.run()
+    assert notified == [MB]
 
 
 def test_huge_response_leaves_room_for_others_but_not_for_a_second_huge_one() -> None:
@@ -48,7 +75,8 @@ def test_huge_response_leaves_room_for_others_but_not_for_a_second_huge_one() ->
 def test_anonymous_connections_do_not_make_users_wait() -> None:
     holder, anonymous, user = accounts(3)
     user.is_anonymous = False
-    holder.hold("all", 10 * MB)
+    holder.hold("first", 10 * MB)
+    holder.hold("second", 10 * MB)
     assert user.has_room(MB)
     assert not anonymous.has_room(MB)
 

@@ -74,10 +74,11 @@ class Gateway:
     async def _unary(self, binding: Binding, request: HttpRequest) -> HttpResponse:
         seconds = _timer_seconds(request)
         call = LocalCall(metadata_of(request), request.remote, binding.method)
-        # A task may wait for a later request, as in an election.
-        if len(request.body) > SMALL_BYTES and not binding.method.is_task:
-            request.remote.requests.hold(call, len(request.body))
         try:
+            if len(request.body) > SMALL_BYTES:
+                await _reserve(call, len(request.body))
+            if binding.method.is_task:  # it may wait for a later request, as in an election
+                request.remote.requests.release(call)
             body = await self._request(binding, call, request.body)
             if seconds is not None:
                 call.deadline = asyncio.get_running_loop().time() + seconds
@@ -159,6 +160,15 @@ class Gateway:
         if len(body) > size_max:
             raise too_large(len(body), size_max)
         return body
+
+
+async def _reserve(call: LocalCall, size: int) -> None:
+    """Wait for the memory to handle a request of `size` bytes. Until then, it is an upload."""
+    call.remote.uploads.hold(call, size)
+    try:
+        await call.remote.requests.reserve(call, size)
+    finally:
+        call.remote.uploads.release(call)
 
 
 def _timer_seconds(request: HttpRequest) -> float | None:

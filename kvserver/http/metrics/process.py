@@ -90,7 +90,7 @@ def register_memory_budget(registry: Registry, budget: MemoryBudget) -> None:
     registry.labelled(
         "keydeck_memory_budget_bytes",
         "gauge",
-        "The shares of --memory-budget-bytes: responses, streams and requests.",
+        "The shares of --memory-budget-bytes: responses, streams, requests; uploads come on top.",
         lambda: [({"share": share.name}, share.limit_bytes) for share in budget.shares],
     )
     registry.labelled(
@@ -104,6 +104,15 @@ def register_memory_budget(registry: Registry, budget: MemoryBudget) -> None:
         "gauge",
         "Calls that are waiting for memory.",
         lambda: [({"share": share.name}, share.waiting_count) for share in budget.shares],
+    )
+    registry.labelled(
+        "keydeck_memory_budget_shortage_seconds",
+        "gauge",
+        "For how long calls have been waiting, if 3 s or more. `client` holds the most memory.",
+        lambda: [
+            ({"share": share.name, "client": shortage.address}, shortage.seconds)
+            for share, shortage in budget.shortages.items()
+        ],
     )
     registry.labelled(
         "keydeck_memory_budget_waits_total",

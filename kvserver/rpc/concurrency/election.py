@@ -172,7 +172,7 @@ class ElectionService:
             if key:
                 await self._follow(stream, key, revision)
             else:
-                await stream.remote.streams.wait_for_room(REQUEST_BYTES_MAX)
+                await stream.remote.streams.wait_for_room(REQUEST_BYTES_MAX, stream.response_copies)
 
     # No memory limit counts a parsed response, so each is dropped before the stream waits again.
 
@@ -217,7 +217,7 @@ class ElectionService:
                 refused_bytes = 0
                 while revision and stream.writable and not refused_bytes:
                     revision, refused_bytes = _send_values(stream, await anext(watch, None))
-            await stream.remote.streams.wait_for_room(refused_bytes)
+            await stream.remote.streams.wait_for_room(refused_bytes, stream.response_copies)
 
 
 def _send_values(stream: AnyStream, response: rpc_pb2.WatchResponse | None) -> tuple[int, int]:

@@ -425,7 +425,7 @@ async def _within_budget(
     """Build a response of about `size` bytes when the memory budget has room for it."""
     account = call.remote.responses
     try:
-        await account.reserve(respond, size * call.response_copies)
+        await account.reserve(respond, size, call.response_copies)
         return await respond()
     finally:
         account.release(respond)

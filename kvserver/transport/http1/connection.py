@@ -29,7 +29,7 @@ from kvserver.transport.http_message import (
     text_response,
 )
 from kvserver.transport.memory_budget import Usage
-from kvserver.transport.memory_share import SMALL_BYTES
+from kvserver.transport.memory_share import ORDINARY_BYTES, SMALL_BYTES
 from kvserver.transport.paced_input import PacedInput
 from kvserver.transport.remote import Remote
 from kvserver.transport.turns import CLOCK_CHECK_BYTES
@@ -135,10 +135,10 @@ class Http1Connection(asyncio.Protocol):
             return True
         if self.open_streams:  # an earlier request may take any time
             return False
-        size = self.context.limits.http_body_bytes_max
+        size = ORDINARY_BYTES
         if self._body_left:  # a chunked body has no known size
             size = len(self._body) + self._body_left
-        account = self.remote.requests
+        account = self.remote.uploads
         if account.has_room(size):
             account.hold(self, size)
             self._is_body_admitted = True
@@ -206,7 +206,7 @@ class Http1Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._queue.clear()
-        self.remote.requests.release(self)
+        self.remote.uploads.release(self)
         # Garbage collections are rare, so reference cycles would keep the TLS buffers for hours.
         self._input.close()
         self._parser = httptools.HttpRequestParser(None)
@@ -391,7 +391,7 @@ class Http1Connection(asyncio.Protocol):
                 if not self._queue:
                     self._input.resume()
                 await self._turns.begin(item.body if isinstance(item, HttpRequest) else b"")
-                self.remote.requests.release(self)  # the handler counts what it keeps
+                self.remote.uploads.release(self)  # the handler counts what it keeps
                 if not await self._answer(item, keep_alive):
                     self._queue.clear()
                     self.transport.close()

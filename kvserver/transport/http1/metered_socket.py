@@ -41,11 +41,14 @@ class MeteredSocket:
         unsent = self._transport.get_write_buffer_size()
         if unsent:  # the transport keeps all of a write until its last byte is sent
             unsent = max(unsent, self._largest_write_bytes)
+        response_bytes = 0 if self._is_streaming else unsent
+        stream_bytes = unsent - response_bytes
         return Usage(
             request_bytes,
-            response_bytes=0 if self._is_streaming else unsent,
-            stream_bytes=unsent if self._is_streaming else 0,
-            largest_output_bytes=unsent,
+            response_bytes,
+            stream_bytes,
+            largest_response_bytes=response_bytes,
+            largest_stream_bytes=stream_bytes,
             is_receiving=is_receiving,
         )
 

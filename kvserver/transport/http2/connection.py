@@ -249,14 +249,17 @@ class Http2Connection(asyncio.Protocol):
         requests += len(self._held) + (0 if block is None else block.held_bytes)
         requests += self.requests.decoder.memory_bytes + getsizeof(self.table.half_open)
         requests += STREAM_TABLES * getsizeof(self.table.streams)
-        largest = 0
+        largest_response = 0
+        largest_stream = 0
         streamed = 0
         shared: list[tuple[int, int]] = []
         for stream in self.table.streams.values():
             requests += STREAM_BYTES + stream.request_bytes()
-            largest = max(largest, stream.queued_bytes)
             if stream.is_streaming:
                 streamed += stream.queued_bytes
+                largest_stream = max(largest_stream, stream.queued_bytes)
+            else:
+                largest_response = max(largest_response, stream.queued_bytes)
             if stream.queued_bytes and isinstance(stream, StreamingCall):
                 shared += stream.uncopied_messages()
         responses = writer.unsent_bytes - streamed
@@ -265,7 +268,15 @@ class Http2Connection(asyncio.Protocol):
             streamed += buffered
         else:
             responses += buffered
-        return Usage(requests, responses, streamed, largest, self.table.is_receiving, shared)
+        return Usage(
+            requests,
+            responses,
+            streamed,
+            largest_response,
+            largest_stream,
+            self.table.is_receiving,
+            shared,
+        )
 
     def transferred_bytes(self) -> int:
         transport = self.writer.transport

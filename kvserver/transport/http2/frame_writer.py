@@ -249,7 +249,8 @@ class FrameWriter:
             self.pump()
 
     def pump(self) -> None:
-        """Send as much queued DATA as flow control allows."""
+        """Send queued DATA as flow control allows. Large responses get one write in each iteration
+        of the event loop: a fast client never fills the socket, and other calls must run too."""
         sendable = self._sendable
         limits, frame_bytes = self.limits, self.frame_bytes_max
         is_large = self._threads is not None and self.unsent_bytes >= limits.thread_bytes_min
@@ -275,6 +276,13 @@ class FrameWriter:
                 stream.drained()
             if self.pending_bytes > flush_bytes:
                 self.flush()
+                if sendable.pause_large():
+                    self._outbox.loop.call_soon(self._resume_large)
+
+    def _resume_large(self) -> None:
+        self._sendable.resume_large()
+        if not self.closing:
+            self.pump()
 
     def _emit_data(self, stream_id: int, parts: list[bytes | memoryview], size: int) -> None:
         """Emit `parts`, `size` bytes in total, as DATA frames without copying them."""

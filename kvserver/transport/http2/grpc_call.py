@@ -22,6 +22,8 @@ class GrpcCall(Http2Stream):
     """The deadline in monotonic time, if there is one."""
     on_cancel: Callable[[], object] | None = None
     """A callback that runs if a stream reset, a disconnect or the deadline ends the call early."""
+    response_copies = 1
+    """How many times the size of a response the call needs in memory."""
     _slot: set[Expiring] | None = None
     _task: asyncio.Task[Any] | None = None
 

@@ -19,7 +19,7 @@ from kvserver.transport.http_message import (
     response_headers,
     text_response,
 )
-from kvserver.transport.memory_share import SMALL_BYTES
+from kvserver.transport.memory_share import ORDINARY_BYTES, SMALL_BYTES
 
 
 class HttpExchange(Http2Stream):
@@ -68,7 +68,7 @@ class HttpExchange(Http2Stream):
         elif not self._is_large and len(self._body) > SMALL_BYTES:
             self._is_large = True
             self._is_waiting = True
-            size = self.head.content_length or limits.http_body_bytes_max
+            size = self.head.content_length or ORDINARY_BYTES
             self.table.reserve(self, min(size, limits.http_body_bytes_max), self._admitted)
         elif ended:
             self._run(bytes(self._body))
@@ -171,7 +171,7 @@ class HttpExchange(Http2Stream):
         assert isinstance(body, bytes)
         self._send_head(response)
         if body and self._method != "HEAD" and response.status not in BODILESS:
-            self.has_large_response = len(body) > SMALL_BYTES
+            self.has_large_response = len(body) > ORDINARY_BYTES
             self.table.writer.enqueue(self, [body])
         self._end()
 

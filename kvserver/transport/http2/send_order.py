@@ -1,8 +1,8 @@
 """Chooses the stream of a connection that sends next.
 
-Large responses are sent one after another, the oldest first, because a client can use a response
-only when it is complete. They alternate with the other output, such as watch events and small
-responses, which is sent round robin."""
+Responses above `ORDINARY_BYTES` are sent one after another, the oldest first, because a client can
+use a response only when it is complete. They alternate with the other output, such as watch events
+and single values, which is sent round robin."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ class SendOrder:
         """The keys of `_large` in ascending order."""
         self._others: OrderedDict[int, Http2Stream] = OrderedDict()
         self._is_turn_of_large = False
+        self._is_large_paused = False
 
     @property
     def is_alternating(self) -> bool:
@@ -42,10 +43,22 @@ class SendOrder:
         elif self._large.pop(stream_id, None) is not None:
             del self._large_ids[bisect_left(self._large_ids, stream_id)]
 
+    def pause_large(self) -> bool:
+        """Let `next` skip large responses until `resume_large`. Return False, and do nothing, if
+        there are none or they are already paused."""
+        if self._is_large_paused or not self._large:
+            return False
+        self._is_large_paused = True
+        return True
+
+    def resume_large(self) -> None:
+        self._is_large_paused = False
+
     def next(self) -> Http2Stream | None:
         """Return the stream whose turn it is, or None if no stream can send."""
         self._is_turn_of_large = not self._is_turn_of_large
-        if self._large and (self._is_turn_of_large or not self._others):
+        has_large = bool(self._large) and not self._is_large_paused
+        if has_large and (self._is_turn_of_large or not self._others):
             return self._large[self._large_ids[0]]
         if not self._others:
             return None

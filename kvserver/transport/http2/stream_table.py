@@ -52,6 +52,7 @@ class StreamTable:
         their streams at once."""
         self._is_window_narrow = False
         self.calls_ended = 0
+        self._most_open_calls = 0
         self.on_drained = on_drained
         self._limiter = ControlFrameLimiter(
             limits.control_frames_burst, limits.control_frames_per_second, context.loop.time()
@@ -69,27 +70,31 @@ class StreamTable:
     @property
     def is_receiving(self) -> bool:
         """Whether memory is reserved for a request that hasn't arrived completely."""
-        owners = self.remote.requests.holds
+        owners = self.remote.uploads.holds
         return any(isinstance(owner, Http2Stream) and not owner.ended for owner in owners)
 
     def reserve(self, stream: Http2Stream, size: int, start: Callable[[], None]) -> None:
         """Reserve `size` bytes of the memory budget for a whole request, and then call `start`, at
         once if there is room. So a request that is arriving never waits for another one."""
-        account = self.remote.requests
+        account = self.remote.uploads
         if account.has_room(size):
             account.hold(stream, size)
             start()
             return
-        fields = dict(stream.head.fields)
-        token = fields.get(b"token") or fields.get(b"authorization", b"")
-        self.context.identify(self.remote, token.decode("latin-1"))
+        self.identify(stream)
         account.wait(stream, size, start)
         if len(account.waiting) > WAITING_REQUESTS_MAX and not self._is_window_narrow:
             self._is_window_narrow = True
             self._announce_window(min(NARROW_WINDOW_BYTES, self.initial_window))
 
+    def identify(self, stream: Http2Stream) -> None:
+        """Check the token of a request that has to wait (`ServerContext.identify`)."""
+        fields = dict(stream.head.fields)
+        token = fields.get(b"token") or fields.get(b"authorization", b"")
+        self.context.identify(self.remote, token.decode("latin-1"))
+
     def end_reservation(self, stream: Http2Stream) -> None:
-        account = self.remote.requests
+        account = self.remote.uploads
         account.release(stream)
         if self._is_window_narrow and not account.waiting:
             self._is_window_narrow = False
@@ -169,10 +174,12 @@ class StreamTable:
 
     def count_control_frame(self, cost: int = 1) -> None:
         """Count a frame without request data, such as PING, against the limit on such frames."""
+        # Each open call may need a WINDOW_UPDATE and a RST_STREAM, also if all are cancelled.
+        self._most_open_calls = max(self._most_open_calls, len(self.streams))
         if self._limiter.add(cost) and self._limiter.exceeded(
             self.context.loop.time(),
             self.writer.bytes_sent,
-            self.calls_ended + len(self.streams),
+            self.calls_ended + 2 * self._most_open_calls,
             self.writer.stream_messages,
         ):
             raise ConnectionFault(ENHANCE_YOUR_CALM, "too many control frames")

@@ -15,7 +15,7 @@ from kvserver.transport.grpc.framing import (
 )
 from kvserver.transport.http2 import frames, hpack_encoder
 from kvserver.transport.http2.grpc_call import GrpcCall
-from kvserver.transport.memory_share import SMALL_BYTES
+from kvserver.transport.memory_share import ORDINARY_BYTES, SMALL_BYTES
 
 
 class UnaryCall(GrpcCall):
@@ -26,8 +26,6 @@ class UnaryCall(GrpcCall):
     _is_large = False
     """Whether the request has memory reserved, or waits for it."""
     _is_waiting = False
-    response_copies = 1
-    """How many times the size of its response the call needs in memory."""
     _parsed_bytes = 0
     is_monitored = False
     """Whether the call will be reported when it ends, usually because it is slow
@@ -48,7 +46,7 @@ class UnaryCall(GrpcCall):
         method.counters.received(1, len(body))
         if method.is_task:
             if self._is_large:  # it may wait for a later request, as in an election
-                self.table.end_reservation(self)
+                self.remote.requests.release(self)
             self._run(body)
             return
         try:
@@ -66,7 +64,7 @@ class UnaryCall(GrpcCall):
             return
         super()._settle(OK)
         if self._is_large:
-            self.table.end_reservation(self)
+            self._release_memory()
         self.method.counters.sent(1, len(body) + sum(map(len, more)) if more else len(body))
         if self.on_end is not None:
             self.on_end(OK, (body, *more))
@@ -79,7 +77,7 @@ class UnaryCall(GrpcCall):
         writer.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, end_stream=False)
         parts = [body, *more]
         size = sum(map(len, parts))
-        self.has_large_response = size > SMALL_BYTES
+        self.has_large_response = size > ORDINARY_BYTES
         writer.enqueue(self, [message_head(size), *parts])
         self.table.finish(self, hpack_encoder.GRPC_OK_TRAILERS)
 
@@ -114,15 +112,9 @@ class UnaryCall(GrpcCall):
         elif ended:
             self._dispatch_received()
         elif not self._is_large and reader.bytes_needed > SMALL_BYTES:
-            # The size of a compressed request is known only after its decompression.
-            self._reserve(
-                self.method.request_bytes_max if reader.is_compressed else reader.bytes_needed
-            )
-
-    def _reserve(self, size: int) -> None:
-        self._is_large = True
-        self._is_waiting = True
-        self.table.reserve(self, size, self._admitted)
+            self._is_large = True
+            self._is_waiting = True
+            self.table.reserve(self, reader.bytes_needed, self._admitted)
 
     def _admitted(self) -> None:
         self._is_waiting = False
@@ -142,16 +134,22 @@ class UnaryCall(GrpcCall):
             self.fail(error.code, error.message)
         else:
             account = self.remote.requests
-            if self._is_large or account.has_room(len(body)):
-                self._is_large = self._is_large or len(body) > SMALL_BYTES
+            self._is_large = self._is_large or len(body) > SMALL_BYTES
+            if self in account.holds or account.has_room(len(body)):
                 if self._is_large:
+                    self.table.end_reservation(self)
                     account.hold(self, len(body))
                 self._body = None
                 self._reader = None
                 self.dispatch(body)
             else:
-                self._reserve(len(body))
+                self.table.identify(self)
+                account.wait(self, len(body), self._dispatch_received)
         self.context.turns.check_clock()  # a short frame has completed a long request
+
+    def _release_memory(self) -> None:
+        self.table.end_reservation(self)
+        self.remote.requests.release(self)
 
     def count_parsed(self, size: int) -> None:
         """Count `size` bytes that the parsed request takes beyond its encoding, until the call
@@ -168,7 +166,7 @@ class UnaryCall(GrpcCall):
         self._reader = None
         self._body = None
         if self._is_large:
-            self.table.end_reservation(self)
+            self._release_memory()
         if self.on_end is not None:
             self.on_end(code, ())
 
