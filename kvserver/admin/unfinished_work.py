@@ -86,7 +86,7 @@ def _peer_url_problem(member: Member, others: Sequence[Member]) -> str:
 
 
 def _client_url_problem(member: Member, others: Sequence[Member]) -> str:
-    other_urls = {url for other in others for url in other.endpoints}
+    other_urls = {url for other in others for url in other.endpoints if url.startswith("http")}
     if other_urls.issuperset(member.endpoints):  # a load balancer may be an additional URL
         return "another member has the same"
     if any(map(_is_remote, other_urls)) and not any(map(_is_remote, member.endpoints)):

@@ -244,8 +244,11 @@ def test_repair_is_reported_while_it_waits_while_it_runs_and_afterwards(
 def test_cluster_with_authentication_is_diagnosed_through_a_tunnel_to_one_member(
     kind: str, tmp_path: Path, connect: Callable[..., Tools]
 ) -> None:
-    flags = [f"--advertise-client-urls=http://127.0.0.1:{free_port()}", "--bcrypt-cost=4"]
-    with cluster_of(tmp_path, *[program(kind)] * 3, flags=[*flags, *CALM]) as cluster:
+    with cluster_of(tmp_path, *[program(kind)] * 3, starts=False) as cluster:
+        for server in processes(cluster):
+            closed = f"http://127.0.0.1:{free_port()}"
+            server.flags = [f"--advertise-client-urls={closed}", "--bcrypt-cost=4", *CALM]
+        cluster.start()
         cluster.lead(cluster[0])  # a follower can't confirm that another follower is down
         first, second, third = servers = processes(cluster)
         through_tunnel = partial(connect, servers, [first])
