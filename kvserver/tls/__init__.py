@@ -5,7 +5,8 @@ members. Both return the context for the *next* handshake: changed files are rea
 are invalid, the previous ones stay in use. After a handshake they check what OpenSSL doesn't:
 allowed names, revoked serial numbers, and for members their address.
 
-`self_signed` creates certificates for `--auto-tls`, and `ciphers` translates suite names.
+`self_signed` creates certificates for `--auto-tls`, `authority` those of a cluster with its own
+CAs, and `ciphers` translates suite names.
 """
 
 from kvserver.tls.client import ClientTls

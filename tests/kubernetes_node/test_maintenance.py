@@ -13,9 +13,9 @@ import pytest
 from cryptography import x509
 
 from kvserver.client import CallFailed
-from kvserver.operator.certificates import KeyPair, issue
 from kvserver.operator.tasks import FOR_BACKUPS
 from kvserver.proto import rpc_pb2
+from kvserver.tls.authority import KeyPair, issue
 from tests.kubernetes_node.deployment import (
     CERTIFICATE_DAYS,
     Kubernetes,

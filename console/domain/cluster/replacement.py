@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from console.domain.cluster.membership_plan import plan_promote
 from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.membership_plan import plan_promote
 from kvserver.admin.observation import Member
 
 

@@ -9,13 +9,13 @@ from django import forms
 from django.http import HttpResponse
 from django.urls import reverse
 
-from console.domain.cluster.membership_plan import bad_peer_urls
 from console.monitoring.sampler import sampler
 from console.web.access import ConsoleRequest
 from console.web.errors import plain
 from console.web.forms import CodeInput, Form
 from console.web.redirects import next_path
 from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.membership_plan import bad_peer_urls
 from kvserver.admin.observation import Member
 
 

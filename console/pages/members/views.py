@@ -8,7 +8,6 @@ from typing import Any
 from django.http import HttpResponse
 from django.shortcuts import render
 
-from console.domain.cluster.membership_plan import start_flags
 from console.domain.cluster.replacement import follow
 from console.domain.roles import Role
 from console.models import Cluster
@@ -19,6 +18,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
 from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.membership_plan import start_flags
 from kvserver.admin.observation import Member, Server
 
 PROGRAMS = {Server.KEYDECK: "kvserver", Server.ETCD: "etcd"}

@@ -15,14 +15,6 @@ from django.urls import reverse
 
 from console.audit_log import etcdctl_for, recorded
 from console.cluster_api import ClusterError, OutcomeUnknown, membership
-from console.domain.cluster.membership_plan import (
-    Plan,
-    plan_add,
-    plan_move,
-    plan_promote,
-    plan_remove,
-    plan_update,
-)
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.pages.members import forms
@@ -33,6 +25,14 @@ from console.web.forms import Form
 from console.web.key_urls import query_url
 from console.web.layout import page_context
 from kvserver.admin.diagnosis import Health, MemberHealth
+from kvserver.admin.membership_plan import (
+    Plan,
+    plan_add,
+    plan_move,
+    plan_promote,
+    plan_remove,
+    plan_update,
+)
 
 NOT_MET = "A check failed, so nothing was changed."
 OUTCOME_UNKNOWN = (

@@ -6,7 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from console.domain.cluster.membership_plan import (
+from console.domain.cluster.replacement import follow
+from kvserver.admin.diagnosis import Health, MemberHealth, diagnose
+from kvserver.admin.membership_plan import (
     Quorum,
     bad_peer_urls,
     plan_add,
@@ -16,8 +18,6 @@ from console.domain.cluster.membership_plan import (
     plan_update,
     start_flags,
 )
-from console.domain.cluster.replacement import follow
-from kvserver.admin.diagnosis import Health, MemberHealth, diagnose
 from kvserver.admin.observation import Member, Observation
 from tests.console.support.health import INDEX, health, member
 from tests.console.support.pages import numbers

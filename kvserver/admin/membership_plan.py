@@ -1,6 +1,7 @@
 """Previews a membership change: how it affects the quorum, and whether it is safe.
 
-The preview only informs the user. The server makes its own checks (spec/cluster.md §3.6)."""
+The console shows the preview, and `keydeck join` stops at a failed check. The server makes its own
+checks too (spec/cluster.md §3.6)."""
 
 from __future__ import annotations
 
