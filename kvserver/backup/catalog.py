@@ -363,14 +363,21 @@ class Catalog:
         elif revision:
             moment = self._at_revision(revision)
         else:
-            _require_one_timeline(self.periods, "the backup has")
-            moment = self._at_revision(newest.last_revision)
+            moment = self._newest_moment()
         notes = list(moment.notes)
         if moment.period.problem:
             notes.append(f"{moment.period.problem}.")
         if time is None and not revision:
             notes += self._unusable_after(newest)
         return replace(moment, notes=tuple(notes))
+
+    def _newest_moment(self) -> Moment:
+        """Return the last state of the newest cluster. Clusters with other IDs don't count: a
+        person has decided to replace them by a restore."""
+        newest = self.newest()
+        periods = tuple(one for one in self.periods if one.cluster_id == newest.cluster_id)
+        _require_one_timeline(periods, "the backup has")
+        return replace(self, periods=periods)._at_revision(newest.last_revision)
 
     def _unusable_after(self, period: Period) -> list[str]:
         """Name a later recording whose snapshot or parent is missing."""

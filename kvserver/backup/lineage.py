@@ -52,22 +52,25 @@ class Place:
 
 
 def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:
-    """Raise `ForeignBackup` if the target has backups with another cluster ID."""
-    other_ids = {period.cluster_id for period in catalog.periods} - {cluster_id}
-    if other_ids:
-        other = next(iter(other_ids))
+    """Raise `ForeignBackup` if the target's newest backup has another cluster ID."""
+    if not catalog.periods:
+        return
+    other = catalog.newest().cluster_id
+    if other != cluster_id:
         raise ForeignBackup(
             f"{catalog.target.url} has backups of the cluster {other:x}, but this is the cluster "
             f"{cluster_id:x}: use another URL"
         )
 
 
-def find_place(source: Source, catalog: Catalog, sample: Sample) -> Place:
+def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: int) -> Place:
     """Return where the next series of the sampled cluster belongs. Raises `ForeignBackup`, another
-    `BackupError` or `CallFailed`."""
-    check_cluster_id(catalog, sample.cluster_id)
+    `BackupError` or `CallFailed`. For `restored_from`, see `Policy`."""
     if not catalog.periods:
         return Place(catalog.next_number)
+    if catalog.newest().cluster_id == restored_from and sample.cluster_id != restored_from:
+        return Place(catalog.next_number)
+    check_cluster_id(catalog, sample.cluster_id)
     if reason := _why_ended(source, catalog, sample):
         return Place(catalog.next_number, reason=reason)
     period = catalog.newest()

@@ -26,6 +26,9 @@ class Policy:
     stop_seconds: float = 5.0
     """How long a stop waits for the users, for the next change, and for an upload of a snapshot."""
     pending_bytes_max: int = PENDING_BYTES_MAX
+    restored_from: int = 0
+    """The ID that the cluster had before a restore. If the target's backup ends with that ID, it
+    continues in a new timeline. A target of any other cluster is refused."""
 
     @property
     def poll_seconds(self) -> float:

@@ -145,7 +145,9 @@ class Runner:
         await self._refuse_second_writer(catalog)
         sample = await in_thread(self.source.sample)
         await in_thread(self.source.check_access, sample)
-        place = await in_thread(lineage.find_place, self.source, catalog, sample)
+        place = await in_thread(
+            lineage.find_place, self.source, catalog, sample, self.policy.restored_from
+        )
         if place.reason:
             self.progress.gaps += 1
             self._leases.give_up()

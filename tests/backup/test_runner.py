@@ -388,6 +388,29 @@ def test_backup_of_another_cluster_is_left_alone(client: Client, target, tmp_pat
     assert files_in(tmp_path) == before
 
 
+def test_restored_cluster_continues_the_backup_of_its_predecessor(
+    client: Client, target, tmp_path: Path
+) -> None:
+    old = save_snapshot(client, open_target(str(tmp_path / "old")))
+    old_time = int(time.time()) - 60
+    with (tmp_path / "old" / old.name).open("rb") as file:
+        store_snapshot(target, file, cluster_id=0xABC, time=old_time)
+    with pytest.raises(ForeignBackup):
+        Runner(Source(client), target, replace(QUICK, restored_from=0xDEF)).run()
+
+    revision = client.put("after", "the restore").header.revision
+    for _ in range(2):  # the setting stays when the backup restarts
+        with backing_up(client, target, restored_from=0xABC):
+            pass
+
+    catalog = read_catalog(target)
+    assert len({period.timeline for period in catalog.periods}) == 2
+    assert catalog.find().revision == revision
+    assert catalog.find(time=old_time).revision == old.revision
+    with (tmp_path / "old" / old.name).open("rb") as file, pytest.raises(ForeignBackup):
+        store_snapshot(target, file, cluster_id=0xABC, time=time.time())
+
+
 @pytest.mark.parametrize(("who", "writes"), [("", 0), ("staging", 2), ("prod", 5)])
 def test_other_cluster_with_the_same_id_begins_a_timeline(target, tmp_path, who, writes):
     """Its last revision, or its first key, may even be equal."""

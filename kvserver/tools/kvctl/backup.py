@@ -31,7 +31,7 @@ from kvserver.tools.cli.arguments import (
 from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.private_files import atomic_write, unwinding_on_signals
-from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
+from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, parse_id
 
 if TYPE_CHECKING:
     from kvserver.backup import Catalog, Moment, Period, Restored, Runner
@@ -150,12 +150,19 @@ def keys_in_backup(
     help="how far back moments stay restorable (default 168h; 0: forever)",
 )
 @click.option("--listen-metrics", default="", metavar="HOST:PORT", help="serve /metrics there")
+@click.option(
+    "--restored-from",
+    default="",
+    metavar="ID",
+    help="continue the backup of the cluster with this ID, which a restore has replaced",
+)
 def run(
     settings: CtlSettings,
     arguments: tuple[str, ...],
     snapshot_every: float,
     keep: float,
     listen_metrics: str,
+    restored_from: str,
 ) -> None:
     from kvserver.backup import Policy, Retention, Runner, Source, open_target
 
@@ -163,7 +170,8 @@ def run(
     if snapshot_every < 1 or keep < 0:
         bad_arguments("--snapshot-every must be at least 1s, and --keep can't be negative")
     target = open_target(arguments[0])
-    policy = Policy(snapshot_every, Retention(keep))
+    old_id = parse_id(restored_from or "0", "--restored-from needs a hexadecimal cluster ID")
+    policy = Policy(snapshot_every, Retention(keep), restored_from=old_id)
     runner = Runner(Source(Connection(settings).client), target, policy)
     if listen_metrics:
         _serve_metrics(runner, listen_metrics)
