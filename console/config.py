@@ -63,6 +63,16 @@ VARIABLES = {
         "A directory with `ca.crt`, `tls.crt` and `tls.key` for the cluster of `serve "
         "--endpoints`. Changed files are read again; invalid ones don't replace valid ones.",
     ),
+    "KEYDECK_CLUSTER_ID": Variable(
+        "",
+        "Set by `keydeck init`, `join` and `restore`: the hexadecimal ID of the cluster of `serve "
+        "--endpoints`. The console then shows those commands, and prints no first password.",
+    ),
+    "KEYDECK_BACKUP_URL": Variable(
+        "",
+        "The directory or S3 URL to which `kvctl backup run` backs up the cluster of `serve "
+        "--endpoints`. The console monitors that backup, and restores keys from it.",
+    ),
     "KEYDECK_MANAGED_CLUSTER": Variable(
         "",
         "`NAMESPACE/NAME` of the EtcdCluster behind `serve --endpoints`. The console then shows "

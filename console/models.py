@@ -190,6 +190,16 @@ class Cluster(models.Model):
         return settings.MANAGED_CLUSTER if self.slug == LOCAL else ""
 
     @property
+    def is_from_init(self) -> bool:
+        """Whether `keydeck init` has founded the cluster, so that `keydeck join` adds members."""
+        return self.slug == LOCAL and bool(settings.CLUSTER_ID)
+
+    @property
+    def backup_url(self) -> str:
+        """Where a service outside the console backs up the cluster, or ""."""
+        return settings.BACKUP_URL if self.slug == LOCAL else ""
+
+    @property
     def is_production(self) -> bool:
         return self.environment == self.Environment.PRODUCTION
 
@@ -398,6 +408,8 @@ class ContinuousBackup(models.Model):
 
     @classmethod
     def of(cls, cluster: Cluster) -> ContinuousBackup:
+        if cluster.backup_url:
+            return cls(cluster=cluster, is_on=True)
         return cls.objects.filter(cluster=cluster).first() or cls(cluster=cluster)
 
 

@@ -1,8 +1,8 @@
 """Records and reads a connection's continuous backup with `kvserver.backup`.
 
 An admin can let a connection lead to another cluster, and each cluster ID gets the next
-target, `<connection's directory>/continuous/<number>`. Functions that read raise `BackupError` or
-`OSError`.
+target, `<connection's directory>/continuous/<number>`. If a service outside the console records the
+backup, its URL is the only target. Functions that read raise `BackupError` or `OSError`.
 """
 
 from __future__ import annotations
@@ -69,6 +69,8 @@ class ConnectionRunner(backup.Runner):
 
 def periods(cluster: Cluster) -> list[backup.Period]:
     """Return the restorable periods of all targets. The newest one is last."""
+    if cluster.backup_url:
+        return list(backup.read_catalog(backup.open_target(cluster.backup_url)).periods)
     targets = (_target(directory_of(cluster), n) for n in _numbers(directory_of(cluster)))
     return [period for target in targets for period in backup.read_catalog(target).periods]
 

@@ -14,7 +14,7 @@ from console.cluster_api.certificates import Expiry, certificates
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.charts.series import write_rate
 from console.domain.cluster.verdict import Verdict, verdict_for
-from console.models import Cluster, Sample, Snapshot
+from console.models import Cluster, ContinuousBackup, Sample, Snapshot
 from console.monitoring.alerts import console_verdict
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.thinning import FINE_SECONDS
@@ -76,6 +76,10 @@ class Summary:
     @property
     def up_count(self) -> int:
         return sum(self.up)
+
+    @property
+    def has_continuous_backup(self) -> bool:
+        return ContinuousBackup.of(self.cluster).is_on
 
     @property
     def backup_seconds(self) -> float | None:

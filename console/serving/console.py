@@ -50,7 +50,9 @@ def prepare(name: str = "", endpoints: Sequence[str] = ()) -> None:
     with setup_lock():
         migrate()
         check_keys()
-        if password := bootstrap_admin():
+        password = bootstrap_admin()
+        # `keydeck init` sets a new password and shows it, so that none enters the journal.
+        if password and not settings.CLUSTER_ID:
             print("\n  First start. Sign in as  admin")
             print(f"  with the password        {password}")
             print("  It is shown only once. Choose your own password after signing in.", flush=True)

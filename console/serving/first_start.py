@@ -84,11 +84,15 @@ def register_connection(name: str, endpoints: Sequence[str]) -> Cluster:
     text = "\n".join(endpoints)
     while Cluster.objects.filter(name=name).exists():
         name += " (new)"
-    cluster, _ = Cluster.objects.get_or_create(
-        slug=LOCAL, defaults={"name": name, "endpoints": text, "colour": "teal"}
-    )
+    defaults = {"name": name, "endpoints": text, "colour": "teal"}
+    if settings.CLUSTER_ID:
+        defaults["environment"] = Cluster.Environment.PRODUCTION
+    cluster, _ = Cluster.objects.get_or_create(slug=LOCAL, defaults=defaults)
     if cluster.started_with != text:
         cluster.endpoints = cluster.started_with = text
         cluster.etcd_cluster_id = ""
+        cluster.save()
+    if settings.CLUSTER_ID and cluster.etcd_cluster_id != settings.CLUSTER_ID:
+        cluster.etcd_cluster_id = settings.CLUSTER_ID
         cluster.save()
     return cluster

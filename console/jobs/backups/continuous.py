@@ -28,7 +28,7 @@ class ContinuousBackups(Ticker):
     def update(self) -> None:
         """Start and stop runners, and store their errors for the other processes."""
         turned_on = ContinuousBackup.objects.filter(is_on=True).select_related("cluster")
-        rows = turned_on if lease.is_held else turned_on.none()
+        rows = [row for row in turned_on if not row.cluster.backup_url] if lease.is_held else []
         wanted = {(row.cluster.pk, row.cluster.changed_at, row.keep_days): row for row in rows}
         self._stop_runners(self._runners.keys() - wanted.keys())
         for version, row in wanted.items():

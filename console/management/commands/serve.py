@@ -101,10 +101,11 @@ class Command(BaseCommand):
             return
         from console.serving.console import serve  # not needed by the supervisor
 
+        name = "Keydeck" if settings.CLUSTER_ID else "existing cluster"
         serve(
             options["console_host"],
             options["console_port"],
-            options["supervised_as"] or "existing cluster",
+            options["supervised_as"] or name,
             endpoints,
             ready=partial(self._announce, options, endpoints),
         )
@@ -190,7 +191,8 @@ class Command(BaseCommand):
         if options["supervised_as"]:
             self.stdout.write(f"  Logs      {log_directory(settings.DATA_DIR)}")
         self.stdout.write("")
-        self.stdout.write("  Ctrl-C stops it.")
-        self.stdout.flush()
         if os.environ.get("NOTIFY_SOCKET"):  # a systemd unit with Type=notify
             subprocess.run(["systemd-notify", "--ready"], check=False)
+        else:
+            self.stdout.write("  Ctrl-C stops it.")
+        self.stdout.flush()

@@ -40,7 +40,9 @@ class ContinuousForm(Form):
     days = forms.IntegerField(min_value=1, max_value=COUNT_MAX, label="Days to keep")
 
     def clean(self) -> None:
-        if self.cleaned_data["is_continuous"] and not self.request.cluster.is_monitored:
+        if self.request.cluster.backup_url:
+            self.add_error("is_continuous", "A service outside the console runs this backup.")
+        elif self.cleaned_data["is_continuous"] and not self.request.cluster.is_monitored:
             self.add_error("is_continuous", NEEDS_USER)
 
 

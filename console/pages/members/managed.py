@@ -1,6 +1,7 @@
-"""The page that replaces the membership forms for a cluster that the Kubernetes operator manages.
+"""The pages that show commands instead of the membership forms.
 
-The operator removes a member that it didn't add, and stops after a removal that it didn't make."""
+The Kubernetes operator removes a member that it didn't add, and stops after a removal that it
+didn't make. In a cluster of `keydeck init`, only `keydeck join` gives a member its certificates."""
 
 from __future__ import annotations
 
@@ -16,6 +17,7 @@ from console.pages.members import forms
 from console.web.access import ConsoleRequest
 from console.web.layout import page_context
 
+JOIN = "keydeck invite | ssh ADDRESS keydeck join"
 SIZES = (1, 3, 5, 7)
 """The sizes to suggest. An even one tolerates no more failures than the odd one below it."""
 
@@ -29,6 +31,37 @@ def unless_managed(view: Callable[..., HttpResponse]) -> Callable[..., HttpRespo
         return _show_commands(request) if request.cluster.managed_as else view(request)
 
     return wrapper
+
+
+def unless_from_init(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
+    """Like `unless_managed`, for a view whose work `keydeck join` does."""
+
+    @wraps(view)
+    def wrapper(request: ConsoleRequest) -> HttpResponse:
+        return _show_join(request) if request.cluster.is_from_init else view(request)
+
+    return wrapper
+
+
+def _show_join(request: ConsoleRequest) -> HttpResponse:
+    health = forms.health_of(request)
+    chosen = forms.row_of(request, health)
+    title = "Add a member"
+    command = JOIN
+    if chosen:
+        member = chosen.member
+        title = f"Replace {member.label}"
+        # Two shells read the command, so a name that needs quotes is left out.
+        is_plain = shlex.quote(member.label) == member.label
+        command += f" --replace {member.label if is_plain else member.hex_id}"
+    context = page_context("overview", title) | {
+        "heading": title,
+        "health": health,
+        "chosen": chosen,
+        "commands": [("On a working member, as root", command)],
+    }
+    status = 409 if request.method == "POST" else 200
+    return render(request, "members/join.html", context, status=status)
 
 
 def _show_commands(request: ConsoleRequest) -> HttpResponse:

@@ -13,7 +13,7 @@ from console.domain.roles import Role
 from console.models import Cluster
 from console.monitoring.sampler import Poll, sampler
 from console.pages.members import forms
-from console.pages.members.managed import unless_managed
+from console.pages.members.managed import unless_from_init, unless_managed
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
@@ -26,6 +26,7 @@ PROGRAMS = {Server.KEYDECK: "kvserver", Server.ETCD: "etcd"}
 
 @allow(Role.VIEWER)
 @unless_managed
+@unless_from_init
 @forms.with_member
 def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
     """Show the command that starts a newly added member, and follow it until it votes."""
@@ -74,6 +75,7 @@ def start_command_context(
 
 @allow(Role.OPERATOR)
 @unless_managed
+@unless_from_init
 def replace_member(request: ConsoleRequest) -> HttpResponse:
     """Show the assistant that guides the user through replacing a member."""
     return render(request, "members/replace.html", _replacement(request))

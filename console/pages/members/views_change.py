@@ -18,7 +18,7 @@ from console.cluster_api import ClusterError, OutcomeUnknown, membership
 from console.domain.roles import Role
 from console.monitoring.sampler import sampler
 from console.pages.members import forms
-from console.pages.members.managed import unless_managed
+from console.pages.members.managed import unless_from_init, unless_managed
 from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.forms import Form
@@ -43,6 +43,7 @@ OUTCOME_UNKNOWN = (
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @unless_managed
+@unless_from_init
 def add_member(request: WriteRequest) -> HttpResponse:
     health = forms.health_of(request)
     form = forms.AddForm.previewed(request)

@@ -11,7 +11,7 @@ from django.utils.timezone import now
 
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.roles import Role
-from console.models import Snapshot
+from console.models import Cluster, Snapshot
 from console.monitoring.continuous_backup import Span, backup_state
 from console.monitoring.sampler import sampler
 from console.pages.members.views import PROGRAMS
@@ -83,7 +83,25 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         ),
         "changes_lost": max(0, status.revision - revision) if status and revision else None,
     }
+    if cluster.is_from_init:
+        context |= _keydeck_restore(cluster, continuous)
     return render(request, "members/recovery.html", context)
+
+
+def _keydeck_restore(cluster: Cluster, continuous: Period | None) -> dict[str, object]:
+    """Return the commands for a cluster of `keydeck init`, which replace those with flags."""
+    context: dict[str, object] = {"survivor_commands": [("Keydeck", "keydeck restore --local")]}
+    if continuous and cluster.backup_url:
+        context["uses_backup_service"] = True
+        context["download_commands"] = []
+        context["backup_commands"] = [
+            ("Newest state", "keydeck restore"),
+            ("A time", f"keydeck restore --at '{time_text(continuous.end)}'"),
+        ]
+    else:
+        file = "moment.db" if continuous else "BACKUP-FILE"
+        context["backup_commands"] = [("Keydeck", f"keydeck restore {file}")]
+    return context
 
 
 def _newest(survivors: list[MemberHealth]) -> MemberHealth | None:

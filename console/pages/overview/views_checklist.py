@@ -13,7 +13,7 @@ from console.cluster_api import ClusterError, auth
 from console.domain import sample_data
 from console.domain.paging import EVERYTHING
 from console.domain.roles import Role
-from console.models import GettingStarted, NotificationTarget, SnapshotSchedule
+from console.models import ContinuousBackup, GettingStarted, NotificationTarget, SnapshotSchedule
 from console.web.access import ConsoleRequest, allow
 from console.web.layout import page_context
 from kvserver.client.key_ranges import prefix_range
@@ -73,7 +73,10 @@ def _steps(request: ConsoleRequest) -> list[ChecklistItem]:
             "snapshots",
             "Schedule backups",
             "Save verified snapshots automatically.",
-            SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).exists,
+            lambda: (
+                ContinuousBackup.of(cluster).is_on
+                or SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).exists()
+            ),
         ),
         step(
             "recipients",

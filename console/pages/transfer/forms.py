@@ -82,7 +82,7 @@ class RestoreForm(Form):
         if request.role < Role.OPERATOR or not sees_all_results(cluster, request.user):
             return []
         found = []
-        if continuous_backup.directory_of(cluster).is_dir():
+        if cluster.backup_url or continuous_backup.directory_of(cluster).is_dir():
             found.append(("continuous", "Continuous backup"))
         for row in cluster.snapshots.filter(state=Snapshot.State.VERIFIED)[:BACKUPS_SHOWN]:
             if archive().has(row.file):

@@ -1,0 +1,67 @@
+"""The console of a cluster that `keydeck init` has founded."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from django.urls import reverse
+
+from console.domain.byte_text import show
+from console.jobs import runner
+from console.models import LOCAL, Cluster
+from console.monitoring.continuous_backup import backup_state
+from console.serving.first_start import register_connection
+from kvserver.backup import open_target, save_snapshot
+from kvserver.client import Client
+from tests.console.support.pages import counts, states, texts
+
+
+def page(name: str) -> str:
+    return reverse(name, args=[LOCAL])
+
+
+@pytest.fixture
+def local(cluster: Cluster, settings, tmp_path: Path) -> Cluster:
+    settings.CLUSTER_ID = "abc"
+    settings.BACKUP_URL = str(tmp_path / "backup")
+    settings.CONSOLE_DIR = tmp_path
+    settings.SNAPSHOT_DIR = tmp_path / "snapshots"
+    assert not (cluster.is_from_init or cluster.backup_url)  # only the connection of `serve`
+    cluster.slug = LOCAL
+    cluster.save()
+    return cluster
+
+
+def test_connection_is_for_production_and_follows_a_restore(db, settings) -> None:
+    for settings.CLUSTER_ID in ("abc", "def"):
+        register_connection("Keydeck", ["https://10.0.0.1:2379"])
+        assert Cluster.objects.get().etcd_cluster_id == settings.CLUSTER_ID
+    assert Cluster.objects.get().is_production
+
+
+def test_pages_for_members_show_join(local: Cluster, as_admin) -> None:
+    with Client(local.endpoint_list) as client:
+        [member] = client.list_members().members
+    join = "keydeck invite | ssh ADDRESS keydeck join"
+    assert texts(as_admin.get(page("add_member")), "main pre") == [join]
+    assert as_admin.post(page("add_member")).status_code == 409
+    replace = as_admin.get(page("replace_member"), {"member": f"{member.ID:x}"})
+    assert texts(replace, "main pre") == [f"{join} --replace {member.name}"]
+
+
+def test_backup_of_the_service_is_monitored_and_restores_keys(
+    local: Cluster, as_admin, store, prefix: bytes, monkeypatch
+) -> None:
+    monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
+    assert backup_state(local).is_lagging
+    revision = store.put(prefix + b"lost", b"1")
+    with Client(local.endpoint_list) as client:
+        save_snapshot(client, open_target(local.backup_url))
+    store.delete(prefix + b"lost")
+
+    assert {"continuous-on", "backup-service"} <= set(states(as_admin.get(page("snapshots"))))
+    form = {"source": "continuous", "prefix": show(prefix), "revision": revision}
+    assert counts(as_admin.post(page("restore_keys"), form, follow=True))["create"] == 1
+    commands = texts(as_admin.get(page("recovery"), {"restore": "all"}), "main pre")
+    assert commands[0] == "keydeck restore" and len(commands) == 2
