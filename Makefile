@@ -71,7 +71,7 @@ test-integration: $(STAMP) ## Run the tests with etcd, Chromium and compiled pro
 # PARTS="release chaos" chooses among the parts in tests/support/tiers.py. Those in ALONE need the
 # whole machine.
 PARTS = $(shell $(PY) -c 'from tests.support.tiers import PARTS; print(*PARTS)')
-ALONE := kubernetes chaos on-call bench
+ALONE := kubernetes chaos first-year on-call bench
 test-system: $(STAMP) ## Run the remaining tests, as root on a disposable machine
 	$(PREPARE) system
 	@failed=; $(foreach part,$(PARTS),echo "System tier: $(part)"; \

@@ -13,19 +13,33 @@ COMMANDS = {
     "serve": "start the web console, with or without local members",
     "reset-password": "give an account a temporary password",
 }
+MACHINE_COMMANDS = {
+    "init": "found a secure cluster on this machine",
+    "invite": "write an invitation for another machine",
+    "join": "make this machine a member, or replace a member",
+    "certificate": "give an application a user and a certificate",
+    "restore": "replace a lost cluster from a backup or this machine's data",
+    "refresh": "renew this machine's certificates; a timer runs it",
+}
 
 
 def main() -> None:
+    if sys.argv[1:2] and sys.argv[1] in MACHINE_COMMANDS:
+        from kvserver.machine.main import main as run_machine_command  # a slow import
+
+        run_machine_command()
     parser = ArgumentParser(
         prog="keydeck",
-        description="The web console for Keydeck and etcd.",
+        description="Runs the web console for Keydeck and etcd, and sets up production clusters.",
         epilog="Related commands: kvserver (the server), kvctl (the client), kvutl (data files).",
     )
     parser.add_argument("--version", action="version", version=f"keydeck {__version__}")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
-    for name, summary in COMMANDS.items():
+    for name, summary in (COMMANDS | MACHINE_COMMANDS).items():
         commands.add_parser(name, help=summary, add_help=False)
     chosen, arguments = parser.parse_known_args(sys.argv[1:] or ["--help"])
+    if chosen.command in MACHINE_COMMANDS:
+        parser.error(f"options must follow the word {chosen.command}")
     _run(chosen.command, arguments)
 
 

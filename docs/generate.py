@@ -25,6 +25,7 @@ from console.config import VARIABLES
 from console.main import COMMANDS
 from kvserver.client import Client, KeyValue
 from kvserver.config import flags
+from kvserver.machine.main import keydeck
 from kvserver.operator.__main__ import main as operator
 from kvserver.testing.ports import free_ports
 from kvserver.tools.kvctl.main import kvctl
@@ -105,6 +106,11 @@ def tool(root: Any) -> Iterator[str]:
     yield from (option_entry(option, click.Context(root)) for option in root.global_options)
     for word, child in root.commands.items():
         yield from command(child, f"{root.name} {word}")
+
+
+def machine_commands() -> Iterator[str]:
+    for word, child in keydeck.commands.items():
+        yield from command(child, f"keydeck {word}")
 
 
 def console_settings() -> Iterator[str]:
@@ -237,6 +243,7 @@ def response_messages() -> Iterator[str]:
 
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "server": server_flags,
+    "keydeck": machine_commands,
     "kvctl": lambda: tool(kvctl),
     "kvutl": lambda: tool(kvutl),
     "console-settings": console_settings,

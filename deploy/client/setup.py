@@ -13,7 +13,13 @@ SERVER_REQUIREMENTS = {
     *("uvloop", "lmdb", "hpack", "sortedcontainers", "httptools", "websockets", "google-crc32c"),
     *("bcrypt", "PyJWT", "cryptography", "PyYAML", "dnspython", "psutil"),
 }
-LEFT_OUT = ("kvserver.admin*", "kvserver.backup*", "kvserver.operator*", "kvserver.tools*")
+LEFT_OUT = (
+    "kvserver.admin*",
+    "kvserver.backup*",
+    "kvserver.machine*",
+    "kvserver.operator*",
+    "kvserver.tools*",
+)
 
 required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
 testing = [text for text in required if re.split("[<>=]", text)[0] in SERVER_REQUIREMENTS]

@@ -11,6 +11,7 @@
         wal/   *.wal            kvserver/storage/wal; --wal-dir replaces it
         authors/                kvserver/storage/author_log.py
       fixtures/                 self-signed TLS
+      set-aside/                earlier data, moved there by `keydeck join` or `keydeck restore`
 
 Keydeck's own files are inside `member/`, where etcd ignores them; the log is locked as etcd locks
 it, so neither server starts on a directory that the other one is using.
@@ -61,7 +62,8 @@ FORMAT_NAME = "keydeck.format"
 OWN_NAMES = frozenset({LOCK_NAME, FORMAT_NAME, *RECORD_NAMES, END_NAME})
 STAGING_NAME = "restoring"
 """The directory in which a restore works. It moves `member` out of it at its end."""
-KNOWN_NAMES = frozenset({"member", "fixtures", LOST_AND_FOUND})
+SET_ASIDE_NAME = "set-aside"
+KNOWN_NAMES = frozenset({"member", "fixtures", SET_ASIDE_NAME, LOST_AND_FOUND})
 DATA_FILE = re.compile(
     r"(db(\.tmp\.\d+)?|[0-9a-f]{16}(-[0-9a-f]{16})?\.(snap|snap\.db|wal))(\.broken)?(\.damaged)?"
 )

@@ -15,29 +15,21 @@ from tests.support.programs.etcd_binaries import REPOSITORY, etcd_release
 from tests.support.programs.restricted import check_requirements
 from tests.support.programs.tools import system_program
 
-ON_A_NODE = "kubernetes.md"
-"""`tests/kubernetes_node/test_guide.py` runs this guide."""
-GUIDES = sorted(path for path in REPOSITORY.glob("docs/guides/*.md") if path.name != ON_A_NODE)
-SEQUEL = REPOSITORY / "docs/guides/production-recovery.md"
-"""It needs the set-up of production.md, so it runs as the end of that guide."""
+ON_MACHINES = ("kubernetes.md", "production.md")
+"""`tests/kubernetes_node/test_guide.py` and `tests/machine/test_first_year.py` run these guides."""
+GUIDES = sorted(
+    path for path in REPOSITORY.glob("docs/guides/*.md") if path.name not in ON_MACHINES
+)
 TUTORIAL = REPOSITORY / "docs/tutorial.md"
 PAGES = [REPOSITORY / "README.md", TUTORIAL, *GUIDES]
 
 
 @pytest.mark.system("guides")
-@pytest.mark.parametrize(
-    "page", [page for page in PAGES if page != SEQUEL], ids=lambda page: page.stem
-)
-def test_examples_work_as_written(page: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_examples_work_as_written(page: Path) -> None:
     check_requirements()
     system_program("curl")
     system_program("openssl")
-    if page.stem == "production":
-        for name in ("nginx", "prometheus", "promtool", "systemd-sysusers"):
-            system_program(name)
-        text = page.read_text() + SEQUEL.read_text()
-        page = tmp_path / page.name
-        page.write_text(text)
     programs = [PROGRAMS]
     if any(example.code.startswith("etcd") for example in read_examples(page.read_text())):
         programs.append(etcd_release().etcd.parent)

@@ -10,27 +10,20 @@ import pytest
 from tests.docs.examples import read_examples
 from tests.support.programs.etcd_binaries import REPOSITORY
 
-STUBS = """
-EDITOR=false
-editor() { false; }; systemd-sysusers() { :; }; journalctl() { :; }; kvctl() { :; }; kvutl() { :; }
-systemctl() { touch started; }
-"""
+STUBS = "kvctl() { :; }; kvutl() { :; }\n"
 
 
 def run_example(directory: Path, guide: str, text: str) -> None:
-    """Run the examples that contain `text`, with `directory` as the root."""
+    """Run the examples that contain `text` in `directory`."""
     examples = read_examples((REPOSITORY / f"docs/guides/{guide}.md").read_text())
     code = "\n".join(example.code for example in examples if text in example.code)
     assert code, f"no example contains {text!r}"
-    code = code.replace("/etc/", "etc/").replace("deploy/", f"{REPOSITORY}/deploy/")
-    (directory / "etc/systemd/system").mkdir(parents=True, exist_ok=True)
     subprocess.run(["bash", "-c", STUBS + code], cwd=directory)
 
 
 @pytest.mark.parametrize(
     ("guide", "text", "name"),
     [
-        ("clusters", "server.env", "etc/keydeck/server.env"),
         ("tls", "for ca in", "ca.key"),
         ("damage", "for file in", "m1.old/member/db"),
     ],
@@ -41,11 +34,6 @@ def test_example_keeps_an_existing_file(tmp_path: Path, guide: str, text: str, n
         (tmp_path / path).write_text(content)
     run_example(tmp_path, guide, text)
     assert (tmp_path / name).read_text() == "mine"
-
-
-def test_unit_does_not_start_if_the_editor_fails(tmp_path: Path) -> None:
-    run_example(tmp_path, "clusters", "systemctl enable")
-    assert not (tmp_path / "started").exists()
 
 
 @pytest.mark.parametrize(

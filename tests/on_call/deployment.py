@@ -1,4 +1,4 @@
-"""Runs the files in deploy/ on one machine: three members, the console, the backup and Prometheus.
+"""Runs a production set-up on one machine: three members, the console, the backup and Prometheus.
 
 Addresses become free ports on loopback, paths move into one directory, and the rules' minutes
 become two seconds each. The units' commands run without systemd."""
@@ -17,6 +17,9 @@ from typing import Any
 import requests
 
 from kvserver.client import Client
+from kvserver.machine.addresses import client_urls, peer_url
+from kvserver.machine.init import DEFAULT_VARIABLES
+from kvserver.machine.services import UNITS, client_variables, server_variables
 from kvserver.testing.ports import free_port
 from kvserver.testing.watchdog import watchdog
 from tests.support.access.certificates import Authority
@@ -27,6 +30,13 @@ from tests.support.programs.tools import system_program
 DEPLOY = REPOSITORY / "deploy"
 RULES = DEPLOY / "chart/files/alerts.yaml"
 NAMES = ("m1", "m2", "m3")
+ADDRESSES = {name: f"10.0.0.{name[1]}" for name in NAMES}
+ENDPOINTS = client_urls(ADDRESSES.values())
+ETC = Path("/etc/keydeck")
+SETTINGS = {
+    "console": {"KEYDECK_ENDPOINTS": ENDPOINTS, "KEYDECK_CLUSTER_CERTIFICATES": f"{ETC}/console"},
+    "backup": client_variables(ETC, "backup", ENDPOINTS) | {"BACKUP_METRICS": "10.0.0.1:2382"},
+}
 QUOTA_BYTES = 16 * 2**20
 SECONDS_MAX = 150
 
@@ -46,8 +56,9 @@ class Deployment:
             (directory / "etc" / user).mkdir(parents=True)
             clients.identity.write(directory / "etc" / user, "ca")
             clients.issue(user, "127.0.0.1").write(directory / "etc" / user, "tls")
-        peers.identity.write(directory / "etc/server", "peer-ca")
-        peers.issue("peer", "127.0.0.1").write(directory / "etc/server", "peer")
+        (directory / "etc/peer").mkdir()
+        peers.identity.write(directory / "etc/peer", "ca")
+        peers.issue("peer", "127.0.0.1").write(directory / "etc/peer", "tls")
 
     def local(self, text: str) -> str:
         """Replace the addresses and paths of the real machines."""
@@ -58,6 +69,9 @@ class Deployment:
 
     def _variables(self, text: str) -> dict[str, str]:
         return dict(re.findall(r"^(\w+)=(.*)", self.local(text), re.MULTILINE))
+
+    def _local_variables(self, variables: dict[str, str]) -> dict[str, str]:
+        return {name: self.local(value) for name, value in variables.items() if value}
 
     def spawn(self, name: str, command: list[str], variables: dict[str, str]) -> None:
         with (self.directory / f"{name}.log").open("ab") as log:
@@ -71,9 +85,9 @@ class Deployment:
             )
 
     def start_member(self, name: str, state: str = "new") -> None:
-        own, _, shared = (DEPLOY / "systemd/cluster.env").read_text().partition("\n\n")
-        own = own.replace("m1", name).replace("10.0.0.1", f"10.0.0.{name[1]}")
-        variables = self._variables(f"{own}\n{shared}") | {
+        own = server_variables(ETC, name, ADDRESSES[name]) | DEFAULT_VARIABLES
+        own["ETCD_INITIAL_CLUSTER"] = ",".join(f"{n}={peer_url(ADDRESSES[n])}" for n in NAMES)
+        variables = self._local_variables(own) | {
             "ETCD_DATA_DIR": f"{self.directory}/data/{name}",
             "ETCD_INITIAL_CLUSTER_STATE": state,
             "ETCD_QUOTA_BACKEND_BYTES": str(QUOTA_BYTES),
@@ -82,9 +96,9 @@ class Deployment:
 
     def start_unit(self, name: str, *flags: str) -> None:
         """Start `console` or `backup`."""
-        unit = self._variables((DEPLOY / f"systemd/keydeck-{name}.service").read_text())
+        unit = self._variables((UNITS / f"keydeck-{name}.service").read_text())
         variables = dict(pair.split("=") for pair in unit["Environment"].split())
-        variables |= self._variables((DEPLOY / f"systemd/{name}.env").read_text())
+        variables |= self._local_variables(SETTINGS[name])
         command = Template(unit["ExecStart"]).substitute(variables).split()
         self.spawn(name, [*command, *flags], variables)
 
@@ -108,7 +122,7 @@ class Deployment:
             process.wait()
 
     def _admin_variables(self) -> dict[str, str]:
-        return self._variables((DEPLOY / "systemd/backup.env").read_text())
+        return self._local_variables(SETTINGS["backup"])
 
     def client(self, user: str) -> Client:
         files = self.directory / "etc" / user

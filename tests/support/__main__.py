@@ -49,6 +49,7 @@ def install_programs(tier: Tier) -> None:
         tools.kubernetes_programs()
         tools.coredns_programs()
         tools.compose_programs()
+        tools.debian_files()
         tools.newest_python()
     installed_programs()
 

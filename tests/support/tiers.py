@@ -33,6 +33,7 @@ PARTS = {
     "chaos": "faults in clusters of real processes under load, and etcd's robustness suite",
     "planted-bugs": "bugs that the simulator and the models must find, and the Spin model of Raft",
     "host": "namespaces, mounts, files of other users, nginx and PostgreSQL",
+    "first-year": "the production guide, from `init` to the loss of all machines, under systemd",
     "on-call": "the alert rules, and a drill of faults with Prometheus, on Keydeck and on etcd",
     "guides": "the examples of the documentation",
     "console": "accessibility and keyboard use of every page, and the pages' tests against etcd",

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str:
+def refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str:
     """Refuse an empty value, as from an unset shell variable. It would select the newest state."""
     source = ctx.get_parameter_source(str(option.name))
     if not text and source is click.core.ParameterSource.COMMANDLINE:
@@ -50,7 +50,7 @@ def _refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str
 AT = click.option(
     "--at",
     default="",
-    callback=_refuse_empty,
+    callback=refuse_empty,
     help=f"the state at this time, such as {EXAMPLES}",
 )
 TIMELINE = click.option(
@@ -68,7 +68,7 @@ def backup_options(command: F) -> F:
     """Add the options that make a command read from a backup."""
     text = "read from this continuous backup"
     url = click.option(
-        "--backup", "backup_url", default="", callback=_refuse_empty, metavar="URL", help=text
+        "--backup", "backup_url", default="", callback=refuse_empty, metavar="URL", help=text
     )
     return url(AT(TIMELINE(command)))
 
@@ -85,10 +85,15 @@ def moment_options(command: F) -> F:
 
 
 def find_moment(url: str, at: str, revision: int, timeline: int) -> Moment:
-    """Return the moment of a backup at the time `at` or at `revision`; by default and for
-    "now", the newest. A `timeline` of 0 stands for all."""
+    """Return a moment of the backup at `url`; see `moment_in`."""
     from kvserver.backup import open_target, read_catalog
 
+    return moment_in(read_catalog(open_target(url)), at, revision, timeline)
+
+
+def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment:
+    """Return the moment of a backup at the time `at` or at `revision`; by default and for
+    "now", the newest. A `timeline` of 0 stands for all."""
     if at and revision:
         bad_arguments("choose a time or a revision, not both")
     now = datetime.now(UTC)
@@ -97,7 +102,6 @@ def find_moment(url: str, at: str, revision: int, timeline: int) -> Moment:
     except BadTime as error:
         bad_arguments(str(error))
     time = None if asked == now else asked.timestamp()
-    catalog = read_catalog(open_target(url))
     if timeline:
         catalog = catalog.of_timeline(timeline)
     return catalog.find(time=time, revision=revision)

@@ -19,6 +19,7 @@ from kvserver.tools.cli.arguments import (
     run,
     version_command,
 )
+from kvserver.tools.cli.environment_files import KVCTL_DEFAULTS, parse_variables
 from kvserver.tools.kvctl.advice import advice_for
 from kvserver.tools.kvctl.connection import OPTIONS, CtlGroup, CtlSettings
 
@@ -114,7 +115,7 @@ def options(arguments: tuple[str, ...]) -> None:
     formatter = click.HelpFormatter(max_width=100)
     formatter.write_text(
         "Every command accepts these options. The variable ETCDCTL_ENDPOINTS sets --endpoints, "
-        "and so on for the others."
+        f"and so on for the others. If {KVCTL_DEFAULTS} is readable, it supplies the defaults."
     )
     formatter.write_paragraph()
     formatter.write_dl([(", ".join(option.opts), option.help or "") for option in OPTIONS])
@@ -135,8 +136,17 @@ def run_kvctl(arguments: Sequence[str]) -> int:
     return run(kvctl, "kvctl", arguments, CtlSettings(), advice_for)
 
 
+def _use_machine_defaults() -> None:
+    """On a machine that `keydeck init` or `join` has set up, let root reach that cluster."""
+    if os.access(KVCTL_DEFAULTS, os.R_OK):
+        with open(KVCTL_DEFAULTS) as file:
+            for name, value in parse_variables(file.read()).items():
+                os.environ.setdefault(name, value)
+
+
 def main() -> NoReturn:
     prepare_process()
+    _use_machine_defaults()
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # it would log each failed TLS handshake
     try:
         code = run_kvctl(sys.argv[1:])

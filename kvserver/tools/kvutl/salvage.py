@@ -68,12 +68,9 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
             f"! A repair has set {len(kept)} files aside as *{DAMAGED_SUFFIX}. They aren't read, "
             f"and may hold other data: {guides.command(SET_ASIDE_GUIDE)}"
         )
-    rows, log = _read(fs, source)
     with unwinding_on_signals(), tempfile.TemporaryDirectory(prefix="kvutl-salvage-") as directory:
         path = os.path.join(directory, "db")
-        size = os.path.getsize(source.database) if rows else 0
-        with closing(LmdbBackend(path, map_bytes(size))) as backend:
-            losses = [*(_copy(rows, backend) if rows else ()), *_replay(log, backend)]
+        losses = copy_intact_data(fs, source, path)
         bump = ClockBump(SystemClock().wall()) if losses else None
         restore(fs, path, target, cluster, skip_hash_check=True, bump=bump)
     for loss in losses:
@@ -83,6 +80,16 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
     elif not kept:
         print("Nothing is lost.")
     print(f"→ Start kvserver with --data-dir {output} --name {name}")
+
+
+def copy_intact_data(fs: FileSystem, source: DataDir, path: str) -> list[str]:
+    """Write what is intact in a data directory to a new database at `path`, and return a sentence
+    for each loss. Raises `CommandFailed` if nothing is usable, `FatalError` or `OSError`."""
+    rows, log = _read(fs, source)
+    size = os.path.getsize(source.database) if rows else 0
+    with closing(LmdbBackend(path, map_bytes(size))) as backend:
+        losses = list(_copy(rows, backend)) if rows else []
+        return [*losses, *_replay(log, backend)]
 
 
 def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from django.core.management import CommandError, call_command
 
+from console.main import MACHINE_COMMANDS
 from console.management.commands import reset_password
 from console.models import Account, AuditRow
 from kvserver import __version__
@@ -41,7 +42,11 @@ def keydeck(*arguments: str, before: str = "", **settings: str) -> tuple[int, st
 
 def test_command_offers_nothing_of_django() -> None:
     assert keydeck("--version") == (0, f"keydeck {__version__}\n")
-    assert re.findall(r"^    ([a-z-]+)", keydeck()[1], re.MULTILINE) == ["serve", "reset-password"]
+    assert re.findall(r"^    ([a-z-]+)", keydeck()[1], re.MULTILINE) == [
+        "serve",
+        "reset-password",
+        *MACHINE_COMMANDS,
+    ]
     assert keydeck("flush")[0] == 2
     status, output = keydeck("serve", "--help")
     assert status == 0 and "--endpoints" in output and "--settings" not in output

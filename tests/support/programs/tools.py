@@ -116,6 +116,20 @@ def run_go(*arguments: str, directory: Path) -> str:
     ).stdout
 
 
+def debian_files() -> Path:
+    """The files of a Debian machine with systemd and SSH, and a disabled nginx and Prometheus."""
+    packages = "systemd-sysv,dbus,openssh-server,iproute2,procps,python3-venv,ca-certificates,curl"
+
+    def install(target: Path) -> None:
+        options = ["--variant=apt", "--dpkgopt=force-unsafe-io"]
+        options.append(f"--include={packages},nginx,prometheus")
+        options.append('--customize-hook=chroot "$1" systemctl disable nginx prometheus')
+        command = [system_program("mmdebstrap"), *options, "bookworm", target]
+        subprocess.run(command, check=True, capture_output=True, text=True)
+
+    return _installed("debian-12", Tier.SYSTEM, install)
+
+
 def from_conda(name: str, *packages: str, tier: Tier = Tier.SYSTEM) -> Path:
     """Install `packages` from conda-forge if necessary, and return the directory of their
     programs."""

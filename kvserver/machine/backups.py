@@ -1,0 +1,150 @@
+"""Chooses and checks the place of the continuous backup.
+
+A backup is described by the variables of `backup.env`. BACKUP_URL is a directory or an S3 URL."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from kvserver.backup import Catalog, Policy, open_target, read_catalog
+from kvserver.errors import BackupError
+from kvserver.machine.machine import Machine
+from kvserver.machine.state import Settings
+from kvserver.platform.clock import SystemClock
+from kvserver.tools.cli.arguments import CommandFailed
+
+BACKUP_FOLDERS = {"snapshots", "heads", "changes", "compactions", "users", "lost+found"}
+RESTORED_FROM = "BACKUP_RESTORED_FROM"
+
+
+def credentials_in(variables: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in variables.items() if name.startswith("AWS_")}
+
+
+def shared_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return those variables of `backup.env` that don't depend on the machine."""
+    own = ("ETCDCTL_", "BACKUP_METRICS")
+    return {name: value for name, value in variables.items() if not name.startswith(own)}
+
+
+def configured_backup(machine: Machine, settings: Settings) -> dict[str, str]:
+    """Return the cluster's backup. On the console machine, edits of `backup.env` count."""
+    state = machine.state
+    edited = shared_variables(machine.variables("backup"))
+    is_in_use = state.is_finished and state.runs_console
+    if is_in_use and settings.console_address == state.address and edited.get("BACKUP_URL"):
+        return edited
+    return settings.backup
+
+
+def normalized(url: str) -> str:
+    """Return a URL, or a directory's absolute path. Raises `TargetError` if `url` is invalid."""
+    open_target(url)
+    if url.startswith("file:"):
+        url = unquote(urlsplit(url).path)
+    return url if url.startswith("s3:") else os.path.abspath(url)
+
+
+def directory_of(backup: Mapping[str, str]) -> Path | None:
+    url = backup.get("BACKUP_URL", "")
+    return Path(url) if url.startswith("/") else None
+
+
+def catalog_of(backup: Mapping[str, str]) -> Catalog:
+    """List a backup with its own credentials, as its service will. Raises `TargetError`."""
+    shell = credentials_in(os.environ)
+    _use_credentials(credentials_in(backup))
+    try:
+        return read_catalog(open_target(backup["BACKUP_URL"]))
+    finally:
+        _use_credentials(shell)
+
+
+def _use_credentials(credentials: Mapping[str, str]) -> None:
+    for name in credentials_in(os.environ):
+        del os.environ[name]
+    os.environ.update(credentials)
+
+
+def at_url(backup: Mapping[str, str], url: str) -> dict[str, str]:
+    """Return the variables for another place. The shell's credentials override stored ones."""
+    variables = {**backup, "BACKUP_URL": normalized(url)}
+    if directory_of(variables):
+        return variables
+    return variables | credentials_in(os.environ)
+
+
+def chosen_backup(
+    machine: Machine, backup: Mapping[str, str], url: str, cluster_ids: set[int]
+) -> dict[str, str]:
+    """Return the backup that this machine will run: at `url` if that is given, and else `backup`.
+    Raises `CommandFailed` or `TargetError` if it can't. `url` may only have a backup of one of
+    `cluster_ids`."""
+    if not url:
+        if backup:
+            _check_existing(backup)
+        return dict(backup)
+    chosen = at_url(backup, url)
+    if "AWS_SESSION_TOKEN" in chosen:
+        raise CommandFailed(
+            "AWS_SESSION_TOKEN is set, so the backup would stop when these credentials expire: "
+            "use a permanent key, or none if the machine has a role"
+        )
+    catalog = catalog_of(chosen)
+    is_known = chosen["BACKUP_URL"] == backup.get("BACKUP_URL")
+    if catalog.periods and not is_known and catalog.newest().cluster_id not in cluster_ids:
+        raise CommandFailed(
+            f"{url} has the backup of another cluster: choose another place. To get that cluster "
+            "back, run `keydeck restore --invitation FILE` instead"
+        )
+    if directory := directory_of(chosen):
+        _check_directory(machine, directory, has_backup=bool(catalog.periods))
+    return chosen
+
+
+def _check_existing(backup: Mapping[str, str]) -> None:
+    try:
+        catalog_of(backup).newest()
+    except BackupError as error:
+        raise CommandFailed(
+            f"this machine must continue the cluster's backup, but {error}. Mount the storage on "
+            "this machine, or choose a place with --backup"
+        ) from None
+
+
+def _check_directory(machine: Machine, directory: Path, *, has_backup: bool) -> None:
+    if problem := machine.system.why_hidden(directory):
+        raise CommandFailed(f"{problem}: choose another directory")
+    if not directory.parent.is_dir():
+        raise CommandFailed(f"{directory.parent} doesn't exist: mount the backup's storage there")
+    # The backup's user becomes the owner of all files in the directory.
+    if directory.exists() and not has_backup and set(os.listdir(directory)) - BACKUP_FOLDERS:
+        raise CommandFailed(
+            f"{directory} has other files: choose a new directory, such as {directory}/keydeck"
+        )
+
+
+def is_on_own_disk(machine: Machine, backup: Mapping[str, str]) -> bool:
+    """Whether the backup shares a mount with the system or with the member's data."""
+    directory = directory_of(backup)
+    own_mounts = {_mount_of(machine.system.root), _mount_of(machine.data)}
+    return directory is not None and _mount_of(directory) in own_mounts
+
+
+def _mount_of(path: Path) -> Path:
+    path = path.resolve()
+    return next(one for one in (path, *path.parents) if one.is_mount())
+
+
+def is_being_recorded(backup: Mapping[str, str]) -> bool:
+    """Whether the backup's end advances, which proves that its cluster has a quorum. Takes a few
+    seconds. Raises `TargetError`."""
+    before = catalog_of(backup)
+    if not before.periods or before.newest().series[-1].head.is_stopped:
+        return False
+    SystemClock.sleep(3.5 * Policy().upload_seconds)
+    # The last upload of a backup can follow the end of its cluster, but has only earlier times.
+    return catalog_of(backup).newest().end > before.newest().end + 1.5 * Policy().upload_seconds

@@ -1,0 +1,65 @@
+"""Issues and renews the certificates of a machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from kvserver.machine.machine import CONSOLE_USER, SERVER_USER, Machine
+from kvserver.tls.authority import KeyPair, is_current, issue, load_certificate
+
+LIFETIME_SECONDS = 365 * 86400.0
+ADMIN_USERS = ("root", "console", "backup")
+"""The users with the role root. They sign in with certificates."""
+
+
+def renew_certificates(machine: Machine) -> list[str]:
+    """Issue the certificates that are missing or in their last third, and return their names.
+    The programs read them without a restart."""
+    state = machine.state
+    clients = state.authorities.client
+    member = f"member {state.name}"  # a client's common name is its user, and none has a space
+    hosts = [state.address, state.name, "127.0.0.1", "localhost"]
+    # A peer must connect from an address in its certificate, and the routes choose that address.
+    peer_hosts = sorted({state.address, "127.0.0.1", *machine.system.addresses()})
+    wanted = [
+        ("server", clients, member, hosts, SERVER_USER),
+        ("peer", state.authorities.peer, member, peer_hosts, SERVER_USER),
+        ("root", clients, "root", [], "root"),
+        ("console", clients, "console", [], CONSOLE_USER),
+        ("backup", clients, "backup", [], CONSOLE_USER),
+    ]
+    renewed = []
+    for name, authority, common_name, names, group in wanted:
+        directory = machine.etc / name
+        if not is_current(read_files(directory), authority, names, machine.system.now()):
+            write_certificate(machine, directory, authority, common_name, names, group)
+            renewed.append(name)
+    return renewed
+
+
+def read_files(directory: Path) -> dict[str, bytes]:
+    """Return the content of a certificate's three files, by name. A missing file is empty."""
+    paths = [directory / name for name in ("ca.crt", "tls.crt", "tls.key")]
+    return {path.name: path.read_bytes() if path.exists() else b"" for path in paths}
+
+
+def write_certificate(
+    machine: Machine,
+    directory: Path,
+    authority: KeyPair,
+    common_name: str,
+    hosts: Sequence[str] = (),
+    group: str = "root",
+) -> None:
+    """Issue a certificate, whose key only root and `group` can read.
+
+    A renewal keeps the key. Only one file changes then, so no program sees half of a pair."""
+    files = read_files(directory)
+    old = KeyPair(files["tls.crt"], files["tls.key"])
+    renews = old if load_certificate(old) else None
+    pair = issue(authority, common_name, hosts, machine.system.now(), LIFETIME_SECONDS, renews)
+    key_mode = 0o600 if group == "root" else 0o640
+    machine.write(directory / "tls.key", pair.key.decode(), key_mode, group)
+    machine.write(directory / "tls.crt", pair.certificate.decode(), 0o644)
+    machine.write(directory / "ca.crt", authority.certificate.decode(), 0o644)

@@ -1,0 +1,101 @@
+"""Checks a machine before a command changes it. Functions raise `CommandFailed`."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from ipaddress import ip_address
+
+from kvserver.backup import time_text
+from kvserver.machine import addresses
+from kvserver.machine.machine import Machine
+from kvserver.machine.services import BACKUP, CONSOLE, DIRECTORY_VARIABLES, MEMBER
+from kvserver.machine.state import Authorities, State
+from kvserver.tools.cli.arguments import CommandFailed
+
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+CLOCK_DIFFERENCE_SECONDS_MAX = 5.0
+SET_THE_CLOCK = "Set the clocks, for example with `timedatectl set-ntp true`"
+
+
+def checked_name(name: str) -> str:
+    if not NAME.fullmatch(name):
+        raise CommandFailed(
+            f"{name!r} is not a valid name; expected up to 63 letters, digits, dots, hyphens or "
+            "underscores"
+        )
+    return name
+
+
+def checked_address(machine: Machine, text: str) -> str:
+    """Return one of this machine's IP addresses in its usual form."""
+    own = machine.system.addresses()
+    with suppress(ValueError):
+        if str(ip_address(text)) in own:
+            return str(ip_address(text))
+    raise CommandFailed(
+        f"{text} is not an IP address at which other machines can reach this one; this machine "
+        f"has {', '.join(own) or 'none'}"
+    )
+
+
+def choose_name(machine: Machine, given: str, earlier: State | None) -> str:
+    if earlier and not given:
+        return earlier.name
+    return checked_name(given or machine.system.host_name())
+
+
+def choose_address(machine: Machine, given: str, earlier: State | None, member: str) -> str:
+    """Return this machine's address. A new machine uses the one that leads to a `member`."""
+    if earlier and not given and earlier.address in machine.system.addresses():
+        return earlier.address
+    return checked_address(machine, given or machine.system.address_towards(member))
+
+
+def check_ports(machine: Machine, address: str, *, runs_console: bool) -> None:
+    """Fail if another program uses a port that the services need."""
+    wanted = [
+        (MEMBER, address, addresses.CLIENT_PORT),
+        (MEMBER, address, addresses.PEER_PORT),
+        (MEMBER, address, addresses.METRICS_PORT),
+    ]
+    if runs_console:
+        wanted.append((BACKUP, address, addresses.BACKUP_METRICS_PORT))
+        wanted.append((CONSOLE, "127.0.0.1", addresses.CONSOLE_PORT))
+    for unit, host, port in wanted:
+        if not (machine.system.is_port_free(host, port) or machine.system.is_running(unit)):
+            raise CommandFailed(
+                f"another program uses port {port} of {host}, which {unit} needs: stop it. "
+                f"`ss -ltnp sport = {port}` shows which"
+            )
+
+
+def check_clock_is_after(machine: Machine, unix_time: float, event: str) -> None:
+    """Fail if this machine's clock shows a time before a past `event`."""
+    now = machine.system.now()
+    if now < unix_time - CLOCK_DIFFERENCE_SECONDS_MAX:
+        raise CommandFailed(
+            f"this machine's clock shows {time_text(now)}, but {event} at {time_text(unix_time)}. "
+            f"{SET_THE_CLOCK}"
+        )
+
+
+def check_replaceable(machine: Machine, authorities: Authorities) -> None:
+    """Fail unless this machine can get new data, of the cluster with these CAs."""
+    if not machine.state_with(authorities):
+        if machine.system.is_running(MEMBER):
+            raise other_cluster_error()
+        return
+    for name in DIRECTORY_VARIABLES:
+        if machine.variables("server").get(name):
+            raise CommandFailed(
+                f"{machine.etc}/server.env sets {name}, but this command needs the member's files "
+                f"in {machine.data}: mount their disk there, and remove the line"
+            )
+
+
+def other_cluster_error() -> CommandFailed:
+    return CommandFailed(
+        "this machine runs a member of another cluster. If you no longer need that member, run "
+        "`systemctl stop keydeck` here, and repeat this command; its data is then set aside"
+    )

@@ -1,0 +1,143 @@
+"""Reads and changes the running cluster, as its user root."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+from cryptography import x509
+
+from kvserver import errors
+from kvserver.admin.diagnosis import Health, diagnose
+from kvserver.admin.endpoint_guard import EndpointGuard
+from kvserver.admin.fan_out import fan_out
+from kvserver.admin.observer import Observer
+from kvserver.client import CallFailed, Client, ClientConfig, Compare, Put
+from kvserver.machine.addresses import address_in, client_endpoint, described
+from kvserver.machine.certificates import ADMIN_USERS
+from kvserver.machine.state import SETTINGS_KEY, Authorities, Settings, decrypt, encrypt, newest
+from kvserver.machine.steps import NotYet
+from kvserver.proto import rpc_pb2
+from kvserver.tls.authority import AUTHORITY_SECONDS, issue
+
+REQUEST_SECONDS = 3.0
+
+
+def root_config(authorities: Authorities, addresses: Iterable[str]) -> ClientConfig:
+    """Return settings for a client. Its certificate is never stored, and is valid for as long as
+    the CA, so it also works on a machine whose clock or files are wrong."""
+    authority = authorities.client
+    start = x509.load_pem_x509_certificate(authority.certificate).not_valid_before_utc
+    pair = issue(authority, "root", (), start.timestamp(), AUTHORITY_SECONDS)
+    endpoints = tuple(map(client_endpoint, dict.fromkeys(addresses)))
+    return ClientConfig(endpoints, authority.certificate, pair.certificate, pair.key)
+
+
+def find_settings(
+    authorities: Authorities, known: Settings, more_addresses: Iterable[str] = ()
+) -> Settings:
+    """Return the newest of `known` and the settings that any member has. This needs no quorum.
+    After a restore, the result has another cluster ID."""
+    request = rpc_pb2.RangeRequest(key=SETTINGS_KEY.encode(), serializable=True)
+    with Client(root_config(authorities, [*known.addresses, *more_addresses])) as client:
+        endpoints = client.config.endpoints
+        results = fan_out(client, endpoints, lambda s: s.kv.Range, request, REQUEST_SECONDS)
+    values = [kv.value for result in results if result.response for kv in result.response.kvs]
+    return newest(*(decrypt(value, authorities) for value in values), known)
+
+
+def observe(authorities: Authorities, addresses: Iterable[str], cluster_id: int = 0) -> Health:
+    """Diagnose the cluster at these addresses. With `cluster_id`, other clusters are ignored."""
+    with Client(root_config(authorities, addresses)) as client:
+        guard = EndpointGuard(client, cluster_id) if cluster_id else None
+        return diagnose(Observer(client, guard=guard).observe(REQUEST_SECONDS))
+
+
+class Cluster:
+    """The cluster that `settings` describe. Methods raise `NotYet` or `CallFailed`."""
+
+    def __init__(self, authorities: Authorities, settings: Settings) -> None:
+        self.authorities = authorities
+        self.settings = settings
+
+    def health(self) -> Health:
+        """Diagnose the cluster. Raises `NotYet` unless it has a quorum."""
+        health = observe(self.authorities, self.settings.addresses, self.settings.cluster_id)
+        if health.has_quorum and health.has_member_list:
+            return health
+        members = [row.member for row in health.rows]
+        problems = [f"{described(one)}: {one.failure or 'responds'}" for one in members]
+        raise NotYet(
+            f"no quorum of the cluster responds ({'; '.join(problems)}). Check the network, and "
+            "start the stopped members. If they are lost, use `keydeck restore`"
+        )
+
+    @contextmanager
+    def leader(self) -> Iterator[Client]:
+        """Yield a client of the leader, which is the first to apply each change."""
+        leader = self.health().leader
+        if leader is None or not leader.reached_at:
+            raise NotYet("the leader doesn't respond: run `kvctl doctor` on a member")
+        with Client(root_config(self.authorities, [address_in(leader.reached_at)])) as client:
+            yield client
+
+    def publish(self, **changes: Any) -> Settings:
+        """Store the settings in the cluster, with these changes and the current voters."""
+        with self.leader() as client:
+            stored = client.get(SETTINGS_KEY)
+            published = decrypt(stored.value, self.authorities) if stored else None
+            if published and published.cluster_id != self.settings.cluster_id:
+                published = None  # it was restored with the data
+            current = newest(published, self.settings)
+            voters = [one for one in client.list_members().members if not one.isLearner]
+            addresses = sorted(address_in(voter.peerURLs[0]) for voter in voters)
+            wanted = replace(current, addresses=addresses, **changes)
+            if wanted != current:
+                wanted = replace(wanted, version=current.version + 1)
+            if wanted != published:
+                unchanged = Compare(SETTINGS_KEY, "mod", "=", stored.mod_revision if stored else 0)
+                put = Put(SETTINGS_KEY, encrypt(wanted, self.authorities))
+                # An alarm blocks writes, but must not block replacing a member. `refresh` stores
+                # the settings later.
+                is_blocked = bool(client.list_alarms().alarms)
+                if not (is_blocked or client.txn([unchanged], [put]).succeeded):
+                    raise NotYet("another machine is changing the cluster's settings: try again")
+        self.settings = wanted
+        return wanted
+
+    def enable_authentication(self) -> None:
+        with self.leader() as client:
+            for user in ADMIN_USERS:
+                add_user_with_role(client, user, "root")
+            if not client.auth_status().enabled:
+                client.enable_auth()
+
+    def disarm_alarms_of_former_members(self) -> None:
+        """End the alarms that were restored with the data. They would block all writes."""
+        with self.leader() as client:
+            members = {member.ID for member in client.list_members().members}
+            for alarm in client.list_alarms().alarms:
+                if alarm.memberID not in members:
+                    client.disarm_alarm(alarm.memberID, alarm.alarm)
+
+
+def add_user_with_role(client: Client, user: str, role: str, password: str | None = None) -> None:
+    """Create whichever of the user, the role and the grant is missing. Raises `CallFailed`."""
+    if role not in client.list_roles().roles:
+        client.add_role(role)
+    if user not in client.list_users().users:
+        client.add_user(user, password)
+    if role not in client.get_user(user).roles:
+        client.grant_role(user, role)
+
+
+@contextmanager
+def unless_done(error: type[errors.RequestError]) -> Iterator[None]:
+    """Ignore the error that means that an earlier attempt has succeeded."""
+    try:
+        yield
+    except CallFailed as failure:
+        if failure.message != error.message:
+            raise

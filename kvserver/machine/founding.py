@@ -1,0 +1,90 @@
+"""Starts a cluster of one member, for `init` and `restore`.
+
+The new data directory is complete before anything else changes. Saving the state with the new
+cluster's ID is the point of no return: from then on, a repeated command uses that directory."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from kvserver.machine import backups, services
+from kvserver.machine.addresses import peer_url
+from kvserver.machine.cluster import Cluster
+from kvserver.machine.machine import SERVER_USER, Machine, move
+from kvserver.machine.state import State
+from kvserver.machine.steps import Step, retry
+from kvserver.membership import cluster_id
+from kvserver.storage.bbolt.restore import NewCluster, random_token
+
+
+def new_cluster(name: str, address: str) -> NewCluster:
+    return NewCluster(name, {name: (peer_url(address),)}, random_token())
+
+
+def id_of(cluster: NewCluster) -> int:
+    return cluster_id([cluster.local_id])
+
+
+def prepared_directory(machine: Machine, cluster_id: int) -> Path:
+    return machine.new_data / f"{cluster_id:x}"
+
+
+def is_prepared(machine: Machine, state: State) -> bool:
+    """Whether an interrupted command has left the data directory of the state's cluster."""
+    return (prepared_directory(machine, state.settings.cluster_id) / "member").exists()
+
+
+def with_backup(machine: Machine, state: State, url: str) -> State:
+    """Return the state of an interrupted command with the backup at `url`, if that is given.
+    Raises `CommandFailed` or `TargetError`."""
+    if not url:
+        return state
+    settings = state.settings
+    backup = backups.chosen_backup(machine, settings.backup, url, {settings.cluster_id})
+    return replace(state, settings=replace(settings, backup=backup))
+
+
+def make_parent_directories(machine: Machine) -> None:
+    machine.data.mkdir(mode=0o700, parents=True, exist_ok=True)
+    machine.new_data.mkdir(exist_ok=True)
+
+
+def founding_steps(machine: Machine, state: State, variables: Mapping[str, str]) -> list[Step]:
+    """Return the steps from a prepared data directory to a running cluster."""
+    text = "Start the member"
+    if machine.has_data and state.command != "init":
+        text = f"Set the old data aside in {machine.old_data}, and start the member"
+    return [
+        *services.leave_other_cluster(machine, state),
+        services.install(machine, state, variables),
+        Step(text, partial(_start_member, machine)),
+        Step("Enable authentication, and store the cluster's settings", partial(_secure, machine)),
+        *services.console_machine_steps(machine, state.settings.backup),
+    ]
+
+
+def _start_member(machine: Machine) -> None:
+    state = machine.state
+    if is_prepared(machine, state):
+        for unit in (services.BACKUP, services.MEMBER):
+            machine.system.stop(unit)
+        machine.set_data_aside()
+        machine.hand_over(machine.data, SERVER_USER)
+        prepared = prepared_directory(machine, state.settings.cluster_id)
+        move(prepared / "member", machine.data / "member")
+    shutil.rmtree(machine.new_data, ignore_errors=True)
+    services.start(machine, services.MEMBER)
+
+
+def _secure(machine: Machine) -> None:
+    state = machine.state
+    cluster = Cluster(state.authorities, state.settings)
+    if len(state.settings.addresses) == 1:
+        retry(cluster.disarm_alarms_of_former_members)
+    retry(cluster.enable_authentication)
+    retry(lambda: cluster.publish(console_address=state.address, backup=state.settings.backup))
+    machine.update(settings=cluster.settings)

@@ -1,0 +1,181 @@
+"""`keydeck invite` and `keydeck join`: add this machine to a cluster, or replace a member."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from functools import partial
+
+from kvserver import errors
+from kvserver.admin.metrics import read_metrics
+from kvserver.admin.observation import Member
+from kvserver.machine import backups, checks, services
+from kvserver.machine.addresses import PEER_PORT, address_of, client_endpoint, described
+from kvserver.machine.cluster import (
+    REQUEST_SECONDS,
+    Cluster,
+    find_settings,
+    observe,
+    root_config,
+    unless_done,
+)
+from kvserver.machine.join_plan import Candidate, JoinPlan, plan_join
+from kvserver.machine.learner import become_voter
+from kvserver.machine.machine import Machine
+from kvserver.machine.state import Invitation, State
+from kvserver.machine.steps import NotYet, Step, retry
+from kvserver.tools.cli.arguments import CommandFailed, os_reason
+
+
+def invite(machine: Machine) -> Invitation:
+    """Return an invitation to this machine's cluster. This needs no quorum."""
+    state = machine.state
+    settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
+    variables = services.shared_server_variables(machine)
+    return Invitation(state.authorities, settings, variables, machine.system.now())
+
+
+def join_steps(
+    machine: Machine,
+    invitation: Invitation,
+    *,
+    address: str = "",
+    name: str = "",
+    replaces: str = "",
+    backup_url: str = "",
+) -> list[Step]:
+    """Check the machine and the cluster, and return the steps. Raises `CommandFailed`."""
+    authorities = invitation.authorities
+    checks.check_clock_is_after(machine, invitation.created_at, "the invitation was made")
+    checks.check_replaceable(machine, authorities)
+    earlier = machine.state_with(authorities)
+    settings = find_settings(authorities, invitation.settings)
+    state = State(
+        authorities,
+        settings,
+        name=checks.choose_name(machine, name, earlier),
+        address=checks.choose_address(machine, address, earlier, settings.addresses[0]),
+        command=f"join --replace {replaces}" if replaces else "join",
+    )
+    if earlier:
+        _refuse_to_leave_later_cluster(earlier, state)
+    record = machine.member_record()
+    candidate = Candidate(
+        state.name,
+        state.address,
+        replaces,
+        member_id=record.member_id if record else 0,
+        is_running=machine.system.is_ready(services.MEMBER),
+        is_repeated=earlier is not None and earlier.command == state.command,
+    )
+    cluster = Cluster(authorities, settings)
+    plan = retry(partial(_checked_plan, machine, cluster, candidate))
+    has_nothing_to_change = not (plan.adds_member or plan.remove_first or plan.remove_last)
+    if has_nothing_to_change and earlier and earlier.is_finished and not backup_url:
+        start = partial(services.start, machine, services.MEMBER)
+        return [Step("Keep the member that this machine already has", start)]
+
+    runs_console = settings.console_address not in map(address_of, plan.others)
+    checks.check_ports(machine, state.address, runs_console=runs_console)
+    steps = [
+        *services.leave_other_cluster(machine, state),
+        services.install(machine, state, invitation.server_variables),
+        *_membership_steps(machine, cluster, state, plan),
+    ]
+    if not runs_console:
+        if backup_url:
+            raise CommandFailed(
+                f"the backup runs on {settings.console_address}: omit --backup, and run `keydeck "
+                "init --backup URL` there"
+            )
+        return [*steps, _publish(machine, cluster)]
+    backup = backups.chosen_backup(machine, settings.backup, backup_url, {settings.cluster_id})
+    return [
+        *steps,
+        _publish(machine, cluster, console_address=state.address, backup=backup),
+        *services.console_machine_steps(machine, backup),
+    ]
+
+
+def _refuse_to_leave_later_cluster(earlier: State, invited: State) -> None:
+    """Fail if this machine serves a restored cluster, and the invitation is to the old one."""
+    is_later = earlier.settings.founded_at > invited.settings.founded_at
+    if is_later and observe(earlier.authorities, [earlier.address]).has_quorum:
+        raise checks.other_cluster_error()
+
+
+def _checked_plan(machine: Machine, cluster: Cluster, candidate: Candidate) -> JoinPlan:
+    health = cluster.health()
+    plan = plan_join(health, candidate)
+    for row in health.rows:
+        if row.is_running and row.member in (*plan.others, *plan.remove_last):
+            _check_peer(machine, cluster, row.member)
+    return plan
+
+
+def _check_peer(machine: Machine, cluster: Cluster, member: Member) -> None:
+    """Fail unless this machine reaches both ports of a member, and has the same time."""
+    address = address_of(member)
+    config = root_config(cluster.authorities, [address])
+    try:
+        socket.create_connection((address, PEER_PORT), REQUEST_SECONDS).close()
+        asked = machine.system.now()
+        theirs = read_metrics(config, client_endpoint(address), REQUEST_SECONDS).wall_seconds
+        answered = machine.system.now()
+    except OSError as error:
+        raise NotYet(
+            f"this machine can't reach {described(member)}: {os_reason(error)}. Open ports 2379 "
+            "and 2380 between all members"
+        ) from None
+    margin = checks.CLOCK_DIFFERENCE_SECONDS_MAX
+    if theirs is not None and not asked - margin <= theirs <= answered + margin:
+        raise CommandFailed(
+            f"the clocks of this machine and {described(member)} differ by "
+            f"{abs(answered - theirs):.0f} s. {checks.SET_THE_CLOCK}"
+        )
+
+
+def _membership_steps(
+    machine: Machine, cluster: Cluster, state: State, plan: JoinPlan
+) -> list[Step]:
+    def removals(members: Sequence[Member]) -> list[Step]:
+        return [
+            Step(f"Remove {described(one)}", partial(retry, partial(_remove, cluster, one.id)))
+            for one in members
+        ]
+
+    def discard_data() -> None:
+        for unit in (services.BACKUP, services.CONSOLE, services.MEMBER):
+            machine.system.stop(unit)
+        machine.set_data_aside()
+
+    steps = removals(plan.remove_first)
+    if not plan.adds_member:
+        steps.append(Step("Start the member", partial(services.start, machine, services.MEMBER)))
+        return steps + removals(plan.remove_last)
+    if (machine.data / "member").exists() or machine.system.is_running(services.MEMBER):
+        steps.append(Step(f"Set the old data aside in {machine.old_data}", discard_data))
+    text = f"Add {state.name} ({state.address}) as a learner, copy the data, and promote it"
+    steps.append(Step(text, partial(become_voter, machine, cluster)))
+    return steps + removals(plan.remove_last)
+
+
+def _remove(cluster: Cluster, member_id: int) -> None:
+    """Remove a member. A leader first hands over, so that clients notice no election."""
+    health = cluster.health()
+    if health.leader and health.leader.id == member_id:
+        voters = [row for row in health.rows if not (row.is_leader or row.member.is_learner)]
+        successor = next((row.member for row in voters if row.is_dependable), None)
+        if successor is None:
+            raise NotYet("no other member can take over as the leader: run `kvctl doctor`")
+        with cluster.leader() as client:
+            client.move_leader(successor.id)
+    with cluster.leader() as client, unless_done(errors.MemberNotFound):
+        client.remove_member(member_id)
+
+
+def _publish(machine: Machine, cluster: Cluster, **changes: object) -> Step:
+    def run() -> None:
+        machine.update(settings=retry(lambda: cluster.publish(**changes)))
+
+    return Step("Store the cluster's settings", run)

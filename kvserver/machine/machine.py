@@ -1,0 +1,166 @@
+"""The files of a machine. The package's docstring shows their layout."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from kvserver.machine.addresses import address_in
+from kvserver.machine.state import Authorities, State, parse_state, to_json
+from kvserver.machine.system import System
+from kvserver.platform.clock import local
+from kvserver.storage.datadir import SET_ASIDE_NAME
+from kvserver.storage.filesystem import RealFileSystem
+from kvserver.storage.member_record import MemberRecord, read_record
+from kvserver.tools.cli.arguments import CommandFailed
+from kvserver.tools.cli.environment_files import parse_variables, with_variables
+from kvserver.tools.cli.private_files import create_private
+
+SERVER_USER = "keydeck"
+CONSOLE_USER = "keydeck-console"
+"""The backup runs as this user too, so that the console can read its files."""
+
+
+class Machine:
+    """Reads and changes the files. Each change is atomic. Methods raise `OSError`."""
+
+    def __init__(self, system: System) -> None:
+        self.system = system
+        self.etc = system.root / "etc/keydeck"
+        self.data = system.root / "var/lib/keydeck/server"
+        self.new_data = self.data / "new"
+        self.old_data = self.data / SET_ASIDE_NAME
+        self.console_data = system.root / "var/lib/keydeck/console"
+        self._state_file = self.etc / "machine.json"
+
+    @contextmanager
+    def locked(self, *, waits: bool = True) -> Iterator[None]:
+        """Exclude other commands. If one is running, wait for it, or raise `BlockingIOError`."""
+        handle = os.open(self.system.root / "run/keydeck.lock", os.O_CREAT | os.O_RDWR, 0o600)
+        try:
+            try:
+                fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                if not waits:
+                    raise
+                print("Waiting for another keydeck command on this machine…")
+                fcntl.flock(handle, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(handle)
+
+    def write(self, path: Path, content: str, mode: int = 0o600, group: str = "root") -> bool:
+        """Give a file this content, and return whether it had another."""
+        if path.exists() and path.read_bytes() == content.encode():
+            return False
+        path.parent.mkdir(parents=True, exist_ok=True)
+        partial = path.with_name(f".{path.name}.part")
+        with os.fdopen(create_private(str(partial)), "wb") as file:
+            file.write(content.encode())
+            file.flush()
+            self.system.set_owner(partial, "root", group)
+            os.fchmod(file.fileno(), mode)
+            os.fsync(file.fileno())
+        move(partial, path)
+        return True
+
+    def hand_over(self, directory: Path, user: str) -> None:
+        """Make a service's user the owner of a directory and its content."""
+        self.system.run("chown", "--recursive", f"{user}:{user}", directory.resolve())
+
+    # The state
+
+    def find_state(self) -> State | None:
+        if not self._state_file.exists():
+            return None
+        return parse_state(self._state_file.read_text(), str(self._state_file))
+
+    def state_with(self, authorities: Authorities) -> State | None:
+        """Return the state, unless this machine is new or belongs to a cluster with other CAs."""
+        state = self.find_state()
+        return state if state and state.authorities == authorities else None
+
+    @property
+    def state(self) -> State:
+        """The state on disk. Raises `CommandFailed` if there is none."""
+        if state := self.find_state():
+            return state
+        raise CommandFailed(
+            "this machine isn't a member: run this command on a machine that `keydeck init` or "
+            "`keydeck join` has set up"
+        )
+
+    def save(self, state: State) -> None:
+        self.write(self._state_file, to_json(state))
+
+    def update(self, **changes: Any) -> None:
+        self.save(replace(self.state, **changes))
+
+    # The settings files of "server", "console", "backup" and "kvctl"
+
+    def variables(self, program: str) -> dict[str, str]:
+        return parse_variables(self._settings_text(program))
+
+    def set_variables(self, program: str, changes: Mapping[str, str]) -> bool:
+        """Change variables, and return whether the file has changed. "" removes a variable."""
+        text = self._settings_text(program)
+        changed = with_variables(text, changes)
+        if parse_variables(changed) == parse_variables(text):
+            return False
+        return self.write(self.etc / f"{program}.env", changed)
+
+    def _settings_text(self, program: str) -> str:
+        path = self.etc / f"{program}.env"
+        return path.read_text() if path.exists() else ""
+
+    # The data
+
+    @property
+    def has_data(self) -> bool:
+        """Whether there is a member's log. A server that refuses to start leaves other files."""
+        return any(self.data.glob("member/wal/*.wal*")) or self.member_record() is not None
+
+    def member_record(self) -> MemberRecord | None:
+        return read_record(RealFileSystem(), str(self.data / "member"))
+
+    def peer_addresses(self) -> list[str]:
+        """Return the addresses of the members that this machine's member last knew."""
+        record = self.member_record()
+        peers = record.peers if record else ()
+        return [address_in(url) for peer in peers for url in peer.peer_urls]
+
+    def set_data_aside(self) -> None:
+        """Move the stopped member's data, if any. It stays inside the data directory, which may be
+        a mount point."""
+        if (self.data / "member").exists():
+            directory = self._unused_path(self.old_data, "")
+            directory.mkdir(parents=True)
+            move(self.data / "member", directory / "member")
+
+    @property
+    def has_settings(self) -> bool:
+        return self._state_file.exists() or bool(self.variables("server"))
+
+    def set_settings_aside(self) -> None:
+        """Move the settings and the console's accounts, which belong to another cluster."""
+        for path in (self.console_data / "console", self.etc):
+            if path.exists():
+                move(path, self._unused_path(path.parent, f"{path.name}.until-"))
+
+    def _unused_path(self, directory: Path, prefix: str) -> Path:
+        """Return a path whose name ends with the current time."""
+        name = f"{prefix}{local(self.system.now()):%Y-%m-%d-%H%M%S}"
+        while (directory / name).exists():
+            name += "+"
+        return directory / name
+
+
+def move(source: Path, target: Path) -> None:
+    """Rename a file or a directory durably."""
+    source.rename(target)
+    RealFileSystem().sync_dir(str(target.parent))

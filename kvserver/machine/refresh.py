@@ -1,0 +1,51 @@
+"""`keydeck refresh`, which a timer runs every minute: renews this machine's certificates, and
+follows changes of the cluster. It never starts a service that is stopped."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from kvserver.client import CallFailed
+from kvserver.machine import backups, services
+from kvserver.machine.certificates import renew_certificates
+from kvserver.machine.cluster import Cluster, find_settings
+from kvserver.machine.machine import Machine
+from kvserver.machine.steps import NotYet
+
+
+def refresh(machine: Machine) -> None:
+    """Bring the machine up to date, and print what has changed. The cluster may be down."""
+    for name in renew_certificates(machine):
+        print(f"Renewed the certificate in {machine.etc / name}.")
+    state = machine.state
+    settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
+    if settings.cluster_id != state.settings.cluster_id:
+        # Old members that return after a restore could form a second cluster for the same clients.
+        reason = f"the cluster was restored on {settings.console_address}; use `keydeck join`"
+        _stop(machine, reason, services.MEMBER, services.BACKUP, services.CONSOLE)
+        return
+
+    backup = backups.configured_backup(machine, settings)
+    changes = {} if backup == settings.backup else {"backup": backup}
+    with suppress(NotYet, CallFailed):
+        settings = Cluster(state.authorities, settings).publish(**changes)
+    if settings.backup != backup:
+        return  # keep an edit of backup.env until the cluster has stored it
+    machine.update(settings=settings)
+
+    if services.write_units(machine):
+        machine.system.run("systemctl", "daemon-reload")
+        print("Updated the systemd units.")
+    for unit in services.configure_clients(machine):
+        machine.system.run("systemctl", "try-restart", "--no-block", unit)
+        print(f"Gave {unit} the cluster's current members and settings.")
+    if not machine.state.runs_console:
+        reason = f"it now runs on {settings.console_address}"
+        _stop(machine, reason, services.BACKUP, services.CONSOLE)
+
+
+def _stop(machine: Machine, reason: str, *units: str) -> None:
+    for unit in units:
+        if machine.system.is_running(unit) or machine.system.is_enabled(unit):
+            print(f"Stopping {unit}, because {reason}.")
+            machine.system.stop(unit)

@@ -1,0 +1,202 @@
+"""`keydeck restore`: replaces a lost cluster by a new one with the same CAs, on this machine."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from kvserver.admin.diagnosis import Health
+from kvserver.backup import time_text
+from kvserver.errors import BackupError, KeydeckError
+from kvserver.machine import backups, checks, founding
+from kvserver.machine.addresses import address_of, described
+from kvserver.machine.cluster import find_settings, observe
+from kvserver.machine.machine import Machine
+from kvserver.machine.restore_sources import Contents, Source, build
+from kvserver.machine.state import Authorities, Invitation, Settings, State, decrypt, newest
+from kvserver.machine.steps import Step
+from kvserver.storage.backend.tables import KEY
+from kvserver.storage.mvcc.revision import main_of
+from kvserver.tools.cli.arguments import CommandFailed
+from kvserver.tools.kvutl.database import open_database
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """The arguments of the command."""
+
+    source: Source = field(default_factory=Source)
+    address: str = ""
+    name: str = ""
+    backup_url: str = ""
+    is_dry_run: bool = False
+
+    @property
+    def command(self) -> str:
+        """The command line, as far as it chooses the data."""
+        source = self.source
+        words = ["restore", source.location] if source.location else ["restore"]
+        options = {"--at": source.at, "--rev": source.revision, "--timeline": source.timeline}
+        for option, value in options.items():
+            if value:
+                words += [option, str(value)]
+        return shlex.join(words)
+
+
+def remaining_steps(machine: Machine, invitation: Invitation, request: Request) -> list[Step]:
+    """Return the steps that finish this restore if it was interrupted, and else none."""
+    state = machine.state_with(invitation.authorities)
+    if state is None or state.is_finished or state.command != request.command:
+        return []
+    if founding.is_prepared(machine, state):
+        if machine.has_data or request.source.location != str(machine.data):
+            return []  # begin again, because the old cluster may have continued meanwhile
+    elif not machine.has_data:
+        return []
+    print(f"Finishing the restore that began at {time_text(state.settings.founded_at)}.")
+    return founding.founding_steps(
+        machine, founding.with_backup(machine, state, request.backup_url), {}
+    )
+
+
+@contextmanager
+def restore_steps(
+    machine: Machine, invitation: Invitation, request: Request
+) -> Iterator[list[Step]]:
+    """Verify the data, print what will be lost, and yield the steps. Unless they run within the
+    block, the machine is unchanged. Raises `CommandFailed`, `KeydeckError` or `OSError`."""
+    authorities = invitation.authorities
+    checks.check_replaceable(machine, authorities)
+    earlier = machine.state_with(authorities)
+    old = newest(invitation.settings, earlier.settings if earlier else None)
+    old = find_settings(authorities, old)
+    name = checks.choose_name(machine, request.name, earlier)
+    address = checks.choose_address(machine, request.address, earlier, old.addresses[0])
+    checks.check_ports(machine, address, runs_console=True)
+    checks.check_clock_is_after(machine, invitation.created_at, "the invitation was made")
+
+    cluster = founding.new_cluster(name, address)
+    with _target_directory(machine, founding.id_of(cluster), request.is_dry_run) as target:
+        now = machine.system.now()
+        contents = build(request.source, old.backup, target, cluster, now)
+        print(f"Verified {contents.description}.")
+        print(f"It has revision {contents.revision}. Keys: {contents.key_count:,}.")
+        restored = decrypt(contents.settings_value, authorities)
+        # A saved invitation may be older than the data, and lack members or the backup.
+        addresses = {address, *old.addresses, *invitation.settings.addresses}
+        addresses.update(restored.addresses if restored else (), machine.peer_addresses())
+        old = find_settings(authorities, newest(old, restored), addresses)
+        addresses.update(old.addresses)
+        checks.check_clock_is_after(machine, old.founded_at, "the old cluster began")
+
+        health = observe(authorities, sorted(addresses))
+        later = _known_revisions(machine, health, old.backup, has_own_data=earlier is not None)
+        print(*describe_losses(contents, later, is_own=restored is not None), sep="\n")
+        refuse_working_cluster(health)
+        own_ids = {old.cluster_id, restored.cluster_id if restored else 0}
+        backup = _continued_backup(machine, old, request.backup_url, own_ids)
+        if others := sorted(addresses - {address}):
+            print(f"The old members at {', '.join(others)} must stay off until they join again.")
+
+        founded_at = max(now, old.founded_at + 1)
+        settings = Settings(founding.id_of(cluster), founded_at, [address], address, backup)
+        state = State(authorities, settings, name, address, request.command)
+        check = partial(_check_again, authorities, sorted(addresses))
+        own_variables = machine.variables("server") if earlier else {}
+        yield [
+            Step("Check again that the old cluster has no quorum", check),
+            *founding.founding_steps(machine, state, invitation.server_variables | own_variables),
+        ]
+
+
+@contextmanager
+def _target_directory(machine: Machine, cluster_id: int, is_dry_run: bool) -> Iterator[Path]:
+    """Yield the path of the new data directory. Delete it unless the state refers to it."""
+    if is_dry_run:
+        with tempfile.TemporaryDirectory(dir=machine.system.root / "var/tmp") as directory:
+            yield Path(directory, "data")
+        return
+    founding.make_parent_directories(machine)
+    target = founding.prepared_directory(machine, cluster_id)
+    try:
+        yield target
+    finally:
+        state = machine.find_state()
+        if state is None or state.settings.cluster_id != cluster_id:
+            shutil.rmtree(target, ignore_errors=True)
+            with suppress(OSError):  # an interrupted command may have left another
+                machine.new_data.rmdir()
+
+
+def _known_revisions(
+    machine: Machine, health: Health, backup: Mapping[str, str], *, has_own_data: bool
+) -> dict[str, int]:
+    """Return the last revision of each copy of the old cluster's data that can be read."""
+    found = {}
+    if has_own_data:
+        errors = (CommandFailed, KeydeckError, OSError)
+        with suppress(*errors), open_database(str(machine.data)) as database:
+            position, _ = next(database.newest_first(KEY), (b"", b""))
+            found["This machine's data"] = main_of(position)
+    for row in health.rows:
+        if row.member.status:
+            found[f"The member {described(row.member)}"] = row.member.status.revision
+    if backup:
+        with suppress(BackupError):
+            last = backups.catalog_of(backup).newest()
+            found[f"The backup, which ends at {time_text(last.end)},"] = last.last_revision
+    return found
+
+
+def describe_losses(contents: Contents, revisions: Mapping[str, int], *, is_own: bool) -> list[str]:
+    """Return the lines that say what a restore loses. `revisions` are those of other copies, and
+    `is_own` says whether the data has this cluster's settings."""
+    lines = ["All later changes of keys, users and roles will be lost."]
+    for copy, revision in revisions.items():
+        if revision > contents.revision:
+            lines.append(f"  {copy} has later writes, up to revision {revision}.")
+    if len(lines) == 1:
+        lines.append("  No later write was found, but members that don't respond may have some.")
+    lines += [f"Warning: {warning}" for warning in contents.warnings]
+    if not is_own:
+        lines.append("Warning: This data seems to come from another cluster.")
+    return lines
+
+
+def refuse_working_cluster(health: Health) -> None:
+    """Raise `CommandFailed` if the cluster has a quorum, or only needs an election to get one."""
+    running = [row.member for row in health.rows if row.is_running and not row.member.is_learner]
+    if health.has_quorum or (health.has_member_list and len(running) >= health.quorum):
+        raise CommandFailed(
+            "the cluster still has a quorum, so nothing was changed. To replace its data, run "
+            f"`systemctl disable --now keydeck` on {', '.join(map(address_of, running))}, and "
+            "repeat this command. If only a member is lost, use `keydeck join --replace` instead"
+        )
+
+
+def _check_again(authorities: Authorities, addresses: Sequence[str]) -> None:
+    """Members may have returned while the command waited for the user's answer."""
+    refuse_working_cluster(observe(authorities, addresses))
+
+
+def _continued_backup(
+    machine: Machine, old: Settings, url: str, cluster_ids: set[int]
+) -> dict[str, str]:
+    """Return the variables of the restored cluster's backup."""
+    backup = backups.chosen_backup(machine, old.backup, url, cluster_ids)
+    if not backup or not (periods := backups.catalog_of(backup).periods):
+        return backup
+    checks.check_clock_is_after(machine, periods[-1].end, "the backup ends")
+    if backups.is_being_recorded(backup):
+        raise CommandFailed(
+            f"the cluster is still writing to {backup['BACKUP_URL']}, so it has a quorum, although "
+            "this machine can't reach it. To replace its data, run `systemctl disable --now "
+            "keydeck` on all members, and repeat this command"
+        )
+    return backup | {backups.RESTORED_FROM: f"{periods[-1].cluster_id:x}"}

@@ -1,0 +1,249 @@
+"""Configures and starts the member, the console and the backup."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+
+from kvserver.client import Endpoint
+from kvserver.machine import backups
+from kvserver.machine.addresses import (
+    BACKUP_METRICS_PORT,
+    CONSOLE_PORT,
+    METRICS_PORT,
+    client_urls,
+    peer_url,
+)
+from kvserver.machine.certificates import renew_certificates
+from kvserver.machine.machine import CONSOLE_USER, Machine
+from kvserver.machine.state import State
+from kvserver.machine.steps import POLL_SECONDS, NotYet, Step, retry
+from kvserver.machine.system import PROGRAMS
+from kvserver.platform.clock import SystemClock
+from kvserver.tools.cli.arguments import CommandFailed
+
+UNITS = Path(__file__).parent / "systemd"
+MEMBER = "keydeck.service"
+CONSOLE = "keydeck-console.service"
+BACKUP = "keydeck-backup.service"
+TIMER = "keydeck-refresh.timer"
+FIRST_BACKUP_SECONDS = 120.0
+DIRECTORY_VARIABLES = ("ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_CONFIG_FILE")
+
+
+# Settings
+
+
+def server_variables(etc: Path, name: str, address: str) -> dict[str, str]:
+    """Return the variables of `server.env` that the commands set; "" removes one."""
+    return {
+        "ETCD_NAME": name,
+        "ETCD_LISTEN_CLIENT_URLS": client_urls([address]),
+        "ETCD_ADVERTISE_CLIENT_URLS": client_urls([address]),
+        "ETCD_LISTEN_PEER_URLS": peer_url(address),
+        "ETCD_INITIAL_ADVERTISE_PEER_URLS": peer_url(address),
+        "ETCD_LISTEN_METRICS_URLS": str(Endpoint(address, METRICS_PORT)),
+        "ETCD_INITIAL_CLUSTER_STATE": "existing",
+        "ETCD_INITIAL_CLUSTER": "",
+        "ETCD_FORCE_NEW_CLUSTER": "",
+        "ETCD_CERT_FILE": f"{etc}/server/tls.crt",
+        "ETCD_KEY_FILE": f"{etc}/server/tls.key",
+        "ETCD_TRUSTED_CA_FILE": f"{etc}/server/ca.crt",
+        "ETCD_CLIENT_CERT_AUTH": "true",
+        "ETCD_PEER_CERT_FILE": f"{etc}/peer/tls.crt",
+        "ETCD_PEER_KEY_FILE": f"{etc}/peer/tls.key",
+        "ETCD_PEER_TRUSTED_CA_FILE": f"{etc}/peer/ca.crt",
+        "ETCD_PEER_CLIENT_CERT_AUTH": "true",
+    }
+
+
+def shared_server_variables(machine: Machine) -> dict[str, str]:
+    """Return the variables of `server.env` that new members should have too."""
+    state = machine.state
+    own = {*server_variables(machine.etc, state.name, state.address), *DIRECTORY_VARIABLES}
+    own.add("ETCD_LISTEN_CLIENT_HTTP_URLS")
+    return {name: value for name, value in machine.variables("server").items() if name not in own}
+
+
+def client_variables(etc: Path, user: str, endpoints: str) -> dict[str, str]:
+    return {
+        "ETCDCTL_ENDPOINTS": endpoints,
+        "ETCDCTL_CACERT": f"{etc}/{user}/ca.crt",
+        "ETCDCTL_CERT": f"{etc}/{user}/tls.crt",
+        "ETCDCTL_KEY": f"{etc}/{user}/tls.key",
+    }
+
+
+def configure_clients(machine: Machine) -> list[str]:
+    """Point kvctl, the console and the backup at the current members. Return the units whose
+    settings have changed."""
+    state = machine.state
+    settings = state.settings
+    endpoints = client_urls(settings.addresses)
+    _set_with_credentials(machine, "kvctl", client_variables(machine.etc, "root", endpoints))
+    if not state.runs_console:
+        return []
+    changed = []
+    console = {
+        "KEYDECK_ENDPOINTS": endpoints,
+        "KEYDECK_CLUSTER_CERTIFICATES": f"{machine.etc}/console",
+        "KEYDECK_CLUSTER_ID": f"{settings.cluster_id:x}",
+        "KEYDECK_BACKUP_URL": settings.backup_url,
+    }
+    if _set_with_credentials(machine, "console", console):
+        changed.append(CONSOLE)
+    if settings.backup:
+        backup = dict.fromkeys(backups.shared_variables(machine.variables("backup")), "")
+        backup |= settings.backup
+        backup |= client_variables(machine.etc, "backup", endpoints)
+        backup["BACKUP_METRICS"] = Endpoint(state.address, BACKUP_METRICS_PORT).target
+        if machine.set_variables("backup", backup):
+            changed.append(BACKUP)
+    return changed
+
+
+def _set_with_credentials(machine: Machine, program: str, variables: dict[str, str]) -> bool:
+    """Set variables, and replace the credentials with which the program reads the backup."""
+    old = dict.fromkeys(backups.credentials_in(machine.variables(program)), "")
+    new = backups.credentials_in(machine.state.settings.backup)
+    return machine.set_variables(program, old | variables | new)
+
+
+def write_units(machine: Machine) -> bool:
+    """Write this installation's units, and return whether any has changed."""
+    texts = {
+        path.name: path.read_text().replace("/opt/keydeck/bin", str(PROGRAMS))
+        for path in UNITS.glob("keydeck*")
+    }
+    texts[f"{BACKUP}.d/directory.conf"] = _directory_settings(machine.state.settings.backup)
+    header = "# `keydeck refresh` overwrites this file. To change it, use `systemctl edit`.\n"
+    units = machine.system.root / "etc/systemd/system"
+    changes = [machine.write(units / name, header + text, 0o644) for name, text in texts.items()]
+    return any(changes)
+
+
+def _directory_settings(backup: Mapping[str, str]) -> str:
+    """Let the backup write to its directory. While the storage isn't mounted, the service fails
+    instead of writing to the local disk: the directory is missing, or belongs to root."""
+    directory = backups.directory_of(backup)
+    if directory is None:
+        return ""
+    escaped = str(directory).replace("%", "%%")
+    return f'[Unit]\nAfter=remote-fs.target\n[Service]\nReadWritePaths="{escaped}"\n'
+
+
+# Steps
+
+
+def leave_other_cluster(machine: Machine, state: State) -> list[Step]:
+    """Return the steps for a machine whose settings belong to a cluster with other CAs, if so."""
+    if machine.state_with(state.authorities) or not machine.has_settings:
+        return []
+
+    def leave() -> None:
+        for unit in (TIMER, BACKUP, CONSOLE, MEMBER):
+            machine.system.stop(unit)
+        machine.set_settings_aside()
+
+    return [Step(f"Set the other cluster's settings aside as {machine.etc}.until-TIME", leave)]
+
+
+def install(machine: Machine, state: State, variables: Mapping[str, str]) -> Step:
+    """Return the step that saves `state`, and prepares the services. `variables` are additional
+    ones for the member."""
+
+    def run() -> None:
+        machine.save(state)
+        own = server_variables(machine.etc, state.name, state.address)
+        machine.set_variables("server", {**variables, **own})
+        users = machine.system.root / "etc/sysusers.d/keydeck.conf"
+        machine.write(users, (UNITS / "sysusers.conf").read_text(), 0o644)
+        machine.system.run("systemd-sysusers", users)
+        renew_certificates(machine)
+        configure_clients(machine)
+        write_units(machine)
+        machine.system.run("systemctl", "daemon-reload")
+        machine.system.start(TIMER)
+
+    return Step(f"Write certificates and settings to {machine.etc}, and install the units", run)
+
+
+def start(machine: Machine, unit: str) -> None:
+    """Start a service, and wait until it is ready. Raises `CommandFailed` with its log."""
+    machine.system.start(unit)
+    while not machine.system.is_ready(unit):
+        check_alive(machine, unit)  # systemd ends a start that takes too long
+        SystemClock.sleep(POLL_SECONDS)
+
+
+def check_alive(machine: Machine, unit: str) -> None:
+    if machine.system.has_exited(unit):
+        raise CommandFailed(
+            f"{unit} has stopped. Fix the cause, and repeat this command. Its log ends with:\n"
+            f"{machine.system.last_log_lines(unit)}"
+        )
+
+
+def console_machine_steps(machine: Machine, backup: Mapping[str, str]) -> list[Step]:
+    steps = []
+    if backup:
+        text = f"Start the backup to {backup['BACKUP_URL']}"
+        steps.append(Step(text, partial(_start_backup, machine)))
+    return [*steps, Step("Start the console", partial(_start_console, machine))]
+
+
+def _start_backup(machine: Machine) -> None:
+    settings = machine.state.settings
+    machine.system.stop(BACKUP)
+    if directory := backups.directory_of(settings.backup):
+        directory.mkdir(mode=0o700, exist_ok=True)
+        machine.hand_over(directory, CONSOLE_USER)
+    configure_clients(machine)
+    write_units(machine)
+    machine.system.run("systemctl", "daemon-reload")
+    started = SystemClock.wall()
+    machine.system.start(BACKUP)
+
+    def check_progress() -> None:
+        periods = backups.catalog_of(settings.backup).periods
+        if any(one.cluster_id == settings.cluster_id and one.end > started for one in periods):
+            return
+        check_alive(machine, BACKUP)
+        raise NotYet("The backup hasn't caught up yet; see `journalctl -u keydeck-backup`.")
+
+    try:
+        retry(check_progress, FIRST_BACKUP_SECONDS)
+    except NotYet as problem:
+        print(f"  {problem}")
+
+
+def _start_console(machine: Machine) -> None:
+    machine.system.stop(CONSOLE)
+    configure_clients(machine)
+    start(machine, CONSOLE)
+    # The service doesn't print its first password, because that would stay in the journal.
+    shown = machine.console_data / "console/first-password-shown"
+    if not shown.exists():
+        variables = {"KEYDECK_DATA_DIR": str(machine.console_data), **machine.variables("console")}
+        output = machine.system.run(PROGRAMS / "keydeck", "reset-password", variables=variables)
+        print(f"  {output.splitlines()[0]}")
+        machine.write(shown, "")
+
+
+def finish(machine: Machine) -> None:
+    """Record that the command has ended, and print the result and what to do next."""
+    configure_clients(machine)
+    machine.update(is_finished=True)
+    state = machine.state
+    settings = state.settings
+    tunnel = f"ssh -L {CONSOLE_PORT}:127.0.0.1:{CONSOLE_PORT} {settings.console_address}"
+    print(f"\n{state.name} is a member of the cluster {settings.cluster_id:x}.")
+    print(f"  Endpoints  {client_urls(settings.addresses)}")
+    print(f"  Console    http://127.0.0.1:{CONSOLE_PORT}, through `{tunnel}`")
+    print(f"  Backup     {settings.backup_url or 'none; add one with `keydeck init --backup URL`'}")
+    if state.runs_console and backups.is_on_own_disk(machine, settings.backup):
+        print("Warning: The backup is on this machine's own disk, and would be lost with it.")
+    if len(settings.addresses) < 3:
+        print("It takes three members to survive a failure. To add one, run this on a member:")
+        print("  keydeck invite | ssh ADDRESS keydeck join")

@@ -1,0 +1,145 @@
+"""What the cluster, an invitation and a machine record. All three are stored as JSON."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from cryptography.fernet import Fernet, InvalidToken
+
+from kvserver.tls.authority import KeyPair, load_certificate
+from kvserver.tools.cli.arguments import CommandFailed
+
+FORMAT = 1
+SETTINGS_KEY = "/keydeck/settings"
+
+
+@dataclass(frozen=True, slots=True)
+class Authorities:
+    """The cluster's two CAs, which outlast restores. Members accept Raft messages from every
+    certificate of the peer CA, so clients have another."""
+
+    client: KeyPair
+    peer: KeyPair
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The facts that all machines share. The cluster has them in `SETTINGS_KEY`, and each machine
+    and invitation has a copy."""
+
+    cluster_id: int
+    founded_at: float
+    """The Unix time of `init`, or of the last restore."""
+    addresses: list[str]
+    """The IP addresses of the voters."""
+    console_address: str
+    """The address of the machine that runs the console and the backup."""
+    backup: dict[str, str] = field(default_factory=dict)
+    """The backup's variables, such as BACKUP_URL and credentials; empty without a backup."""
+    version: int = 0
+    """Grows with each change."""
+
+    @property
+    def backup_url(self) -> str:
+        return self.backup.get("BACKUP_URL", "")
+
+
+def newest(*copies: Settings | None) -> Settings:
+    """Return the latest of several copies. At least one must not be None."""
+    return max(filter(None, copies), key=lambda copy: (copy.founded_at, copy.version))
+
+
+def encrypt(settings: Settings, authorities: Authorities) -> bytes:
+    """Return the value of `SETTINGS_KEY`. A client with access to that key can neither read the
+    backup's credentials, nor make up settings that root would apply."""
+    return _cipher(authorities).encrypt(json.dumps(asdict(settings)).encode())
+
+
+def decrypt(value: bytes, authorities: Authorities) -> Settings | None:
+    """Return the settings in a value of `SETTINGS_KEY`; None unless these CAs' owner wrote it."""
+    try:
+        return Settings(**json.loads(_cipher(authorities).decrypt(value)))
+    except InvalidToken:
+        return None
+
+
+def _cipher(authorities: Authorities) -> Fernet:
+    key = hashlib.sha256(SETTINGS_KEY.encode() + authorities.peer.key).digest()
+    return Fernet(base64.urlsafe_b64encode(key))
+
+
+@dataclass(frozen=True, slots=True)
+class Invitation:
+    """All that an empty machine needs to join the cluster, or to restore it."""
+
+    authorities: Authorities
+    settings: Settings
+    server_variables: dict[str, str]
+    """The variables that all members should have, such as the quota."""
+    created_at: float
+    """A Unix time."""
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """A machine's identity, and its copy of the cluster's CAs and settings."""
+
+    authorities: Authorities
+    settings: Settings
+    name: str
+    address: str
+    command: str
+    """The last command that set this machine up, such as "join --replace m3"."""
+    is_finished: bool = False
+    """Whether that command has run to its end."""
+
+    @property
+    def runs_console(self) -> bool:
+        return self.address == self.settings.console_address
+
+
+def to_json(record: Invitation | State) -> str:
+    return json.dumps({"format": FORMAT, **asdict(record)}, default=bytes.decode, indent=2) + "\n"
+
+
+def parse_invitation(text: str) -> Invitation:
+    """Parse the output of `keydeck invite`. Raises `CommandFailed`."""
+    if not text.strip():
+        raise CommandFailed("the invitation is empty: check that `keydeck invite` has succeeded")
+    try:
+        return Invitation(**_fields(text))
+    except (ValueError, TypeError, LookupError, AttributeError):
+        raise CommandFailed(
+            "the invitation is damaged; expected the whole output of `keydeck invite`"
+        ) from None
+
+
+def parse_state(text: str, path: str) -> State:
+    """Parse the content of the file at `path`. Raises `CommandFailed`."""
+    try:
+        return State(**_fields(text))
+    except (ValueError, TypeError, LookupError, AttributeError):
+        raise CommandFailed(
+            f"{path} is damaged: move it away, and run `keydeck join --replace` on this machine"
+        ) from None
+
+
+def _fields(text: str) -> dict[str, Any]:
+    fields: dict[str, Any] = json.loads(text)
+    if fields.pop("format") > FORMAT:
+        raise CommandFailed("the cluster uses a newer Keydeck: upgrade this machine first")
+    pairs = {name: _key_pair(**pair) for name, pair in fields["authorities"].items()}
+    fields["authorities"] = Authorities(**pairs)
+    fields["settings"] = Settings(**fields["settings"])
+    return fields
+
+
+def _key_pair(certificate: str, key: str) -> KeyPair:
+    pair = KeyPair(certificate.encode(), key.encode())
+    if load_certificate(pair) is None:
+        raise ValueError("the key doesn't match the certificate")
+    return pair

@@ -1,0 +1,50 @@
+"""The steps of a command, and waiting for their results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import NamedTuple, TypeVar
+
+from kvserver.client import CallFailed
+from kvserver.platform.clock import SystemClock
+from kvserver.tools.cli.arguments import CommandFailed
+
+T = TypeVar("T")
+POLL_SECONDS = 0.5
+SETTLE_SECONDS = 20.0
+"""The time that a cluster gets to elect a leader, notice a dead member, or trust a new one."""
+
+
+class Step(NamedTuple):
+    """One change of the machine or the cluster. `text` is an imperative: "Start the member"."""
+
+    text: str
+    run: Callable[[], object]
+
+
+class NotYet(CommandFailed):
+    """A problem that may end by itself."""
+
+
+def run_steps(steps: Iterable[Step]) -> None:
+    for step in steps:
+        print(f"- {step.text}")
+        step.run()
+
+
+def print_steps(steps: Iterable[Step]) -> None:
+    print("Nothing was changed. Without --dry-run, the steps are:")
+    for step in steps:
+        print(f"- {step.text}")
+
+
+def retry(attempt: Callable[[], T], seconds: float = SETTLE_SECONDS) -> T:
+    """Call `attempt` until it returns. After `seconds`, raise its `NotYet` or `CallFailed`."""
+    deadline = SystemClock.monotonic() + seconds
+    while True:
+        try:
+            return attempt()
+        except (NotYet, CallFailed):
+            if SystemClock.monotonic() > deadline:
+                raise
+        SystemClock.sleep(POLL_SECONDS)

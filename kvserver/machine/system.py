@@ -1,0 +1,147 @@
+"""The operations that need root or systemd. Tests replace them."""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import socket
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Mapping
+from ipaddress import ip_address
+from pathlib import Path
+
+import psutil
+
+from kvserver.machine.addresses import PEER_PORT
+from kvserver.platform.clock import SystemClock
+from kvserver.tools.cli.arguments import CommandFailed, os_reason
+
+PROGRAMS = Path(sysconfig.get_path("scripts"))
+"""The directory with this installation's commands."""
+HIDDEN_DIRECTORIES = ("/home", "/root", "/tmp", "/var/tmp")
+"""The units hide these from the services."""
+
+
+class System:
+    """A Linux machine with systemd. Methods raise `CommandFailed` or `OSError`."""
+
+    root = Path("/")
+
+    def check(self) -> None:
+        """Fail unless this process can set up services that run this installation."""
+        if os.geteuid() != 0:
+            raise CommandFailed("this command needs root: run it with sudo")
+        if not os.path.isdir("/run/systemd/system"):
+            raise CommandFailed(
+                "this machine doesn't run systemd; to start members yourself, see "
+                "`kvctl guide clusters`"
+            )
+        for path in (PROGRAMS, Path(sys.executable), Path(__file__)):
+            if problem := self.why_hidden(path):
+                raise CommandFailed(
+                    f"{problem}: install Keydeck in /opt/keydeck, with the system's Python"
+                )
+
+    def why_hidden(self, path: Path) -> str:
+        """Return why the services can't reach `path`, or "" if they can."""
+        for parent in path.resolve().parents:
+            is_private = parent.exists() and not parent.stat().st_mode & 0o001
+            if is_private or str(parent) in HIDDEN_DIRECTORIES:
+                return f"Keydeck's services can't use {path}, because it is in {parent}"
+        return ""
+
+    def now(self) -> float:
+        return SystemClock.wall()
+
+    def run(self, *command: str | Path, variables: Mapping[str, str] | None = None) -> str:
+        """Run a program with additional environment variables, and return its output."""
+        done = subprocess.run(
+            command,
+            env={**os.environ, **(variables or {})},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+        )
+        if done.returncode:
+            raise CommandFailed(f"`{' '.join(map(str, command))}` failed: {done.stderr.strip()}")
+        return done.stdout
+
+    def set_owner(self, path: Path, user: str, group: str) -> None:
+        os.lchown(path, pwd.getpwnam(user).pw_uid, grp.getgrnam(group).gr_gid)
+
+    # Services
+
+    def start(self, unit: str) -> None:
+        """Start a unit now and at each boot. Don't wait until it is ready."""
+        self.run("systemctl", "enable", unit)
+        if self._property(unit, "ActiveState") == "failed":
+            self.run("systemctl", "reset-failed", unit)
+        self.run("systemctl", "start", "--no-block", unit)
+
+    def stop(self, unit: str) -> None:
+        """Stop a unit, if it exists, and don't start it at the next boot."""
+        if self.is_running(unit) or self.is_enabled(unit):
+            self.run("systemctl", "disable", "--now", unit)
+
+    def is_enabled(self, unit: str) -> bool:
+        return self._property(unit, "UnitFileState") == "enabled"
+
+    def is_running(self, unit: str) -> bool:
+        """Whether a unit is ready, or systemd is trying to start it."""
+        return self._property(unit, "ActiveState") not in ("inactive", "failed")
+
+    def is_ready(self, unit: str) -> bool:
+        return self._property(unit, "ActiveState") == "active"
+
+    def has_exited(self, unit: str) -> bool:
+        """Whether the program of a started unit has ended. systemd may start it again later."""
+        if self._property(unit, "Job"):
+            return False
+        return self._property(unit, "SubState") in ("dead", "failed", "auto-restart")
+
+    def last_log_lines(self, unit: str) -> str:
+        return self.run("journalctl", f"--unit={unit}", "--lines=6", "--output=cat").strip()
+
+    def _property(self, unit: str, name: str) -> str:
+        return self.run("systemctl", "show", f"--property={name}", "--value", unit).strip()
+
+    # The network
+
+    def host_name(self) -> str:
+        return socket.gethostname().partition(".")[0]
+
+    def addresses(self) -> list[str]:
+        """Return the IP addresses at which other machines may reach this one."""
+        found = [
+            ip_address(entry.address)
+            for entries in psutil.net_if_addrs().values()
+            for entry in entries
+            if entry.family in (socket.AF_INET, socket.AF_INET6)
+        ]
+        return [str(one) for one in found if not (one.is_loopback or one.is_link_local)]
+
+    def address_towards(self, other: str) -> str:
+        """Return the address from which this machine connects to another. Sends nothing."""
+        with socket.socket(_family(other), socket.SOCK_DGRAM) as probe:
+            try:
+                probe.connect((other, PEER_PORT))
+            except OSError as error:
+                raise CommandFailed(
+                    f"this machine has no route to {other} ({os_reason(error)}): check the "
+                    "network, or name this machine's address with --address"
+                ) from None
+            return str(probe.getsockname()[0])
+
+    def is_port_free(self, address: str, port: int) -> bool:
+        try:
+            socket.create_server((address, port), family=_family(address)).close()
+        except OSError:
+            return False
+        return True
+
+
+def _family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET

@@ -1,0 +1,42 @@
+"""Reads and edits files of `NAME=value` lines, as systemd's `EnvironmentFile` has them."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping
+
+KVCTL_DEFAULTS = "/etc/keydeck/kvctl.env"
+"""The endpoints and the certificate of a machine's own cluster. Only root can read the file."""
+ASSIGNMENT = re.compile(r"\s*(?P<name>\w+)\s*=\s*(?P<value>.*?)\s*")
+
+
+def parse_variables(text: str) -> dict[str, str]:
+    """Return the variables of a file. Raises `ValueError` for a quotation that doesn't end."""
+    variables = {}
+    for line in text.splitlines():
+        if found := ASSIGNMENT.fullmatch(line):
+            variables[found["name"]] = _unquoted(found["name"], found["value"])
+    return variables
+
+
+def _unquoted(name: str, value: str) -> str:
+    if not value.startswith(("'", '"')):
+        return value
+    try:
+        return " ".join(shlex.split(value))
+    except ValueError:
+        raise ValueError(f"the value of {name} has no closing quotation mark") from None
+
+
+def with_variables(text: str, changes: Mapping[str, str]) -> str:
+    """Return a file's text with changed variables; "" removes one. All other lines stay."""
+    present = parse_variables(text)
+    changes = {name: value for name, value in changes.items() if present.get(name, "") != value}
+    lines = []
+    for line in text.splitlines():
+        found = ASSIGNMENT.fullmatch(line)
+        if not (found and found["name"] in changes):
+            lines.append(line)
+    lines += [f"{name}={shlex.quote(value)}" for name, value in changes.items() if value]
+    return "".join(f"{line}\n" for line in lines)

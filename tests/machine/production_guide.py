@@ -1,0 +1,71 @@
+"""Types the commands of the production guide on containers."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from zipfile import ZipFile
+
+from kvserver import __version__
+from tests.docs.examples import read_examples
+from tests.machine.containers import Container, Site
+from tests.support.programs.checkout import run
+from tests.support.programs.etcd_binaries import REPOSITORY
+from tests.support.programs.installation import CONSTRAINTS, installed_wheel
+
+TEXT = (REPOSITORY / "docs/guides/production.md").read_text()
+BLOCKS = [one.code for one in read_examples(TEXT) if "covered by" not in one.options]
+NEXT_VERSION = "99.0.0"
+
+
+def replace_with_next_release(wheels: Path) -> None:
+    """Give Keydeck's wheel a higher version, and a changed unit."""
+
+    def renamed(text: str) -> str:
+        return text.replace(__version__, NEXT_VERSION)
+
+    [path] = wheels.glob("keydeck-*.whl")
+    with ZipFile(path) as old, ZipFile(wheels / renamed(path.name), "w") as new:
+        for name in old.namelist():
+            content: bytes | str = old.read(name)
+            if name.endswith(("METADATA", "RECORD", "kvserver/__init__.py")):
+                content = renamed(old.read(name).decode())
+            elif name.endswith("keydeck.service"):
+                content = old.read(name).decode().replace("=Keydeck", f"=Keydeck {NEXT_VERSION}")
+            new.writestr(renamed(name), content)
+    path.unlink()
+
+
+def _pattern(line: str) -> str:
+    """Return a command without its comment, and without the values that a reader changes."""
+    return re.sub(r'10\.0\.0\.\d|\bm\d\b|"[^"]*"', "…", line.partition("#")[0].strip())
+
+
+class Reader:
+    """A user who knows only the guide."""
+
+    def __init__(self) -> None:
+        self._known = {_pattern(line) for block in BLOCKS for line in block.splitlines()}
+        self.untyped = set(self._known)
+
+    def type(self, machine: Container, commands: str, answer: str = "") -> str:
+        """Run commands of the guide, and return their output."""
+        for line in commands.splitlines():
+            assert _pattern(line) in self._known, f"the guide doesn't say: {line}"
+            self.untyped.discard(_pattern(line))
+        return machine.run(commands, answer)
+
+    def type_block(self, machine: Container, word: str) -> str:
+        """Run the first block that contains `word`."""
+        return self.type(machine, next(block for block in BLOCKS if word in block))
+
+    def install(self, site: Site) -> None:
+        """Install Keydeck in the image of the site's machines."""
+        machine = site.new_machine(99)
+        wheels = machine.root / "root/wheels"
+        options = [f"--wheel-dir={wheels}", f"--constraint={CONSTRAINTS}"]
+        package = f"{installed_wheel()}[backup]"
+        run(sys.executable, "-m", "pip", "wheel", *options, package, directory=site.directory)
+        self.type_block(machine, "python3 -m venv")
+        site.make_image(machine)

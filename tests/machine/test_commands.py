@@ -1,0 +1,195 @@
+"""The commands with real members and backups, and without root."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+import requests
+
+from kvserver.backup import open_target, read_catalog
+from kvserver.client import Client, Denied
+from kvserver.machine.addresses import client_urls
+from kvserver.machine.services import BACKUP, CONSOLE, MEMBER
+from kvserver.machine.state import SETTINGS_KEY
+from tests.machine.local_system import LocalSystem
+from tests.support.members.servers import wait_until
+
+pytestmark = pytest.mark.integration
+
+
+def members(system: LocalSystem) -> list[str]:
+    with system.client() as client:
+        listed = client.list_members().members
+    return sorted("a learner" if one.isLearner else one.name for one in listed)
+
+
+def put(system: LocalSystem, value: str) -> int:
+    with system.client() as client:
+        return client.put("key", value).header.revision
+
+
+def value(system: LocalSystem) -> str:
+    with system.client() as client:
+        assert client.auth_status().enabled
+        return client.get("key").value.decode()
+
+
+def wait_for_backup(directory: Path) -> None:
+    now = time.time()
+    target = open_target(str(directory))
+    wait_until(lambda: read_catalog(target).newest().end > now + 1, 120, "the backup", 0.2)
+
+
+def test_killed_init_continues_and_never_founds_a_second_cluster(m1: LocalSystem) -> None:
+    m1.keydeck_with_kills(f"init {m1.address}")
+    put(m1, "kept")
+    assert "password" not in m1.keydeck(f"init {m1.address}")
+    assert value(m1) == "kept"
+
+    m1.power_off()
+    shutil.rmtree(m1.machine.data)
+    m1.start(MEMBER)
+    wait_until(lambda: m1.has_exited(MEMBER), 120, "the member refuses to start")
+    m1.refuses(f"init {m1.address}", "has no data")
+
+
+def test_failed_join_leaves_no_learner_and_killed_join_continues(systems) -> None:
+    m1, m2, *_ = systems
+    m1.keydeck(f"init {m1.address}")
+    put(m1, "kept")
+    m2.clock_offset_seconds = 600
+    m2.refuses("join", "the clocks of this machine and m1", m1.invitation())
+    m2.clock_offset_seconds = 0
+
+    m1.machine.set_variables("server", {"ETCD_QUOTA_BACKEND_BYTES": "much"})
+    code, output = m2.attempt("join", m1.invitation())
+    assert code and "much" in output
+    assert members(m1) == ["m1"] and MEMBER not in m2.started
+
+    m1.machine.set_variables("server", {"ETCD_QUOTA_BACKEND_BYTES": "9000000"})
+    m2.keydeck_with_kills("join", m1.invitation())
+    assert "Keep the member" in m2.keydeck("join", m1.invitation())
+    assert members(m1) == ["m1", "m2"] and value(m2) == "kept"
+    assert "ETCD_INITIAL_CLUSTER" not in m2.machine.variables("server")
+    with m2.client() as client:
+        assert client.status().dbSizeQuota == 9000000
+
+
+def test_successor_of_a_running_first_machine_continues_a_later_backup(systems, tmp_path) -> None:
+    m1, m2, *_ = systems
+    m1.keydeck(f"init {m1.address}")
+    saved = m1.invitation()
+    m1.keydeck(f"init --backup {tmp_path}/backup")
+    m1.machine.set_variables("backup", {"BACKUP_KEEP": "720h"})
+    with m1.client() as client:
+        client.put(SETTINGS_KEY, "made up by a client")
+    m1.keydeck("refresh")
+
+    m2.keydeck(f"init {m2.address}")  # by mistake
+    m2.refuses("join --replace m1", "member of another cluster", saved)
+    m2.stop(MEMBER)
+    assert "password" in m2.keydeck("join --replace m1", saved)
+    assert members(m2) == ["m2"]
+    assert m2.machine.variables("backup")["BACKUP_KEEP"] == "720h"
+    assert list(m2.root.glob("etc/keydeck.until-*/machine.json"))
+    m1.keydeck("refresh")
+    assert not m1.started & {BACKUP, CONSOLE}
+    wait_for_backup(tmp_path / "backup")
+
+
+def test_restores_in_any_order_raise_the_revision_and_keep_old_data(systems, tmp_path) -> None:
+    m1, m2, *_ = systems
+    backup = tmp_path / "backup"
+    m1.keydeck(f"init {m1.address}")
+    saved = tmp_path / "invitation.json"
+    saved.write_text(m1.invitation())  # it doesn't know the backup
+    m1.keydeck(f"init --backup {backup}")
+    first = put(m1, "first")
+    second = put(m1, "second")
+    wait_for_backup(backup)
+    m1.refuses("restore --yes", "still has a quorum")
+    m1.power_off()
+
+    m2.refuses(f"restore {backup} --invitation {saved} --rev {first}", f"up to revision {second}")
+    m2.keydeck(f"restore {backup} --invitation {saved} --rev {first}", "y\n")
+    assert value(m2) == "first"
+    third = put(m2, "third")
+    wait_for_backup(backup)
+    m2.power_off()
+    m2.keydeck(f"restore --rev {second} --yes")
+    assert value(m2) == "second"
+    assert second < third < put(m2, "fourth")
+    assert len(list(m2.machine.old_data.glob("*/member/snap/db"))) == 1
+
+
+def test_killed_restore_of_local_data_continues_and_old_members_stop(systems) -> None:
+    m1, m2, *_ = systems
+    m1.keydeck(f"init {m1.address}")
+    m2.keydeck("join", m1.invitation())
+    put(m2, "kept")
+    put(m2, "kept")  # its entry records that the first one is committed
+    m1.power_off()
+    wait_until(lambda: m2.attempt("restore --local --dry-run")[0] == 0, 120, "no quorum")
+    m2.keydeck_with_kills("restore --local --yes")
+    assert members(m2) == ["m2"] and value(m2) == "kept"
+
+    m1.start(MEMBER)
+    assert "was restored" in m1.keydeck("refresh")
+    assert MEMBER not in m1.started
+    m1.keydeck("join", m2.invitation())
+    assert value(m1) == "kept"
+
+
+def test_damaged_snapshot_is_refused_and_one_without_users_is_secured(m1, tmp_path) -> None:
+    m1.keydeck(f"init {m1.address}")
+    put(m1, "kept")
+    path = tmp_path / "backup.db"
+    with m1.client() as client, path.open("wb") as file:
+        client.disable_auth()
+        client.delete_user("root")
+        client.delete(SETTINGS_KEY)
+        client.snapshot(file)
+    m1.power_off()
+    (tmp_path / "damaged.db").write_bytes(path.read_bytes().replace(b"kept", b"lost"))
+    m1.refuses(f"restore {tmp_path}/damaged.db --yes", "sha256")
+    m1.refuses(f"restore {path} --at yesterday --yes", "need a continuous backup")
+    m1.clock_offset_seconds = -3600
+    m1.refuses(f"restore {path} --yes", "this machine's clock shows")
+    m1.clock_offset_seconds = 0
+    m1.keydeck(f"restore {path} --yes")
+    assert value(m1) == "kept"
+
+
+def test_certificate_gives_access_to_its_prefix_and_touches_no_other(m1, tmp_path) -> None:
+    m1.keydeck(f"init {m1.address}")
+    shop = tmp_path / "shop"
+    url = client_urls([m1.address])
+    m1.refuses(f"certificate shop -o {shop}", "there is no user shop")
+    m1.refuses(f"certificate backup --prefix /a/ -o {shop}", "Keydeck itself uses")
+    m1.refuses(f"certificate shop --prefix '' -o {shop}", "--prefix is empty")
+    m1.keydeck(f"certificate shop --prefix /shop/ -o {shop}")
+    m1.refuses(f"certificate mail --prefix /mail/ -o {shop}", "a different certificate")
+    before = (shop / "tls.crt").read_bytes()
+    m1.keydeck(f"certificate shop -o {shop}")
+    assert (shop / "tls.crt").read_bytes() != before
+    files = {"ca_file": shop / "ca.crt", "cert_file": shop / "tls.crt"}
+    with Client(url, key_file=shop / "tls.key", **files) as client:
+        client.put("/shop/a", "1")
+        with pytest.raises(Denied):
+            client.get("/shopping")
+
+    patroni = tmp_path / "patroni"
+    m1.keydeck(f"certificate patroni --prefix /service/ --password -o {patroni}")
+    response = requests.post(
+        f"{url}/v3/auth/authenticate",
+        json={"name": "patroni", "password": (patroni / "password").read_text()},
+        verify=str(patroni / "ca.crt"),
+        cert=(str(patroni / "tls.crt"), str(patroni / "tls.key")),
+    )
+    assert response.json()["token"]
+    with m1.client() as client:
+        client.grant_role("patroni", "shop")
+    m1.refuses(f"certificate shop --prefix /more/ -o {shop}", "patroni has the role shop too")

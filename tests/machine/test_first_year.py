@@ -1,0 +1,291 @@
+"""The first year of a cluster, on machines with real systemd, while an application writes.
+
+Whatever operates the cluster is a command of the production guide. Other commands only cause
+faults, make mistakes, or check results."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kvserver.backup import open_target, read_catalog, time_text
+from kvserver.machine.certificates import LIFETIME_SECONDS
+from kvserver.machine.state import parse_invitation
+from kvserver.tls.authority import KeyPair, issue
+from tests.console.support.nginx import guide_block
+from tests.machine import writer
+from tests.machine.containers import Container, Site
+from tests.machine.production_guide import NEXT_VERSION, Reader, replace_with_next_release
+from tests.support.members.servers import wait_until
+
+pytestmark = pytest.mark.system("first-year")
+
+STOP = "systemctl disable --now keydeck"
+
+
+def wait(condition: Callable[[], object], what: str) -> None:
+    wait_until(condition, 240, what, poll_seconds=1)
+
+
+def refused(machine: Container, command: str, reason: str) -> None:
+    done = machine.attempt(command)
+    print(f"{machine.name}# {command}\n{done.stdout}")
+    assert done.returncode and reason in done.stdout, done.stdout
+
+
+def test_cluster_survives_its_first_year(tmp_path: Path) -> None:
+    with closing(Site(tmp_path)) as site:
+        year = Year(site)
+        year.reader.install(site)
+        year.set_up()
+        year.add_application()
+        year.publish_console()
+        year.reboot()
+        year.renew_certificates()
+        year.upgrade()
+        year.restore_keys()
+        year.lose_data_of_a_member()
+        year.lose_first_machine()
+        year.lose_quorum()
+        year.restore_twice()
+        year.lose_all_machines()
+        assert not year.reader.untyped
+
+
+class Year:
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.m = site.machines
+        self.reader = Reader()
+        self.type = self.reader.type
+        self.invitation = ""
+        self.lost: set[str] = set()
+        """The acknowledged keys that a restore has given up."""
+
+    # Checks
+
+    def acknowledged(self) -> dict[str, int]:
+        """Return the revision of each key that the application has written, in order."""
+        lines = (self.m[9].root / "root/writes").read_text().split("\n")[:-1]
+        return {key: int(revision) for key, revision in map(str.split, lines)}
+
+    def keys(self, machine: Container) -> set[str]:
+        return set(machine.attempt("kvctl get /shop/orders/ --prefix --keys-only").stdout.split())
+
+    def check(self, console: Container, members: int = 3) -> None:
+        """Check the application's writes, the members, the backup and the console."""
+        count = len(self.acknowledged())
+        wait(lambda: len(self.acknowledged()) > count + 2, "the application writes")
+        written = self.acknowledged()
+        revisions = list(written.values())
+        assert revisions == sorted(set(revisions)) and revisions[-1] < 10**14
+        assert written.keys() - self.lost <= self.keys(console)
+        wait(lambda: console.succeeds("kvctl endpoint health --cluster"), "healthy members")
+        assert console.run("kvctl member list").count(", false") == members
+        assert "Status: true" in console.run("kvctl auth status")
+        self.backed_up_time()
+        wait(lambda: console.succeeds("systemctl is-active keydeck-console"), "the console")
+
+    def backed_up_time(self) -> str:
+        """Return a restorable time between the writes before and after this call."""
+        second = int(time.time()) + 2
+        target = open_target(str(self.site.storage / "keydeck"))
+        wait(lambda: read_catalog(target).newest().end > second + 2, "the backup is current")
+        return time_text(second)
+
+    def join(self, member: Container, *numbers: int) -> None:
+        for number in numbers:
+            if number not in self.m:
+                self.site.new_machine(number)
+            self.type(member, f"keydeck invite | ssh 10.0.0.{number} keydeck join")
+
+    def restore(self, machine: Container, command: str, kept: set[str]) -> None:
+        """Restore a cluster that has no quorum, and expect at least the keys `kept`."""
+        before = set(self.acknowledged())
+        assert "will be lost" in self.type(machine, command, answer="y\n")
+        found = self.keys(machine)
+        assert kept <= found
+        self.lost = before - found
+        self.check(machine, members=1)
+
+    # Events
+
+    def set_up(self) -> None:
+        m1, m2, _ = map(self.site.new_machine, (1, 2, 3))
+        refused(m1, "keydeck init 10.0.0.2", "this machine has 10.0.0.1")
+        output = self.reader.type_block(m1, "keydeck init")
+        [password] = re.findall(r"password for admin: (\S+)", output)
+        journal = m1.attempt("journalctl").stdout
+        assert password not in journal and "with the password" not in journal
+        # The disk of a busy test machine may be slow.
+        findings = json.loads(m1.attempt("kvctl doctor -w json").stdout)
+        assert not [f for f in findings if f["severity"] != "ok" and "slow" not in f["id"]]
+        self.reader.untyped.remove("kvctl doctor")
+        self.type(m1, "keydeck invite > invitation.json")
+        self.invitation = (m1.root / "root/invitation.json").read_text()
+        assert m1.run("stat -c %a invitation.json") == "600\n"
+        refused(m1, "script -qec 'keydeck invite' /dev/null", "isn't printed to a terminal")
+        refused(m2, "keydeck init 10.0.0.2", "already a member")
+        for user in ("keydeck", "keydeck-console"):
+            for file in ("machine.json", "root/tls.key"):
+                refused(m1, f"runuser -u {user} cat /etc/keydeck/{file}", "Permission denied")
+
+    def add_application(self) -> None:
+        self.type(self.m[2], "keydeck certificate shop --prefix /shop/")
+        shop = self.site.new_machine(9)
+        shop.run("scp -r 10.0.0.2:shop .")
+        shutil.copy(writer.__file__, shop.root / "root")
+        endpoints = ",".join(f"10.0.0.{number}:2379" for number in range(1, 8))
+        program = f"/opt/keydeck/bin/python writer.py {endpoints} shop"
+        shop.run(f"touch writes; systemd-run --same-dir sh -c '{program} >> writes'")
+        files = "--cacert shop/ca.crt --cert shop/tls.crt --key shop/tls.key"
+        refused(shop, f"kvctl --endpoints 10.0.0.1:2379 {files} put /a b", "permission denied")
+        self.check(self.m[1])
+
+    def publish_console(self) -> None:
+        m1 = self.m[1]
+        m1.run(
+            "openssl req -x509 -newkey ed25519 -noenc -subj /CN=ops.example.com "
+            "-keyout /etc/nginx/ops.key -out /etc/nginx/ops.crt\n"
+            "cat /etc/nginx/ops.crt >> /etc/ssl/certs/ca-certificates.crt\n"
+            "echo 10.0.0.1 ops.example.com >> /etc/hosts"
+        )
+        m1.run("cat > /etc/nginx/conf.d/keydeck.conf", guide_block("nginx"))
+        m1.run("cat >> /etc/keydeck/console.env", guide_block("ini"))
+        self.reader.type_block(m1, "nginx")
+
+    def reboot(self) -> None:
+        m1, m2, m3 = (self.m[number] for number in (1, 2, 3))
+        for machine in (m1, m2, m3):
+            machine.power_off()
+        m1.boot(has_storage=False)
+        m2.boot()
+        m3.boot()
+        wait(lambda: m1.succeeds("journalctl -u keydeck-backup | grep NAMESPACE"), "a failure")
+        assert not list(m1.root.glob("mnt/backup/*"))
+        m1.power_off()
+        m1.boot()
+        self.check(m1)
+
+    def renew_certificates(self) -> None:
+        """Give two machines certificates that are eleven months old, and wait for their timers."""
+        authority = parse_invitation(self.invitation).authorities.client
+        issued = time.time() - 335 * 86400
+        for number in (1, 2):
+            hosts = [f"10.0.0.{number}", f"m{number}", "127.0.0.1", "localhost"]
+            path = self.m[number].root / "etc/keydeck/server/tls.crt"
+            pair = KeyPair(path.read_bytes(), path.with_suffix(".key").read_bytes())
+            old = issue(authority, "old", hosts, issued, LIFETIME_SECONDS, pair)
+            path.write_bytes(old.certificate)
+        lasts = (
+            "for n in 1 2; do (openssl s_client -connect 10.0.0.$n:2379 || true) "
+            f"| openssl x509 -checkend {300 * 86400}; done"
+        )
+        wait(lambda: self.m[3].succeeds(lasts), "the members present new certificates")
+        self.type(self.m[2], "keydeck certificate shop --prefix /shop/")
+        self.m[9].run("scp -r 10.0.0.2:shop .")
+        self.check(self.m[1])
+
+    def upgrade(self) -> None:
+        for number in (1, 2, 3):
+            machine = self.m[number]
+            replace_with_next_release(machine.root / "root/wheels")
+            self.reader.type_block(machine, "try-restart")
+            assert NEXT_VERSION in machine.run("systemctl show -P Description keydeck")
+            assert NEXT_VERSION in machine.attempt(f"curl 10.0.0.{number}:2381/metrics").stdout
+        self.check(self.m[1])
+
+    def restore_keys(self) -> None:
+        m1 = self.m[1]
+        before = self.backed_up_time()
+        m1.run("kvctl del /shop/orders/0000 --prefix")
+        source = f'--backup /mnt/backup/keydeck --at "{before}"'
+        self.type(m1, f"kvctl export /shop/ {source} -o shop.ndjson")
+        self.type(m1, "kvctl import shop.ndjson --yes")
+        self.check(m1)
+
+    def lose_data_of_a_member(self) -> None:
+        m3 = self.m[3]
+        m3.run(
+            "systemctl stop keydeck; echo ETCD_FORCE_NEW_CLUSTER=true >> /etc/keydeck/server.env"
+        )
+        refused(m3, "systemctl start keydeck", "failed")
+        m3.run("systemctl stop keydeck; rm -r /var/lib/keydeck/server")
+        refused(m3, "systemctl start keydeck", "failed")
+        refused(m3, "keydeck init 10.0.0.3", "has no data")
+        refused(self.m[2], "keydeck invite | ssh 10.0.0.3 keydeck join", "--replace m3")
+        self.type(self.m[2], "keydeck invite | ssh 10.0.0.3 keydeck join --replace m3")
+        self.check(self.m[1])
+
+    def lose_first_machine(self) -> None:
+        self.m[1].destroy()
+        m4 = self.site.new_machine(4)
+        refused(m4, "ssh 10.0.0.2 keydeck invite | keydeck restore --invitation - -y", "a quorum")
+        output = self.type(self.m[2], "keydeck invite | ssh 10.0.0.4 keydeck join --replace m1")
+        assert "password for admin" in output
+        self.check(m4)
+        self.reader.type_block(m4, "backup verify")
+
+    def lose_quorum(self) -> None:
+        m2 = self.m[2]
+        kept = self.keys(m2)
+        self.backed_up_time()
+        self.m[3].destroy()
+        self.m[4].destroy()
+        wait(lambda: m2.succeeds("keydeck restore --local --dry-run"), "the quorum is gone")
+        self.restore(m2, "keydeck restore --local", kept)
+        self.join(m2, 3, 5)
+        self.check(m2)
+        follows = "grep -q 10.0.0.5 /proc/$(systemctl show -P MainPID {})/environ"
+        for unit in ("keydeck-console", "keydeck-backup"):
+            wait(lambda unit=unit: m2.succeeds(follows.format(unit)), f"{unit} knows m5")
+        self.check(m2)
+
+    def restore_twice(self) -> None:
+        """Go back too far, and then to a later time of the cluster that was replaced."""
+        m2, m3, m5 = (self.m[number] for number in (2, 3, 5))
+        early = self.keys(m2)
+        m2.run("kvctl snapshot save backup.db --endpoints 10.0.0.2:2379")
+        m2.run("kvctl put /shop/orders/later paid")
+        late = self.keys(m2)
+        later = self.backed_up_time()
+        m2.run("kvctl put /shop/orders/mistake paid")
+        refused(m2, "keydeck restore --yes", "10.0.0.2, 10.0.0.3, 10.0.0.5")
+        m3.power_off()
+        m5.power_off()
+        self.type(m2, STOP)
+        self.restore(m2, "keydeck restore backup.db", early)
+        assert "/shop/orders/later" not in self.keys(m2)
+
+        # The old members return, and could form a quorum.
+        for machine in (m3, m5):
+            machine.boot()
+            wait(lambda m=machine: not m.succeeds("systemctl is-enabled keydeck"), "it stops")
+            assert not machine.succeeds("journalctl --boot -u keydeck | grep 'restarting local'")
+        self.type(m2, STOP)
+        self.restore(m2, f'keydeck restore --at "{later}"', late)
+        assert "/shop/orders/mistake" not in self.keys(m2)
+        self.join(m2, 3, 5)
+        assert list(m3.root.glob("var/lib/keydeck/server/set-aside/*/member/snap/db"))
+        self.check(m2)
+
+    def lose_all_machines(self) -> None:
+        kept = self.keys(self.m[2])
+        self.backed_up_time()
+        for number in (2, 3, 5):
+            self.m[number].destroy()
+        m6 = self.site.new_machine(6)
+        refused(m6, "keydeck init 10.0.0.6 --backup /mnt/backup/keydeck", "keydeck restore")
+        (m6.root / "root/invitation.json").write_text(self.invitation)
+        self.restore(m6, "keydeck restore --invitation invitation.json", kept)
+        self.type(m6, STOP)
+        self.restore(m6, "keydeck restore", kept)
+        self.join(m6, 1, 7)
+        self.check(m6)
