@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+from socket import create_connection
 from time import time
 
 import pytest
@@ -14,7 +16,7 @@ from console.monitoring.recorder import record
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import select, states, text_of, texts
 from tests.support.members.clusters import cluster_of
-from tests.support.members.servers import KEYDECK_COMMAND
+from tests.support.members.servers import KEYDECK_COMMAND, wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -54,6 +56,25 @@ def test_member_page_says_why_metrics_are_missing(as_viewer, monkeypatch) -> Non
     page = member_page(as_viewer)
     assert "/metrics: HTTP status 403" in text_of(page, "[data-state=no-metrics]")
     assert "collecting" not in states(page)
+
+
+@pytest.mark.integration
+def test_overview_names_the_client_that_calls_wait_for(as_viewer, cluster, tmp_path) -> None:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, starts=False) as members, ExitStack() as stack:
+        server = members[0].process
+        server.flags = [*server.flags, "--memory-budget-bytes=1048576"]
+        members.start()
+        cluster.endpoints = server.client_url
+        cluster.save()
+        for _ in range(10):  # frozen uploads, of which the budget admits one at a time
+            upload = stack.enter_context(create_connection(("127.0.0.1", server.client_port)))
+            upload.sendall(
+                b"POST /v3/kv/put HTTP/1.1\r\nContent-Length: 999999\r\n\r\n" + bytes(2000)
+            )
+        wait_until(lambda: Reader(cluster).health().has_finding("memory-short"), 60, "calls wait")
+        page = as_viewer.get(reverse("overview", args=["one"]))
+        assert "The client at 127.0.0.1:" in text_of(page, "#verdict")
+        clients.close()
 
 
 def test_overview_names_the_member_with_a_slow_disk(as_viewer, cluster, tmp_path) -> None:
