@@ -12,9 +12,12 @@ from kvserver.platform.scheduler import STEP_SECONDS, Scheduler
 from kvserver.transport.handler_turns import HandlerTurns
 from kvserver.transport.http2 import frames
 from kvserver.transport.http2.frame_writer import FrameWriter
+from kvserver.transport.http2.request_head import RequestHead
+from kvserver.transport.http2.stream import Http2Stream
 from kvserver.transport.limits import TransportLimits
 from kvserver.transport.outbox import Outbox
 from kvserver.transport.remote import Remote
+from kvserver.transport.sending_threads import SendingThreads
 from kvserver.transport.turns import Turns
 from tests.support.members.manual_loop import ManualLoop
 from tests.transport.raw import RawClient, block, replaced
@@ -122,6 +125,29 @@ async def test_server_does_not_poll_streams_whose_flow_control_window_is_closed(
         output.send_window += 1
         output.pump()
     assert Waiting.window_reads == 1000
+
+
+class FastSocket(asyncio.Transport):
+    """A transport whose client reads everything at once."""
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        pass
+
+
+async def test_large_response_to_a_fast_tls_client_lets_the_event_loop_run() -> None:
+    loop = asyncio.get_running_loop()
+    remote = Remote("", is_tls=True)
+    threads = SendingThreads(loop, 1)
+    output = FrameWriter(
+        FastSocket(), lambda: None, TransportLimits(), Outbox(loop), remote, threads
+    )
+    output.send_window = 2**30
+    stream = Http2Stream(1, RequestHead("grpc"), 2**30)
+    stream.has_large_response = True
+    output.enqueue(stream, [bytes(5_000_000)])
+    output.pump()  # as for a WINDOW_UPDATE
+    assert 0 < output.bytes_sent < 600_000
+    output.discard_queue(stream)
 
 
 @pytest.mark.parametrize("method", ["Echo", "Bidi"])

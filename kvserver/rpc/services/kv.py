@@ -265,6 +265,11 @@ class KVService:
             times.note_range(request, arrived, began, parts, cursor.kv_count)
             return reply_or_join(call, parts)
 
+        if call.remote.responses.holds and cursor.has_many_records():
+            # In a burst of lists, their first steps would delay the connection's later frames.
+            cursor.hold()
+            self._sliced_reads.run(cursor, call, answer)
+            return None
         self._sliced_reads.start(cursor, call, answer)
         self._turns.check_clock()  # such a read may have taken as long as a hundred others
         return None

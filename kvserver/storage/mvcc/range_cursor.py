@@ -81,11 +81,21 @@ class RangeCursor(Cursor):
     def __init__(self, store: Store, query: RangeQuery) -> None:
         store.counters.ranges += 1
         self._header_revision = store.revision
+        self._store = store
+        self._query = query
         super().__init__(store, query.revision, partial(slices, store, query))
 
     @property
     def kv_count(self) -> int:
         return self.answer.kv_count
+
+    def has_many_records(self) -> bool:
+        """Estimate from the current keys whether the response has more than `records_at_once`."""
+        query = self._query
+        few = self._store.limits.records_at_once
+        if query.count_only or 0 < query.limit <= few:
+            return False
+        return self._store.index.live.count(query.key, query.end) > few
 
     def result(self) -> Result:
         """Finish the Range. Return the revision for the response header (H2), and the encoded

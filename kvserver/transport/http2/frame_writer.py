@@ -73,7 +73,7 @@ class FrameWriter:
         self._out: list[bytes | memoryview] = []
         self.pending_bytes = 0
         self.is_flush_due = False
-        self._threads = threads
+        self._threads = None if remote.is_tls else threads  # only the event loop can encrypt
         self.is_thread_sending = False
         self._table_update_due = False
         self._encoder_table_bytes = 4096
@@ -186,7 +186,6 @@ class FrameWriter:
             or self.closing
             or len(self._out) > PARTS_MAX
             or transport.get_write_buffer_size()
-            or transport.get_extra_info("ssl_object") is not None
             or not threads.send(transport, self._out, self._on_thread_done)
         ):
             return False
@@ -253,8 +252,12 @@ class FrameWriter:
         of the event loop: a fast client never fills the socket, and other calls must run too."""
         sendable = self._sendable
         limits, frame_bytes = self.limits, self.frame_bytes_max
-        is_large = self._threads is not None and self.unsent_bytes >= limits.thread_bytes_min
-        flush_bytes = limits.thread_bytes_max if is_large else limits.flush_bytes
+        if self.unsent_bytes < limits.thread_bytes_min:
+            flush_bytes = limits.flush_bytes
+        elif self._threads is None:
+            flush_bytes = limits.thread_bytes_min  # about 2 ms with TLS
+        else:
+            flush_bytes = limits.thread_bytes_max
         while self.send_window > 0 and not self.write_paused:
             stream = sendable.next()
             if stream is None:
