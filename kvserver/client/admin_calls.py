@@ -12,6 +12,7 @@ from typing import Any, BinaryIO
 
 from kvserver.client.calls import Calls
 from kvserver.client.key_ranges import Text, bounds
+from kvserver.client.promotion import promote
 from kvserver.client.snapshot_download import SnapshotDownload
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.waiting import SECONDS_MAX, in_thread, result_of
@@ -33,9 +34,12 @@ class ClusterCalls(Calls):
         return await self.write(lambda s: s.cluster.MemberAdd, request)
 
     async def promote_member(self, member_id: int) -> rpc.MemberPromoteResponse:
-        """Make a learner a voter. Fails until it has caught up."""
+        """Make a learner a voter. Fails until it has caught up. The request goes to the leader if
+        this client can reach it, because etcd with authentication accepts it only there."""
         request = rpc.MemberPromoteRequest(ID=member_id)
-        return await self.write(lambda s: s.cluster.MemberPromote, request)
+        if self._endpoint:
+            return await self.write(lambda s: s.cluster.MemberPromote, request)
+        return await promote(self.transport, request, min(self._seconds, SECONDS_MAX))
 
     async def update_member(
         self, member_id: int, peer_urls: Sequence[str]

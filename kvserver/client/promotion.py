@@ -1,0 +1,95 @@
+"""Sends a promotion to the leader (spec/cluster.md §3.4).
+
+A follower forwards a promotion without the caller's certificate, and in older releases without its
+token. With authentication, an etcd leader then refuses it, and the caller sees only a timeout."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from kvserver.client.config import ClientConfig, Endpoint
+from kvserver.client.errors import CallFailed, OutcomeUnknown, code_of
+from kvserver.client.stubs import Stubs
+from kvserver.client.transport import Transport
+from kvserver.client.waiting import Inbox, monotonic
+from kvserver.errors import Code, Timeout
+from kvserver.proto import rpc_pb2 as rpc
+
+
+async def promote(transport: Transport, request: rpc.MemberPromoteRequest, seconds: float) -> Any:
+    """Send the request once: to the leader if this client reaches it, and else to any member.
+    Raises `CallFailed`."""
+    deadline = monotonic() + seconds
+    listing = rpc.MemberListRequest(linearizable=True)  # waits for an election to end
+    listed = await transport.read(lambda stubs: stubs.cluster.MemberList, listing, seconds)
+    status = await transport.read(_status, rpc.StatusRequest(), deadline - monotonic())
+    leader = next((member for member in listed.members if status.leader == member.ID), None)
+    if leader is None:  # etcd's gRPC proxy lists only itself
+        return await transport.write(_promote, request, deadline - monotonic())
+
+    search_seconds = min(transport.config.connect_seconds, (deadline - monotonic()) / 2)
+    endpoint = await _find(transport, leader, status.header.cluster_id, search_seconds)
+    seconds = deadline - monotonic()
+    if endpoint is not None:
+        return await transport.send_to(endpoint, _promote, request, seconds, is_write=True)
+    try:
+        return await transport.write(_promote, request, seconds)
+    except OutcomeUnknown as failure:
+        if failure.code is not Code.DEADLINE_EXCEEDED and failure.message != Timeout.message:
+            raise
+        text = (
+            "keydeck: the promotion timed out. With authentication, etcd needs this request at its "
+            f"leader, {leader.name} ({', '.join(leader.clientURLs)}), which this client can't reach"
+        )
+        raise CallFailed(
+            failure.code, text, failure.endpoint, was_sent=True, is_write=True
+        ) from None
+
+
+async def _find(
+    transport: Transport, member: rpc.Member, cluster_id: int, seconds: float
+) -> Endpoint | None:
+    """Return the first endpoint at which `member` responds, or None after `seconds`."""
+    metadata = transport.metadata(signs_in=False)
+    ended = Inbox[Any]()
+    calls: dict[Any, Endpoint] = {}
+    try:
+        for endpoint in _candidates(transport.config, member.clientURLs):
+            call = transport.start_call(
+                endpoint, _status, rpc.StatusRequest(), seconds, metadata, is_probe=True
+            )
+            calls[call] = endpoint
+            call.add_done_callback(ended.put)
+        while calls and (call := await ended.take()):
+            endpoint = calls.pop(call)
+            if code_of(call) is Code.OK:
+                header = call.result().header
+                if header.cluster_id == cluster_id and header.member_id == member.ID:
+                    return endpoint
+        return None
+    finally:
+        for call in calls:
+            call.cancel()
+
+
+def _candidates(config: ClientConfig, advertised_urls: Iterable[str]) -> set[Endpoint]:
+    """Return the configured endpoints, which may be tunnels, and the advertised ones. A client
+    with TLS never sends its token as plain text."""
+    found = set(config.endpoints)
+    needs_tls = any(endpoint.is_tls for endpoint in found)
+    for url in advertised_urls:
+        with suppress(ValueError):
+            endpoint = Endpoint.parse(url)
+            if endpoint.is_tls or not needs_tls:
+                found.add(endpoint)
+    return found
+
+
+def _status(stubs: Stubs) -> Any:
+    return stubs.maintenance.Status
+
+
+def _promote(stubs: Stubs) -> Any:
+    return stubs.cluster.MemberPromote
