@@ -395,7 +395,8 @@ class Reconciler:
 
     def _record_event(self, cluster: Mapping[str, Any], reason: str, text: str, kind: str) -> None:
         self._objects.record_event(cluster, reason, text, kind)
-        self._log.info(text, cluster=cluster["metadata"]["name"])
+        log = self._log.warn if kind == "Warning" else self._log.info
+        log(text, cluster=cluster["metadata"]["name"])
 
     def _backup_problem(self, cluster: Mapping[str, Any], spec: ClusterSpec) -> str | None:
         if spec.backup is None and spec.continuous_backup is None:

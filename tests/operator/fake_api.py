@@ -13,7 +13,7 @@ from lightkube.codecs import from_dict
 from lightkube.models.meta_v1 import Status
 from lightkube.resources.core_v1 import Pod
 
-from kvserver.observability.logs import NULL_LOGGER
+from kvserver.observability.logs import NULL_LOGGER, Logger
 from kvserver.operator import manifests
 from kvserver.operator.controller import ClusterLoop, NamespaceLoop
 from kvserver.operator.objects import Objects
@@ -89,8 +89,8 @@ class FakeApi:
     def reconcile_requests(self) -> None:
         NamespaceLoop(self._client, "n", SETTINGS, SystemClock(), NULL_LOGGER).work()
 
-    def reconcile_cluster(self, name: str) -> None:
-        ClusterLoop(self._client, "n", name, SETTINGS, SystemClock(), NULL_LOGGER).run_once()
+    def reconcile_cluster(self, name: str, log: Logger = NULL_LOGGER) -> None:
+        ClusterLoop(self._client, "n", name, SETTINGS, SystemClock(), log).run_once()
 
     def finish_pods(self, hash: int = 0xABC) -> None:
         """Let the pods of backups and restores succeed."""

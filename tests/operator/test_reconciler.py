@@ -12,6 +12,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from kvserver.admin.diagnosis import diagnose
+from kvserver.observability.logs import Level, Logger
 from kvserver.operator import reconciler, steps
 from kvserver.operator.manifests import (
     CLUSTER,
@@ -395,6 +396,16 @@ def test_learner_whose_pod_is_rejected_is_removed_when_the_cluster_is_made_small
     monkeypatch.setattr(reconciler.Reconciler, "_change_members", lambda *a: sent.append(a[-1]))
     api.reconcile_cluster("c")
     assert sent == [steps.RemoveMember("c-b", 2, "the cluster was made smaller")]
+
+
+def test_failed_step_is_logged_as_a_warning() -> None:
+    api = FakeApi()
+    api.add_member(api.add_cluster("c"), "c-a")
+    api.rejected["c-a"] = 403
+    warnings: list[Any] = []
+    sink = SimpleNamespace(write=lambda *line: warnings.append(line))
+    api.reconcile_cluster("c", Logger((sink,), Level.WARN))
+    assert "StartPod failed" in str(warnings)
 
 
 def test_password_is_set_once_for_each_version_of_its_secret(monkeypatch) -> None:
