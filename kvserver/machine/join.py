@@ -67,11 +67,12 @@ def join_steps(
         member_id=record.member_id if record else 0,
         is_running=machine.system.is_ready(services.MEMBER),
         is_repeated=earlier is not None and earlier.command == state.command,
+        is_finished=earlier is not None and earlier.is_finished,
     )
     cluster = Cluster(authorities, settings)
     plan = retry(partial(_checked_plan, machine, cluster, candidate))
     has_nothing_to_change = not (plan.adds_member or plan.remove_first or plan.remove_last)
-    if has_nothing_to_change and earlier and earlier.is_finished and not backup_url:
+    if has_nothing_to_change and candidate.is_finished and not backup_url:
         start = partial(services.start, machine, services.MEMBER)
         return [Step("Keep the member that this machine already has", start)]
 

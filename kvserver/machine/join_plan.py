@@ -25,6 +25,8 @@ class Candidate:
     is_running: bool = False
     is_repeated: bool = False
     """Whether the same command has already begun on this machine."""
+    is_finished: bool = False
+    """Whether the last command on this machine has run to its end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +59,8 @@ def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
                 f"{candidate.replaces} is running on this machine. To discard its data and copy "
                 "the cluster's, run `systemctl stop keydeck` here, and repeat this command"
             )
-    if is_voter and old and not candidate.is_repeated:
+    is_resumed = candidate.is_repeated and not candidate.is_finished
+    if is_voter and old and not is_resumed:
         raise CommandFailed(
             f"this machine is already the member {candidate.name}: run this command on the "
             f"machine that replaces {candidate.replaces}"

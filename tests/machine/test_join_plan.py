@@ -47,6 +47,11 @@ REFUSALS = {
     "cloned machine": (THREE, replace(NEW, member_id=2), "has the data of m2"),
     "running in place": (THREE, replace(IN_PLACE, is_running=True), "systemctl stop"),
     "wrong machine": (THREE, Candidate("m2", "m2", "m3", 2, True), "already the member m2"),
+    "repeated after m3 has joined again": (
+        [*THREE, responding(4)],
+        replace(PROMOTED, is_finished=True),
+        "already the member m4",
+    ),
     "other learner": ([*TWO, responding(3, is_learner=True)], NEW, "hasn't finished joining"),
 }
 
