@@ -30,7 +30,8 @@ def check_learners(health: Health) -> Iterator[Finding]:
                 Severity.WARN,
                 "Learner not promoted",
                 f"{member.label} has caught up, but is still a learner and doesn't vote.",
-                "Promote it, so that it can stand in for a member that fails.",
+                "Promote it, so that it can stand in for a member that fails. If `keydeck join` "
+                "was interrupted, repeat that instead.",
                 f"kvctl member promote {member.hex_id}",
                 member.id,
             )

@@ -10,14 +10,16 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from kvserver.client import Client
+from kvserver.auth.store import NoPasswordUser
+from kvserver.client import CallFailed, Client
 from kvserver.client.key_ranges import bounds
+from kvserver.errors import AuthFailed
 from kvserver.machine import checks
-from kvserver.machine.certificates import ADMIN_USERS, read_files, write_certificate
+from kvserver.machine.certificates import read_files, write_certificate
 from kvserver.machine.cluster import add_user_with_role
 from kvserver.machine.machine import Machine
 from kvserver.machine.steps import Step
-from kvserver.proto import auth_pb2
+from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed
 
 
@@ -31,7 +33,7 @@ def certificate_steps(
     uses_password: bool = False,
 ) -> list[Step]:
     """Check the request, and return its steps. Raises `CommandFailed` or `CallFailed`."""
-    if checks.checked_name(name) in ADMIN_USERS:
+    if checks.checked_name(name) == "root":
         raise CommandFailed(f"Keydeck itself uses the user {name}: choose another name")
     if "" in prefixes:
         raise CommandFailed("--prefix is empty, which would give access to all keys")
@@ -39,7 +41,14 @@ def certificate_steps(
     if is_new and not prefixes:
         raise CommandFailed(f"there is no user {name}. To create it, add --prefix /{name}/")
     password_file = directory / "password"
-    uses_password = uses_password or password_file.exists()
+    if not is_new:
+        has_password = _has_password(client, name)
+        if uses_password and not has_password:
+            raise CommandFailed(
+                f"the user {name} signs in with a certificate. Choose another name, or run `kvctl "
+                f"user delete {name}` first"
+            )
+        uses_password = has_password
     # The JSON gateway rejects a certificate that names a user (spec/auth.md §6).
     common_name = "" if uses_password else name
     _check_directory(machine, directory, common_name)
@@ -63,7 +72,23 @@ def certificate_steps(
             steps.append(Step(f"Let it read and write all keys that begin with {prefix}", grant))
     authority = machine.state.authorities.client
     write = partial(write_certificate, machine, directory, authority, common_name)
-    return [*steps, Step(f"Write ca.crt, tls.crt and tls.key to {directory}", write)]
+    text = f"Write ca.crt, tls.crt and tls.key to {directory}"
+    if uses_password:
+        text += f"; the application also signs in as {name}, with its password"
+    return [*steps, Step(text, write)]
+
+
+def _has_password(client: Client, name: str) -> bool:
+    """Whether a user has a password. Only the error of a sign-in reveals that."""
+    request = rpc_pb2.AuthenticateRequest(name=name, password=secrets.token_hex(16))
+    try:
+        client.read(lambda stubs: stubs.auth.Authenticate, request)
+    except CallFailed as failure:
+        if failure.message == NoPasswordUser.message:
+            return False
+        if failure.message != AuthFailed.message:
+            raise
+    return True
 
 
 def _check_directory(machine: Machine, directory: Path, common_name: str) -> None:

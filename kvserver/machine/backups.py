@@ -6,17 +6,22 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from kvserver.backup import Catalog, Policy, open_target, read_catalog
+from kvserver.backup import Catalog, open_target, read_catalog, read_keys
+from kvserver.client.key_ranges import prefix_range
 from kvserver.errors import BackupError
 from kvserver.machine.machine import Machine
-from kvserver.machine.state import Settings
+from kvserver.machine.state import SETTINGS_KEY, Authorities, Settings, decrypt, newest
+from kvserver.machine.steps import POLL_SECONDS
 from kvserver.platform.clock import SystemClock
 from kvserver.tools.cli.arguments import CommandFailed
 
 BACKUP_FOLDERS = {"snapshots", "heads", "changes", "compactions", "users", "lost+found"}
+SILENCE_SECONDS = 10.0
+"""A running backup stores its position every two seconds."""
 RESTORED_FROM = "BACKUP_RESTORED_FROM"
 
 
@@ -84,15 +89,9 @@ def chosen_backup(
     Raises `CommandFailed` or `TargetError` if it can't. `url` may only have a backup of one of
     `cluster_ids`."""
     if not url:
-        if backup:
-            _check_existing(backup)
-        return dict(backup)
+        return _existing(backup) if backup else {}
     chosen = at_url(backup, url)
-    if "AWS_SESSION_TOKEN" in chosen:
-        raise CommandFailed(
-            "AWS_SESSION_TOKEN is set, so the backup would stop when these credentials expire: "
-            "use a permanent key, or none if the machine has a role"
-        )
+    _refuse_temporary_credentials(chosen)
     catalog = catalog_of(chosen)
     is_known = chosen["BACKUP_URL"] == backup.get("BACKUP_URL")
     if catalog.periods and not is_known and catalog.newest().cluster_id not in cluster_ids:
@@ -105,14 +104,29 @@ def chosen_backup(
     return chosen
 
 
-def _check_existing(backup: Mapping[str, str]) -> None:
-    try:
-        catalog_of(backup).newest()
-    except BackupError as error:
+def _existing(backup: Mapping[str, str]) -> dict[str, str]:
+    """Return the cluster's backup. If its stored credentials fail, the shell's replace them."""
+    for variables in (dict(backup), at_url(backup, backup["BACKUP_URL"])):
+        try:
+            catalog_of(variables).newest()
+        except BackupError as error:
+            problem = error
+        else:
+            _refuse_temporary_credentials(variables)
+            return variables
+    advice = "Mount the storage here" if directory_of(backup) else "Set the AWS_* variables"
+    raise CommandFailed(
+        f"this machine must continue the cluster's backup, but {problem}. {advice}, or choose a "
+        "place with --backup"
+    )
+
+
+def _refuse_temporary_credentials(backup: Mapping[str, str]) -> None:
+    if "AWS_SESSION_TOKEN" in backup:
         raise CommandFailed(
-            f"this machine must continue the cluster's backup, but {error}. Mount the storage on "
-            "this machine, or choose a place with --backup"
-        ) from None
+            "AWS_SESSION_TOKEN is set, so the backup would stop when these credentials expire: "
+            "use a permanent key, or none if the machine has a role"
+        )
 
 
 def _check_directory(machine: Machine, directory: Path, *, has_backup: bool) -> None:
@@ -140,11 +154,30 @@ def _mount_of(path: Path) -> Path:
 
 
 def is_being_recorded(backup: Mapping[str, str]) -> bool:
-    """Whether the backup's end advances, which proves that its cluster has a quorum. Takes a few
-    seconds. Raises `TargetError`."""
-    before = catalog_of(backup)
-    if not before.periods or before.newest().series[-1].head.is_stopped:
-        return False
-    SystemClock.sleep(3.5 * Policy().upload_seconds)
-    # The last upload of a backup can follow the end of its cluster, but has only earlier times.
-    return catalog_of(backup).newest().end > before.newest().end + 1.5 * Policy().upload_seconds
+    """Whether the backup's end advances, which proves that its cluster has a quorum. This may take
+    `SILENCE_SECONDS`. Raises `TargetError`."""
+    asked = SystemClock.wall()
+    while periods := catalog_of(backup).periods:
+        last = periods[-1]
+        if last.series[-1].head.is_stopped or SystemClock.wall() - last.end > SILENCE_SECONDS:
+            return False
+        if last.end > asked + 1:  # a snapshot's time is rounded up
+            return True
+        SystemClock.sleep(POLL_SECONDS)
+    return False
+
+
+def newest_settings(authorities: Authorities, known: Settings, url: str = "") -> Settings:
+    """Return the settings at the end of the backup, or at `url`, if they are newer than `known`.
+    If the backup was moved, they lead to the next place. An unreadable backup is ignored."""
+    visited = {""}
+    url = url or known.backup_url
+    while url not in visited:
+        visited.add(url)
+        with suppress(BackupError):
+            last = catalog_of(at_url(known.backup, url)).newest()
+            moment = last.at_revision(last.last_revision)
+            for stored in read_keys(moment, prefix_range(SETTINGS_KEY.encode())):
+                known = newest(known, decrypt(stored.value, authorities))
+        url = known.backup_url
+    return known

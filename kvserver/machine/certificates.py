@@ -9,8 +9,6 @@ from kvserver.machine.machine import CONSOLE_USER, SERVER_USER, Machine
 from kvserver.tls.authority import KeyPair, is_current, issue, load_certificate
 
 LIFETIME_SECONDS = 365 * 86400.0
-ADMIN_USERS = ("root", "console", "backup")
-"""The users with the role root. They sign in with certificates."""
 
 
 def renew_certificates(machine: Machine) -> list[str]:
@@ -26,8 +24,9 @@ def renew_certificates(machine: Machine) -> list[str]:
         ("server", clients, member, hosts, SERVER_USER),
         ("peer", state.authorities.peer, member, peer_hosts, SERVER_USER),
         ("root", clients, "root", [], "root"),
-        ("console", clients, "console", [], CONSOLE_USER),
-        ("backup", clients, "backup", [], CONSOLE_USER),
+        # Separate users would need the role root, and restored data may have such names already.
+        ("console", clients, "root", [], CONSOLE_USER),
+        ("backup", clients, "root", [], CONSOLE_USER),
     ]
     renewed = []
     for name, authority, common_name, names, group in wanted:

@@ -16,7 +16,6 @@ from kvserver.admin.fan_out import fan_out
 from kvserver.admin.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Compare, Put
 from kvserver.machine.addresses import address_in, client_endpoint, described
-from kvserver.machine.certificates import ADMIN_USERS
 from kvserver.machine.state import SETTINGS_KEY, Authorities, Settings, decrypt, encrypt, newest
 from kvserver.machine.steps import NotYet
 from kvserver.proto import rpc_pb2
@@ -40,12 +39,35 @@ def find_settings(
 ) -> Settings:
     """Return the newest of `known` and the settings that any member has. This needs no quorum.
     After a restore, the result has another cluster ID."""
+    stored = _stored_settings(authorities, [*known.addresses, *more_addresses])
+    return newest(*stored.values(), known)
+
+
+def _stored_settings(
+    authorities: Authorities, addresses: Iterable[str]
+) -> dict[str, Settings | None]:
+    """Return the settings that each responding member has, by its address."""
     request = rpc_pb2.RangeRequest(key=SETTINGS_KEY.encode(), serializable=True)
-    with Client(root_config(authorities, [*known.addresses, *more_addresses])) as client:
+    with Client(root_config(authorities, addresses)) as client:
         endpoints = client.config.endpoints
         results = fan_out(client, endpoints, lambda s: s.kv.Range, request, REQUEST_SECONDS)
-    values = [kv.value for result in results if result.response for kv in result.response.kvs]
-    return newest(*(decrypt(value, authorities) for value in values), known)
+    return {
+        result.endpoint.host: decrypt(result.response.kvs[0].value, authorities)
+        for result in results
+        if result.response and result.response.kvs
+    }
+
+
+def notify_replaced_cluster(authorities: Authorities, settings: Settings) -> None:
+    """Store the settings in an older cluster that runs again, so that `refresh` stops its members.
+    They may not know any address of the restored cluster. Raises `CallFailed`."""
+    if not settings.former_addresses:
+        return
+    stored = _stored_settings(authorities, settings.former_addresses)
+    older = [at for at, found in stored.items() if found and found.founded_at < settings.founded_at]
+    if older:
+        with Client(root_config(authorities, older)) as client:
+            client.put(SETTINGS_KEY, encrypt(settings, authorities))
 
 
 def observe(authorities: Authorities, addresses: Iterable[str], cluster_id: int = 0) -> Health:
@@ -93,7 +115,8 @@ class Cluster:
             current = newest(published, self.settings)
             voters = [one for one in client.list_members().members if not one.isLearner]
             addresses = sorted(address_in(voter.peerURLs[0]) for voter in voters)
-            wanted = replace(current, addresses=addresses, **changes)
+            former = [one for one in current.former_addresses if one not in addresses]
+            wanted = replace(current, addresses=addresses, former_addresses=former, **changes)
             if wanted != current:
                 wanted = replace(wanted, version=current.version + 1)
             if wanted != published:
@@ -109,8 +132,7 @@ class Cluster:
 
     def enable_authentication(self) -> None:
         with self.leader() as client:
-            for user in ADMIN_USERS:
-                add_user_with_role(client, user, "root")
+            add_user_with_role(client, "root", "root")
             if not client.auth_status().enabled:
                 client.enable_auth()
 

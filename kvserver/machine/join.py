@@ -58,7 +58,7 @@ def join_steps(
         command=f"join --replace {replaces}" if replaces else "join",
     )
     if earlier:
-        _refuse_to_leave_later_cluster(earlier, state)
+        _refuse_to_leave_working_cluster(earlier, state)
     record = machine.member_record()
     candidate = Candidate(
         state.name,
@@ -80,7 +80,7 @@ def join_steps(
     checks.check_ports(machine, state.address, runs_console=runs_console)
     steps = [
         *services.leave_other_cluster(machine, state),
-        services.install(machine, state, invitation.server_variables),
+        services.install(machine, state, settings.server_variables | invitation.server_variables),
         *_membership_steps(machine, cluster, state, plan),
     ]
     if not runs_console:
@@ -98,10 +98,11 @@ def join_steps(
     ]
 
 
-def _refuse_to_leave_later_cluster(earlier: State, invited: State) -> None:
-    """Fail if this machine serves a restored cluster, and the invitation is to the old one."""
-    is_later = earlier.settings.founded_at > invited.settings.founded_at
-    if is_later and observe(earlier.authorities, [earlier.address]).has_quorum:
+def _refuse_to_leave_working_cluster(earlier: State, invited: State) -> None:
+    """Fail if this machine's member accepts writes for a cluster from before or after a restore."""
+    cluster_id = earlier.settings.cluster_id
+    is_other = cluster_id != invited.settings.cluster_id
+    if is_other and observe(earlier.authorities, [earlier.address], cluster_id).has_quorum:
         raise checks.other_cluster_error()
 
 

@@ -204,9 +204,7 @@ def certificate_command(
     print(f"\nGive the application the files in {directory}.")
     print(f"  Endpoints  {client_urls(cluster.settings.addresses)}")
     if (directory / "password").exists():
-        print(f"  Sign-in    as {name}, with the password in {directory / 'password'}")
-    elif uses_password:
-        print(f"  Sign-in    as {name}, with the password that this user already has")
+        print(f"  Password   in {directory / 'password'}")
     print(f"  Expires    {expiry:%Y-%m-%d}; repeat this command to renew it")
 
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from kvserver.client import CallFailed
 from kvserver.machine import backups, services
 from kvserver.machine.certificates import renew_certificates
-from kvserver.machine.cluster import Cluster, find_settings
+from kvserver.machine.cluster import Cluster, find_settings, notify_replaced_cluster
 from kvserver.machine.machine import Machine
 from kvserver.machine.steps import NotYet
 
@@ -17,6 +17,7 @@ def refresh(machine: Machine) -> None:
     """Bring the machine up to date, and print what has changed. The cluster may be down."""
     for name in renew_certificates(machine):
         print(f"Renewed the certificate in {machine.etc / name}.")
+    machine.set_variables("server", {"ETCD_INITIAL_CLUSTER": ""})  # left by an interrupted join
     state = machine.state
     settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
     if settings.cluster_id != state.settings.cluster_id:
@@ -26,9 +27,12 @@ def refresh(machine: Machine) -> None:
         return
 
     backup = backups.configured_backup(machine, settings)
-    changes = {} if backup == settings.backup else {"backup": backup}
+    changes: dict[str, object] = {} if backup == settings.backup else {"backup": backup}
+    if state.is_finished and settings.console_address == state.address:
+        changes["server_variables"] = services.shared_server_variables(machine)
     with suppress(NotYet, CallFailed):
         settings = Cluster(state.authorities, settings).publish(**changes)
+        notify_replaced_cluster(state.authorities, settings)
     if settings.backup != backup:
         return  # keep an edit of backup.env until the cluster has stored it
     machine.update(settings=settings)

@@ -75,6 +75,8 @@ def restore_steps(
     checks.check_replaceable(machine, authorities)
     earlier = machine.state_with(authorities)
     old = newest(invitation.settings, earlier.settings if earlier else None)
+    # A saved invitation may lack later members and settings, or name an abandoned backup.
+    old = backups.newest_settings(authorities, old, request.source.location)
     old = find_settings(authorities, old)
     name = checks.choose_name(machine, request.name, earlier)
     address = checks.choose_address(machine, request.address, earlier, old.addresses[0])
@@ -88,11 +90,12 @@ def restore_steps(
         print(f"Verified {contents.description}.")
         print(f"It has revision {contents.revision}. Keys: {contents.key_count:,}.")
         restored = decrypt(contents.settings_value, authorities)
-        # A saved invitation may be older than the data, and lack members or the backup.
+        if restored and newest(old, restored) is not old:
+            old = backups.newest_settings(authorities, restored)
         addresses = {address, *old.addresses, *invitation.settings.addresses}
         addresses.update(restored.addresses if restored else (), machine.peer_addresses())
-        old = find_settings(authorities, newest(old, restored), addresses)
-        addresses.update(old.addresses)
+        old = find_settings(authorities, old, addresses)
+        addresses.update(old.addresses, old.former_addresses)
         checks.check_clock_is_after(machine, old.founded_at, "the old cluster began")
 
         health = observe(authorities, sorted(addresses))
@@ -102,16 +105,19 @@ def restore_steps(
         own_ids = {old.cluster_id, restored.cluster_id if restored else 0}
         backup = _continued_backup(machine, old, request.backup_url, own_ids)
         if others := sorted(addresses - {address}):
-            print(f"The old members at {', '.join(others)} must stay off until they join again.")
+            print(f"Old members that run or return at {', '.join(others)} will be stopped.")
 
         founded_at = max(now, old.founded_at + 1)
-        settings = Settings(founding.id_of(cluster), founded_at, [address], address, backup)
+        variables = invitation.server_variables | old.server_variables
+        settings = Settings(
+            founding.id_of(cluster), founded_at, [address], address, backup, variables, others
+        )
         state = State(authorities, settings, name, address, request.command)
         check = partial(_check_again, authorities, sorted(addresses))
         own_variables = machine.variables("server") if earlier else {}
         yield [
             Step("Check again that the old cluster has no quorum", check),
-            *founding.founding_steps(machine, state, invitation.server_variables | own_variables),
+            *founding.founding_steps(machine, state, own_variables or variables),
         ]
 
 
@@ -150,7 +156,9 @@ def _known_revisions(
     if backup:
         with suppress(BackupError):
             last = backups.catalog_of(backup).newest()
-            found[f"The backup, which ends at {time_text(last.end)},"] = last.last_revision
+            found[f"The backup {last.target.url}, which ends at {time_text(last.end)},"] = (
+                last.last_revision
+            )
     return found
 
 

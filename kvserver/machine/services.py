@@ -29,6 +29,14 @@ CONSOLE = "keydeck-console.service"
 BACKUP = "keydeck-backup.service"
 TIMER = "keydeck-refresh.timer"
 FIRST_BACKUP_SECONDS = 120.0
+BACKUP_DIRECTORY_UNIT = """\
+[Unit]
+After=remote-fs.target
+
+[Service]
+ReadWritePaths="-{directory}"
+ExecStartPre=sh -c 'test -d "$$BACKUP_URL" || ! echo "$$BACKUP_URL is missing: mount its storage"'
+"""
 DIRECTORY_VARIABLES = ("ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_CONFIG_FILE")
 
 
@@ -81,7 +89,9 @@ def configure_clients(machine: Machine) -> list[str]:
     state = machine.state
     settings = state.settings
     endpoints = client_urls(settings.addresses)
-    _set_with_credentials(machine, "kvctl", client_variables(machine.etc, "root", endpoints))
+    kvctl = client_variables(machine.etc, "root", endpoints)
+    kvctl["KEYDECK_BACKUP_URL"] = settings.backup_url if state.runs_console else ""  # for `doctor`
+    _set_with_credentials(machine, "kvctl", kvctl)
     if not state.runs_console:
         return []
     changed = []
@@ -130,7 +140,7 @@ def _directory_settings(backup: Mapping[str, str]) -> str:
     if directory is None:
         return ""
     escaped = str(directory).replace("%", "%%")
-    return f'[Unit]\nAfter=remote-fs.target\n[Service]\nReadWritePaths="{escaped}"\n'
+    return BACKUP_DIRECTORY_UNIT.format(directory=escaped)
 
 
 # Steps
@@ -186,16 +196,32 @@ def check_alive(machine: Machine, unit: str) -> None:
 
 
 def console_machine_steps(machine: Machine, backup: Mapping[str, str]) -> list[Step]:
-    steps = []
+    steps = [Step("Start the console", partial(_start_console, machine))]
     if backup:
         text = f"Start the backup to {backup['BACKUP_URL']}"
         steps.append(Step(text, partial(_start_backup, machine)))
-    return [*steps, Step("Start the console", partial(_start_console, machine))]
+    return steps
+
+
+def _wait_for_previous_writer(backup: Mapping[str, str]) -> None:
+    """Wait until a replaced machine has stopped its backup, which its next `refresh` does."""
+
+    def check() -> None:
+        if backups.is_being_recorded(backup):
+            raise NotYet(
+                f"another machine still writes to {backup['BACKUP_URL']}: run `systemctl disable "
+                "--now keydeck-backup` there, and repeat this command"
+            )
+
+    if backups.is_being_recorded(backup):
+        print("  Waiting for the replaced machine to stop its backup. This can take a minute.")
+        retry(check, FIRST_BACKUP_SECONDS)
 
 
 def _start_backup(machine: Machine) -> None:
     settings = machine.state.settings
     machine.system.stop(BACKUP)
+    _wait_for_previous_writer(settings.backup)
     if directory := backups.directory_of(settings.backup):
         directory.mkdir(mode=0o700, exist_ok=True)
         machine.hand_over(directory, CONSOLE_USER)

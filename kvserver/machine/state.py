@@ -40,6 +40,10 @@ class Settings:
     """The address of the machine that runs the console and the backup."""
     backup: dict[str, str] = field(default_factory=dict)
     """The backup's variables, such as BACKUP_URL and credentials; empty without a backup."""
+    server_variables: dict[str, str] = field(default_factory=dict)
+    """The shared variables of the console machine's member. A saved invitation has older ones."""
+    former_addresses: list[str] = field(default_factory=list)
+    """The members of clusters that a restore has replaced, unless they have joined this one."""
     version: int = 0
     """Grows with each change."""
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import io
 import os
 import shlex
+import signal
 import subprocess
 import time
 from collections.abc import Mapping
@@ -40,6 +41,7 @@ class LocalSystem(System):
         self.address = address
         self.machine = Machine(self)
         self.clock_offset_seconds = 0.0
+        self.output = io.StringIO()
         self.started: set[str] = set()
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._killed_at: set[str] | None = None
@@ -50,7 +52,7 @@ class LocalSystem(System):
 
     def attempt(self, line: str, stdin: str = "") -> tuple[int, str]:
         """Run `keydeck` with these arguments, and return its exit code and its output."""
-        output = io.StringIO()
+        output = self.output = io.StringIO()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("sys.stdin", io.StringIO(stdin))
             with redirect_stdout(output), redirect_stderr(output):
@@ -93,7 +95,7 @@ class LocalSystem(System):
 
     def power_off(self) -> None:
         for unit in list(self.started):
-            self._end(unit)
+            self._end(unit, signal.SIGKILL)
 
     def _reach(self, operation: str) -> None:
         if self._killed_at is not None and operation not in self._killed_at:
@@ -144,12 +146,12 @@ class LocalSystem(System):
 
     def stop(self, unit: str) -> None:
         self._reach(f"stop {unit}")
-        self._end(unit)
+        self._end(unit, signal.SIGTERM)
 
-    def _end(self, unit: str) -> None:
+    def _end(self, unit: str, number: int) -> None:
         self.started.discard(unit)
         if process := self._processes.pop(unit, None):
-            process.kill()
+            process.send_signal(number)
             process.wait()
 
     def is_running(self, unit: str) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -12,7 +14,8 @@ import requests
 from kvserver.backup import open_target, read_catalog
 from kvserver.client import Client, Denied
 from kvserver.machine.addresses import client_urls
-from kvserver.machine.services import BACKUP, CONSOLE, MEMBER
+from kvserver.machine.refresh import refresh
+from kvserver.machine.services import BACKUP, CONSOLE, MEMBER, start
 from kvserver.machine.state import SETTINGS_KEY
 from tests.machine.local_system import LocalSystem
 from tests.support.members.servers import wait_until
@@ -87,37 +90,59 @@ def test_successor_of_a_running_first_machine_continues_a_later_backup(systems, 
     with m1.client() as client:
         client.put(SETTINGS_KEY, "made up by a client")
     m1.keydeck("refresh")
+    # As in a larger cluster, the old backup continues after its member has been removed.
+    m1.machine.set_variables("backup", {"ETCDCTL_ENDPOINTS": client_urls([m1.address, m2.address])})
+    m1.run("systemctl", "try-restart", BACKUP)
 
     m2.keydeck(f"init {m2.address}")  # by mistake
     m2.refuses("join --replace m1", "member of another cluster", saved)
     m2.stop(MEMBER)
-    assert "password" in m2.keydeck("join --replace m1", saved)
+
+    def run_timer_of_m1() -> None:
+        wait_until(lambda: re.search("Waiting|is a member", m2.output.getvalue()), 200, "the join")
+        refresh(m1.machine)
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(run_timer_of_m1)
+        assert "password" in m2.keydeck("join --replace m1", saved)
     assert members(m2) == ["m2"]
     assert m2.machine.variables("backup")["BACKUP_KEEP"] == "720h"
     assert list(m2.root.glob("etc/keydeck.until-*/machine.json"))
-    m1.keydeck("refresh")
-    assert not m1.started & {BACKUP, CONSOLE}
+    assert not m1.started & {BACKUP, CONSOLE} and not m2.has_exited(BACKUP)
     wait_for_backup(tmp_path / "backup")
 
 
 def test_restores_in_any_order_raise_the_revision_and_keep_old_data(systems, tmp_path) -> None:
     m1, m2, *_ = systems
     backup = tmp_path / "backup"
-    m1.keydeck(f"init {m1.address}")
+    m1.keydeck(f"init {m1.address} --backup {tmp_path}/abandoned")
     saved = tmp_path / "invitation.json"
-    saved.write_text(m1.invitation())  # it doesn't know the backup
+    saved.write_text(m1.invitation())
     m1.keydeck(f"init --backup {backup}")
     first = put(m1, "first")
+    m1.machine.set_variables("backup", {"BACKUP_KEEP": "720h"})
+    m1.machine.set_variables("server", {"ETCD_MAX_TXN_OPS": "5"})
+    m1.keydeck("refresh")
     second = put(m1, "second")
     wait_for_backup(backup)
     m1.refuses("restore --yes", "still has a quorum")
+    m1.stop(BACKUP)
     m1.power_off()
 
-    m2.refuses(f"restore {backup} --invitation {saved} --rev {first}", f"up to revision {second}")
-    m2.keydeck(f"restore {backup} --invitation {saved} --rev {first}", "y\n")
+    m2.refuses(f"restore --invitation {saved} --rev {first}", f"up to revision {second}")
+    m2.keydeck(f"restore --invitation {saved} --rev {first}", "y\n")
     assert value(m2) == "first"
+    assert m2.machine.variables("backup")["BACKUP_KEEP"] == "720h"
+    assert m2.machine.variables("server")["ETCD_MAX_TXN_OPS"] == "5"
+
+    start(m1.machine, MEMBER)  # it returns, and doesn't know m2
+    m1.refuses("join", "member of another cluster", m2.invitation())
+    m2.keydeck("refresh")
+    assert "was restored" in m1.keydeck("refresh")
+
     third = put(m2, "third")
     wait_for_backup(backup)
+    m2.stop(BACKUP)
     m2.power_off()
     m2.keydeck(f"restore --rev {second} --yes")
     assert value(m2) == "second"
@@ -150,6 +175,7 @@ def test_damaged_snapshot_is_refused_and_one_without_users_is_secured(m1, tmp_pa
     with m1.client() as client, path.open("wb") as file:
         client.disable_auth()
         client.delete_user("root")
+        client.add_user("backup", "of another team")
         client.delete(SETTINGS_KEY)
         client.snapshot(file)
     m1.power_off()
@@ -161,6 +187,8 @@ def test_damaged_snapshot_is_refused_and_one_without_users_is_secured(m1, tmp_pa
     m1.clock_offset_seconds = 0
     m1.keydeck(f"restore {path} --yes")
     assert value(m1) == "kept"
+    with m1.client() as client:
+        assert not client.get_user("backup").roles
 
 
 def test_certificate_gives_access_to_its_prefix_and_touches_no_other(m1, tmp_path) -> None:
@@ -168,7 +196,7 @@ def test_certificate_gives_access_to_its_prefix_and_touches_no_other(m1, tmp_pat
     shop = tmp_path / "shop"
     url = client_urls([m1.address])
     m1.refuses(f"certificate shop -o {shop}", "there is no user shop")
-    m1.refuses(f"certificate backup --prefix /a/ -o {shop}", "Keydeck itself uses")
+    m1.refuses(f"certificate root --prefix /a/ -o {shop}", "Keydeck itself uses")
     m1.refuses(f"certificate shop --prefix '' -o {shop}", "--prefix is empty")
     m1.keydeck(f"certificate shop --prefix /shop/ -o {shop}")
     m1.refuses(f"certificate mail --prefix /mail/ -o {shop}", "a different certificate")
@@ -183,9 +211,13 @@ def test_certificate_gives_access_to_its_prefix_and_touches_no_other(m1, tmp_pat
 
     patroni = tmp_path / "patroni"
     m1.keydeck(f"certificate patroni --prefix /service/ --password -o {patroni}")
+    password = (patroni / "password").read_text()
+    shutil.rmtree(patroni)  # as on another member
+    m1.keydeck(f"certificate patroni -o {patroni}")
+    m1.refuses(f"certificate shop --password -o {tmp_path}/new", "signs in with a certificate")
     response = requests.post(
         f"{url}/v3/auth/authenticate",
-        json={"name": "patroni", "password": (patroni / "password").read_text()},
+        json={"name": "patroni", "password": password},
         verify=str(patroni / "ca.crt"),
         cert=(str(patroni / "tls.crt"), str(patroni / "tls.key")),
     )

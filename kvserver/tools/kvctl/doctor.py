@@ -33,7 +33,13 @@ PREFIX_SHARE_MAX = 0.5
     "certificates, compaction, unprotected ports, wrong URLs, unfinished setup steps and prefixes "
     "with very many keys. Each problem comes with advice. The exit code is 1 if there is one.",
 )
-@click.option("--backup", default="", metavar="URL", help="also check this continuous backup")
+@click.option(
+    "--backup",
+    default="",
+    envvar="KEYDECK_BACKUP_URL",
+    metavar="URL",
+    help="also check this continuous backup",
+)
 def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> None:
     # This takes a while to import, which `kvctl --help` shouldn't pay for.
     from kvserver.admin.examination import examine
