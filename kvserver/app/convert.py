@@ -47,6 +47,7 @@ from kvserver.storage.backend.tables import (
     STORAGE_VERSION,
     TERM,
 )
+from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.importer import Importer
 from kvserver.storage.bbolt.reader import Image, PageMap
@@ -117,15 +118,17 @@ def from_etcd(
     log.info("converted the data directory of etcd", revisions=progress.revisions, took=took)
 
 
-def record_of_etcd(fs: FileSystem, layout: DataDir) -> MemberRecord | None:
-    """Read the IDs and the peers from a data directory of etcd, without changing it. Returns None
-    if it has no log. Raises `FatalError`, or `ImageError` for a damaged database."""
-    if not has_segments(fs, layout.wal):
+def reconstruct_record(fs: FileSystem, layout: DataDir) -> MemberRecord | None:
+    """Read the IDs and the peers from the log and the database, without changing them. That is for
+    a directory without a member record: etcd's, or one that was just restored. Returns None if it
+    has no data. Raises `FatalError`, or `ImageError` for a damaged database."""
+    if not (has_segments(fs, layout.wal) and fs.exists(layout.database)):
         return None
     log = read_stored_log(fs, layout.wal, Snapshotter(fs, layout.snap), None)
     record = with_ids_of_log(MemberRecord(0, 0), log.contents.metadata)
-    with _open_image(fs, layout.database) as image:
-        rows = _rows(image, MEMBERS).values()
+    with open_backup(layout.database, needs_digest=False) as database:
+        slices = dict(database.tables()).get(MEMBERS.encode(), ())
+        rows = [row for pairs in slices for _, row in pairs]
     try:
         return with_members(record, map(decode_member, rows))
     except ValueError:

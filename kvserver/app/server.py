@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from kvserver.app.bootstrap import Recovered, defragment_above_threshold, recover
-from kvserver.app.convert import Limits, from_etcd, record_of_etcd
+from kvserver.app.convert import Limits, from_etcd, reconstruct_record
 from kvserver.app.core import Core, Dependencies
 from kvserver.app.listeners import Listeners
 from kvserver.app.new_cluster import new_cluster_from, other_peer_urls
@@ -133,10 +133,9 @@ class MemberServer:
 
     def _check_forced_start(self) -> None:
         """Raise `FatalError` if `--force-new-cluster` would destroy a working cluster."""
-        if holds_etcd_database(self._fs, self._layout):
-            record = record_of_etcd(self._fs, self._layout)
-        else:
-            record = read_record(self._fs, self._layout.member)
+        record = read_record(self._fs, self._layout.member)
+        if record is None or holds_etcd_database(self._fs, self._layout):
+            record = reconstruct_record(self._fs, self._layout)
         if record is not None:
             refuse_if_quorum(record, other_peer_urls(self._config), self._listeners.peer_client)
 

@@ -43,6 +43,9 @@ def test_forgotten_force_new_cluster_is_refused_and_changes_no_file(
         before = files_of(process.data_dir)
         assert "--force-new-cluster is refused" in refusal(process, "--force-new-cluster")
         assert files_of(process.data_dir) == before
+        for record in process.data_dir.glob("member/keydeck.member*"):
+            record.unlink()  # a restored directory has none
+        assert "--force-new-cluster is refused" in refusal(process, "--force-new-cluster")
         process.start()
         assert cluster[0].get(b"k") == b"v"
         assert len(cluster[0].members()) == size
