@@ -4,8 +4,8 @@ Writes are applied between the steps; MVCC keeps the result consistent.
 
 The size of a response isn't known in advance. So a read that has collected more than a few records
 reserves twice as much in the memory budget, and does so again whenever it outgrows that. If there
-is no room, it frees its records and waits for the larger reservation. Then it starts again, at the
-same revision. A waiting read holds no memory, so reads can't deadlock.
+is no room, it frees its records and waits for the larger reservation. Then it starts again.
+A waiting read holds no memory, so reads can't deadlock.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ class SlicedReads:
         if has_turn and account.fits(size, copies):
             account.hold(read, size * copies)
             return False
-        cursor.restart()
+        cursor.suspend()
         account.wait(read, size, partial(self._admitted, read), copies)
         call.on_cancel = partial(account.release, read)
         return True

@@ -296,6 +296,10 @@ async def test_bystanders_finish_while_other_calls_are_frozen(scene: Scene, name
             if call.path in GRPC_PATHS:
                 await shared.finish(call, "json")
                 await scene.finish_with_http1(call)
+    if party.call.path != "/v3/kv/txn":  # its response must have the revision of its writes
+        revision = (await scene.member.kv.Put(Put(key=b"last"))).header.revision
+        compaction = rpc.CompactionRequest(revision=revision, physical=True)
+        await scene.member.kv.Compact(compaction, timeout=WAIT_SECONDS)
     assert not any(scene.budget.closed_total.values())
 
 

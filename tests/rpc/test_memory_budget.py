@@ -120,16 +120,26 @@ async def test_small_calls_renewals_and_small_events_do_not_wait(member: Member)
     await asyncio.gather(*large)
 
 
-async def test_waiting_responses_keep_their_revision_despite_a_compaction(member: Member) -> None:
+async def test_waiting_response_of_a_write_survives_a_compaction(member: Member) -> None:
     with budget_used_up(member):
-        listed = member.kv.Range(Range(**ALL_KEYS))
-        await until_metric(member, "waiting", 1)
         deleted = member.kv.DeleteRange(Delete(**ALL_KEYS, prev_kv=True))
-        await until_metric(member, "waiting", 2)
+        await until_metric(member, "waiting", 1)
         revision = (await member.kv.Put(Put(key=b"later"))).header.revision
         await member.kv.Compact(rpc.CompactionRequest(revision=revision))
-    for kvs in ((await listed).kvs, (await deleted).prev_kvs):
-        assert [kv.key for kv in kvs if kv.value == VALUE] == KEYS
+    assert [kv.key for kv in (await deleted).prev_kvs if kv.value == VALUE] == KEYS
+
+
+async def test_waiting_range_lets_a_compaction_pass_and_runs_after_it(member: Member) -> None:
+    old = (await member.kv.Put(Put(key=b"earlier"))).header.revision
+    with budget_used_up(member):
+        current = member.kv.Range(Range(**ALL_KEYS))
+        past = member.kv.Range(Range(**ALL_KEYS, revision=old))
+        await until_metric(member, "waiting", 2)
+        revision = (await member.kv.Put(Put(key=KEYS[0], value=b"new"))).header.revision
+        await member.kv.Compact(rpc.CompactionRequest(revision=revision, physical=True), timeout=60)
+    assert await current == await member.kv.Range(Range(**ALL_KEYS))
+    assert "has been compacted" in await past.details()
+    await until_metric(member, "used_bytes", 0)
 
 
 async def test_cancelled_calls_leave_the_queue_and_hold_up_no_compaction(member: Member) -> None:

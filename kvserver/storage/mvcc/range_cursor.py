@@ -46,6 +46,10 @@ class Cursor:
         self.answer = Answer()
         self._slices = self._work(self.answer)
 
+    def suspend(self) -> None:
+        """Like `restart`, before a wait of unknown length."""
+        self.restart()
+
     def step(self) -> bool:
         """Read the next part. Return True when the read is complete. Unless `hold` is called, the
         first call must be in the event loop iteration that created the cursor."""
@@ -78,12 +82,35 @@ class Cursor:
 class RangeCursor(Cursor):
     """A Range in progress. Call `step` until it returns True, then `response`."""
 
-    def __init__(self, store: Store, query: RangeQuery) -> None:
+    def __init__(self, store: Store, request: rpc_pb2.RangeRequest) -> None:
+        query = RangeQuery(request, store.readable_revision(request.revision))
         store.counters.ranges += 1
+        self._request = request
+        self._is_suspended = False
         self._header_revision = store.revision
         self._store = store
         self._query = query
         super().__init__(store, query.revision, partial(slices, store, query))
+
+    def suspend(self) -> None:
+        """Free the records, and let compactions pass: the wait may last for as long as a slow
+        client reads, and the database would fill up meanwhile."""
+        self.restart()
+        self._open_read = None
+        self._is_suspended = True
+
+    def step(self) -> bool:
+        """If the revision was compacted after `suspend`, the Range runs as if it had arrived only
+        now. That raises `Compacted` if the request names the revision."""
+        store = self._store
+        if self._is_suspended and self._query.revision < store.compact_revision:
+            self._oldest_revision = store.readable_revision(self._request.revision)
+            self._header_revision = store.revision
+            self._query = RangeQuery(self._request, self._oldest_revision)
+            self._work = partial(slices, store, self._query)
+            self.restart()
+        self._is_suspended = False
+        return super().step()
 
     @property
     def kv_count(self) -> int:
@@ -118,7 +145,7 @@ class RangeCursor(Cursor):
 
 def open_range(store: Store, request: rpc_pb2.RangeRequest) -> RangeCursor:
     """Start a Range at the request's revision, or at the current revision if it names none."""
-    return RangeCursor(store, RangeQuery(request, store.readable_revision(request.revision)))
+    return RangeCursor(store, request)
 
 
 def read_range(store: Store, request: rpc_pb2.RangeRequest) -> Result:
