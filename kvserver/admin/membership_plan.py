@@ -219,17 +219,11 @@ def plan_add(
 
 def plan_promote(health: Health, row: MemberHealth) -> Plan:
     before = quorum_of(health.rows)
-    after = Quorum(before.voters + 1, before.up + row.is_usable, before.unsure)
-    share = _synced_percent(health, row)
+    after = Quorum(before.voters + 1, before.up + 1 if row.is_usable else before.up, before.unsure)
     checks = (
         *_leadership(health),
         Check("is-learner", row.member.is_learner, f"{row.member.label} is already a voter"),
-        _is_usable(row),
-        Check(
-            "caught-up",
-            share >= IN_SYNC_PERCENT,
-            f"It has {share} % of the leader's log; {IN_SYNC_PERCENT} % is required",
-        ),
+        *_has_caught_up(health, row),
         Check(
             "keeps-quorum",
             after.survives >= 0,
@@ -239,6 +233,18 @@ def plan_promote(health: Health, row: MemberHealth) -> Plan:
     points = ["It will count toward the quorum required for writes."]
     points += _size_advice(after.voters)
     return Plan(before, after, checks, tuple(points))
+
+
+def _has_caught_up(health: Health, row: MemberHealth) -> list[Check]:
+    if row.state is State.UNREACHABLE:  # as through a tunnel to another member
+        text = (
+            f"{row.member.label} is running, but its progress can't be read from here. The leader "
+            "refuses the promotion if it is behind"
+        )
+        return [Check("caught-up", False, text, is_required=False)]
+    share = _synced_percent(health, row)
+    text = f"It has {share} % of the leader's log; {IN_SYNC_PERCENT} % is required"
+    return [_is_usable(row), Check("caught-up", share >= IN_SYNC_PERCENT, text)]
 
 
 def plan_remove(health: Health, row: MemberHealth) -> Plan:

@@ -31,7 +31,7 @@ class Current(Enum):
     """For probes, renewals, sign-ins and writes. They continue after a move."""
 
 
-Route = Current | Endpoint
+Route = Current | Endpoint | Stubs
 
 
 class Channels:
@@ -62,6 +62,9 @@ class Channels:
     def take(self, route: Route, loop: Loop = None) -> Stubs:
         """Return the channel for a call, which must `release` it. Raises like `require_open`."""
         with self._lock:
+            if isinstance(route, Stubs):
+                route.calls += 1
+                return route
             stubs = self._routes.get((route, loop))
             if stubs and stubs.has_failed and monotonic() >= stubs.opened_at + REPLACE_SECONDS:
                 stubs = None

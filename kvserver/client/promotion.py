@@ -5,8 +5,9 @@ token. With authentication, an etcd leader then refuses it, and the caller sees 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from kvserver.client.config import ClientConfig, Endpoint
@@ -16,6 +17,9 @@ from kvserver.client.transport import Transport
 from kvserver.client.waiting import Inbox, monotonic
 from kvserver.errors import Code, Timeout
 from kvserver.proto import rpc_pb2 as rpc
+
+CONNECTIONS_MAX = 10
+"""How often an endpoint is tried. A load balancer chooses a member for each connection."""
 
 
 async def promote(transport: Transport, request: rpc.MemberPromoteRequest, seconds: float) -> Any:
@@ -30,12 +34,12 @@ async def promote(transport: Transport, request: rpc.MemberPromoteRequest, secon
         return await transport.write(_promote, request, deadline - monotonic())
 
     search_seconds = min(transport.config.connect_seconds, (deadline - monotonic()) / 2)
-    endpoint = await _find(transport, leader, status.header.cluster_id, search_seconds)
-    seconds = deadline - monotonic()
-    if endpoint is not None:
-        return await transport.send_to(endpoint, _promote, request, seconds, is_write=True)
+    with ExitStack() as opened:
+        channel = await _find(transport, opened, leader, status.header.cluster_id, search_seconds)
+        if channel is not None:
+            return await transport.write_on(channel, _promote, request, deadline - monotonic())
     try:
-        return await transport.write(_promote, request, seconds)
+        return await transport.write(_promote, request, deadline - monotonic())
     except OutcomeUnknown as failure:
         if failure.code is not Code.DEADLINE_EXCEEDED and failure.message != Timeout.message:
             raise
@@ -49,29 +53,37 @@ async def promote(transport: Transport, request: rpc.MemberPromoteRequest, secon
 
 
 async def _find(
-    transport: Transport, member: rpc.Member, cluster_id: int, seconds: float
-) -> Endpoint | None:
-    """Return the first endpoint at which `member` responds, or None after `seconds`."""
+    transport: Transport, opened: ExitStack, member: rpc.Member, cluster_id: int, seconds: float
+) -> Stubs | None:
+    """Return a channel on which `member` responds, or None after at most `seconds`. All channels
+    stay open until `opened` ends."""
+    deadline = monotonic() + seconds
     metadata = transport.metadata(signs_in=False)
     ended = Inbox[Any]()
-    calls: dict[Any, Endpoint] = {}
-    try:
-        for endpoint in _candidates(transport.config, member.clientURLs):
-            call = transport.start_call(
-                endpoint, _status, rpc.StatusRequest(), seconds, metadata, is_probe=True
-            )
-            calls[call] = endpoint
-            call.add_done_callback(ended.put)
-        while calls and (call := await ended.take()):
-            endpoint = calls.pop(call)
-            if code_of(call) is Code.OK:
-                header = call.result().header
-                if header.cluster_id == cluster_id and header.member_id == member.ID:
-                    return endpoint
-        return None
-    finally:
-        for call in calls:
-            call.cancel()
+    calls: dict[Any, Stubs] = {}
+    connections: Counter[Endpoint] = Counter()
+
+    def probe(endpoint: Endpoint) -> None:
+        connections[endpoint] += 1
+        channel = opened.enter_context(transport.new_channel(endpoint))
+        request = rpc.StatusRequest()
+        call = transport.start_call(channel, _status, request, seconds, metadata, is_probe=True)
+        opened.callback(call.cancel)
+        calls[call] = channel
+        call.add_done_callback(ended.put)
+
+    for endpoint in _candidates(transport.config, member.clientURLs):
+        probe(endpoint)
+    while calls and (call := await ended.take(deadline)):
+        channel = calls.pop(call)
+        if code_of(call) is not Code.OK:
+            continue
+        header = call.result().header
+        if header.cluster_id == cluster_id and header.member_id == member.ID:
+            return channel
+        if connections[channel.endpoint] < CONNECTIONS_MAX:
+            probe(channel.endpoint)
+    return None
 
 
 def _candidates(config: ClientConfig, advertised_urls: Iterable[str]) -> set[Endpoint]:

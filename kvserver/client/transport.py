@@ -343,9 +343,26 @@ class Transport:
                     raise cause.result() from None
             raise
 
+    @contextmanager
+    def new_channel(self, endpoint: Endpoint) -> Iterator[Stubs]:
+        """Open a separate connection. Behind a load balancer, it may lead to another member."""
+        stubs = self._channels.take_new(endpoint)
+        try:
+            yield stubs
+        finally:
+            self._channels.release(stubs)
+
+    async def write_on(
+        self, channel: Stubs, select_method: MethodSelector, request: Any, seconds: float
+    ) -> Any:
+        """Send a write on a `new_channel`, at most once."""
+        deadline = monotonic() + seconds
+        send = partial(self._call, channel, select_method, request, deadline, is_write=True)
+        return await self.with_token(send, deadline)
+
     def start_call(
         self,
-        endpoint: Endpoint,
+        endpoint: Endpoint | Stubs,
         select_method: MethodSelector,
         request: Any,
         seconds: float,

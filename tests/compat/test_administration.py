@@ -3,16 +3,19 @@ authentication is on and a certificate names the user root (spec/cluster.md §3.
 
 from __future__ import annotations
 
+import asyncio
 import io
 from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from itertools import cycle
 from typing import Any
 
 import pytest
 
 from kvserver.admin.auth_status import auth_status
 from kvserver.admin.observer import Observer
-from kvserver.client import CallFailed, Client, ClientConfig
+from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, promotion
 from kvserver.errors import LearnerNotReady, Unhealthy
 from kvserver.proto import rpc_pb2 as rpc
 from tests.support.access.certificates import Authority
@@ -136,6 +139,33 @@ def test_learner_is_promoted_through_a_follower(members: Members, learner: int, 
     with client_of(members.follower, **user) as client:
         promoted = once_ready(lambda: client.promote_member(learner))
     assert not any(member.isLearner for member in promoted.members)
+
+
+@pytest.mark.parametrize("members", [ETCD], indirect=True)
+async def test_promotion_finds_the_leader_behind_a_load_balancer(members, learner: int) -> None:
+    targets = cycle([*[members.follower] * 5, members.leader])
+    connections = []
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            while data := await reader.read(65536):
+                writer.write(data)
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections.append(asyncio.current_task())
+        source, sink = await asyncio.open_connection("127.0.0.1", next(targets).client_port)
+        await asyncio.gather(copy(reader, sink), copy(source, writer))
+
+    async with await asyncio.start_server(forward, "127.0.0.1", 0) as balancer:
+        endpoint = Endpoint(*balancer.sockets[0].getsockname(), is_tls=True)
+        with (
+            client_of(members.follower, endpoints=(endpoint,)) as client,
+            pytest.MonkeyPatch.context() as patch,
+        ):
+            # On one machine, the leader's own URL would be reachable too.
+            patch.setattr(promotion, "_candidates", lambda *_: {endpoint})
+            await asyncio.to_thread(once_ready, lambda: client.promote_member(learner))
+        await asyncio.gather(*connections)
 
 
 def test_promotion_without_a_way_to_the_leader_works_or_names_it(members: Members, learner: int):

@@ -21,6 +21,7 @@ from kvserver.admin.membership_plan import (
 from kvserver.admin.observation import Member, Observation
 from tests.console.support.health import INDEX, health, member
 from tests.console.support.pages import numbers
+from tests.support.members.observations import responding, silent
 
 
 def row(found: Health, number: int) -> MemberHealth:
@@ -256,3 +257,10 @@ def test_voter_with_a_stuck_log_cannot_lead_and_is_removed_first() -> None:
     assert "is-up" in unmet(plan_move(found, row(found, 3)))
     assert "keeps-quorum" in unmet(plan_remove(found, row(found, 2)))
     assert plan_remove(found, row(found, 3)).is_ready
+
+
+def test_learner_that_only_the_members_can_reach_may_be_promoted() -> None:
+    members = (responding(1), responding(2), silent(3, is_learner=True))
+    health = diagnose(Observation(members, has_quorum=True, peers=dict.fromkeys((1, 2, 3), True)))
+    plan = plan_promote(health, health.rows[2])
+    assert plan.is_ready and "can't be read from here" in plan.unmet[0].text
