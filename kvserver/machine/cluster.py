@@ -40,7 +40,7 @@ def find_settings(
     """Return the newest of `known` and the settings that any member has. This needs no quorum.
     After a restore, the result has another cluster ID."""
     stored = _stored_settings(authorities, [*known.addresses, *more_addresses])
-    return newest(*stored.values(), known)
+    return newest(known, *stored.values())
 
 
 def _stored_settings(
@@ -66,6 +66,10 @@ def notify_replaced_cluster(authorities: Authorities, settings: Settings) -> Non
     stored = _stored_settings(authorities, settings.former_addresses)
     older = [at for at, found in stored.items() if found and found.founded_at < settings.founded_at]
     if older:
+        print(
+            f"A replaced cluster runs at {', '.join(older)}. If it doesn't stop by itself, run "
+            "`systemctl disable --now keydeck` there."
+        )
         with Client(root_config(authorities, older)) as client:
             client.put(SETTINGS_KEY, encrypt(settings, authorities))
 

@@ -6,7 +6,6 @@ cluster's ID is the point of no return: from then on, a repeated command uses th
 from __future__ import annotations
 
 import shutil
-from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -38,14 +37,16 @@ def is_prepared(machine: Machine, state: State) -> bool:
     return (prepared_directory(machine, state.settings.cluster_id) / "member").exists()
 
 
-def with_backup(machine: Machine, state: State, url: str) -> State:
-    """Return the state of an interrupted command with the backup at `url`, if that is given.
-    Raises `CommandFailed` or `TargetError`."""
-    if not url:
-        return state
+def resumed(machine: Machine, state: State, backup_url: str) -> State:
+    """Return the state of an interrupted command with the user's corrections: edits of
+    `server.env`, and another `backup_url`. Raises `CommandFailed` or `TargetError`."""
     settings = state.settings
-    backup = backups.chosen_backup(machine, settings.backup, url, {settings.cluster_id})
-    return replace(state, settings=replace(settings, backup=backup))
+    if machine.variables("server"):
+        settings = replace(settings, server_variables=services.shared_server_variables(machine))
+    if backup_url:
+        backup = backups.chosen_backup(machine, settings.backup, backup_url, {settings.cluster_id})
+        settings = replace(settings, backup=backup)
+    return replace(state, settings=settings)
 
 
 def make_parent_directories(machine: Machine) -> None:
@@ -53,14 +54,14 @@ def make_parent_directories(machine: Machine) -> None:
     machine.new_data.mkdir(exist_ok=True)
 
 
-def founding_steps(machine: Machine, state: State, variables: Mapping[str, str]) -> list[Step]:
+def founding_steps(machine: Machine, state: State) -> list[Step]:
     """Return the steps from a prepared data directory to a running cluster."""
     text = "Start the member"
     if machine.has_data and state.command != "init":
         text = f"Set the old data aside in {machine.old_data}, and start the member"
     return [
         *services.leave_other_cluster(machine, state),
-        services.install(machine, state, variables),
+        services.install(machine, state),
         Step(text, partial(_start_member, machine)),
         Step("Enable authentication, and store the cluster's settings", partial(_secure, machine)),
         *services.console_machine_steps(machine, state.settings.backup),

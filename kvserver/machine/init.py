@@ -65,7 +65,7 @@ def _first_steps(machine: Machine, address: str, name: str, backup_url: str) -> 
 
     now = machine.system.now()
     cluster = founding.new_cluster(name, address)
-    settings = Settings(founding.id_of(cluster), now, [address], address, backup)
+    settings = Settings(founding.id_of(cluster), now, [address], address, backup, DEFAULT_VARIABLES)
     authorities = Authorities(
         client=new_authority(f"client CA {settings.cluster_id:x}", now),
         peer=new_authority(f"peer CA {settings.cluster_id:x}", now),
@@ -73,7 +73,7 @@ def _first_steps(machine: Machine, address: str, name: str, backup_url: str) -> 
     state = State(authorities, settings, name, address, "init")
     return [
         Step(f"Found a cluster with {name} ({address})", partial(_prepare, machine, cluster)),
-        *founding.founding_steps(machine, state, DEFAULT_VARIABLES),
+        *founding.founding_steps(machine, state),
     ]
 
 
@@ -90,8 +90,7 @@ def _prepare(machine: Machine, cluster: NewCluster) -> None:
 def _remaining_steps(machine: Machine, state: State, backup_url: str) -> list[Step]:
     """Continue after an interruption."""
     checks.check_ports(machine, state.address, runs_console=True)
-    state = founding.with_backup(machine, state, backup_url)
-    return founding.founding_steps(machine, state, DEFAULT_VARIABLES | machine.variables("server"))
+    return founding.founding_steps(machine, founding.resumed(machine, state, backup_url))
 
 
 def _later_steps(machine: Machine, state: State, backup_url: str) -> list[Step]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from kvserver import errors
@@ -28,11 +29,17 @@ from kvserver.tools.cli.arguments import CommandFailed, os_reason
 
 
 def invite(machine: Machine) -> Invitation:
-    """Return an invitation to this machine's cluster. This needs no quorum."""
+    """Return an invitation to this machine's cluster. This needs no quorum.
+
+    It includes edits of this machine's files, which count until the cluster's settings change."""
     state = machine.state
     settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
-    variables = services.shared_server_variables(machine)
-    return Invitation(state.authorities, settings, variables, machine.system.now())
+    settings = replace(
+        settings,
+        backup=backups.configured_backup(machine, settings),
+        server_variables=services.shared_server_variables(machine),
+    )
+    return Invitation(state.authorities, settings, machine.system.now())
 
 
 def join_steps(
@@ -80,7 +87,7 @@ def join_steps(
     checks.check_ports(machine, state.address, runs_console=runs_console)
     steps = [
         *services.leave_other_cluster(machine, state),
-        services.install(machine, state, settings.server_variables | invitation.server_variables),
+        services.install(machine, state),
         *_membership_steps(machine, cluster, state, plan),
     ]
     if not runs_console:

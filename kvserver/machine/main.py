@@ -121,7 +121,7 @@ def invite_command(machine: Machine, is_dry_run: bool) -> None:
         print("The invitation would have the keys of both CAs, and these settings:")
         print(f"  Members    {', '.join(invitation.settings.addresses)}")
         print(f"  Backup     {invitation.settings.backup_url or 'none'}")
-        print(f"  Variables  {', '.join(invitation.server_variables) or 'none'}")
+        print(f"  Variables  {', '.join(invitation.settings.server_variables) or 'none'}")
         return
     if sys.stdout.isatty():
         raise CommandFailed(
@@ -246,7 +246,8 @@ def restore_command(
     """Replace a lost cluster by a new one on this machine. The other machines then join it.
 
     SOURCE is a continuous backup, a snapshot file or a data directory. By default, it is the
-    cluster's backup. The command verifies the data, shows what will be lost, and asks."""
+    backup of this machine's cluster. The command verifies the data, shows what will be lost, and
+    asks."""
     if not (invitation_path or machine.find_state()):
         raise CommandFailed(
             "this machine has never been a member: add --invitation with the saved output of "
@@ -259,6 +260,12 @@ def restore_command(
         source = str(machine.data)
     request = Request(Source(source, at, rev, timeline), address, name, backup_url, is_dry_run)
     invitation = _read_invitation(invitation_path) if invitation_path else invite(machine)
+    if invitation_path and not source:
+        raise CommandFailed(
+            "name the backup or the snapshot to restore, because the backup may have moved. On "
+            f"{local(invitation.created_at):%Y-%m-%d}, it was: "
+            f"{invitation.settings.backup_url or 'none'}"
+        )
     with machine.locked():
         if steps := remaining_steps(machine, invitation, request):
             _carry_out(machine, steps, is_dry_run)

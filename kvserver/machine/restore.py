@@ -60,9 +60,7 @@ def remaining_steps(machine: Machine, invitation: Invitation, request: Request) 
     elif not machine.has_data:
         return []
     print(f"Finishing the restore that began at {time_text(state.settings.founded_at)}.")
-    return founding.founding_steps(
-        machine, founding.with_backup(machine, state, request.backup_url), {}
-    )
+    return founding.founding_steps(machine, founding.resumed(machine, state, request.backup_url))
 
 
 @contextmanager
@@ -108,16 +106,20 @@ def restore_steps(
             print(f"Old members that run or return at {', '.join(others)} will be stopped.")
 
         founded_at = max(now, old.founded_at + 1)
-        variables = invitation.server_variables | old.server_variables
         settings = Settings(
-            founding.id_of(cluster), founded_at, [address], address, backup, variables, others
+            founding.id_of(cluster),
+            founded_at,
+            [address],
+            address,
+            backup,
+            old.server_variables,
+            others,
         )
         state = State(authorities, settings, name, address, request.command)
         check = partial(_check_again, authorities, sorted(addresses))
-        own_variables = machine.variables("server") if earlier else {}
         yield [
             Step("Check again that the old cluster has no quorum", check),
-            *founding.founding_steps(machine, state, own_variables or variables),
+            *founding.founding_steps(machine, state),
         ]
 
 

@@ -159,14 +159,13 @@ def leave_other_cluster(machine: Machine, state: State) -> list[Step]:
     return [Step(f"Set the other cluster's settings aside as {machine.etc}.until-TIME", leave)]
 
 
-def install(machine: Machine, state: State, variables: Mapping[str, str]) -> Step:
-    """Return the step that saves `state`, and prepares the services. `variables` are additional
-    ones for the member."""
+def install(machine: Machine, state: State) -> Step:
+    """Return the step that saves `state`, and prepares the services."""
 
     def run() -> None:
         machine.save(state)
         own = server_variables(machine.etc, state.name, state.address)
-        machine.set_variables("server", {**variables, **own})
+        machine.set_variables("server", state.settings.server_variables | own)
         users = machine.system.root / "etc/sysusers.d/keydeck.conf"
         machine.write(users, (UNITS / "sysusers.conf").read_text(), 0o644)
         machine.system.run("systemd-sysusers", users)

@@ -41,7 +41,7 @@ class Settings:
     backup: dict[str, str] = field(default_factory=dict)
     """The backup's variables, such as BACKUP_URL and credentials; empty without a backup."""
     server_variables: dict[str, str] = field(default_factory=dict)
-    """The shared variables of the console machine's member. A saved invitation has older ones."""
+    """The variables that all members should have, such as the quota."""
     former_addresses: list[str] = field(default_factory=list)
     """The members of clusters that a restore has replaced, unless they have joined this one."""
     version: int = 0
@@ -53,7 +53,7 @@ class Settings:
 
 
 def newest(*copies: Settings | None) -> Settings:
-    """Return the latest of several copies. At least one must not be None."""
+    """Return the latest of several copies, or the first of equally recent ones."""
     return max(filter(None, copies), key=lambda copy: (copy.founded_at, copy.version))
 
 
@@ -82,8 +82,6 @@ class Invitation:
 
     authorities: Authorities
     settings: Settings
-    server_variables: dict[str, str]
-    """The variables that all members should have, such as the quota."""
     created_at: float
     """A Unix time."""
 

@@ -15,8 +15,9 @@ from kvserver.backup import open_target, read_catalog
 from kvserver.client import Client, Denied
 from kvserver.machine.addresses import client_urls
 from kvserver.machine.refresh import refresh
-from kvserver.machine.services import BACKUP, CONSOLE, MEMBER, start
+from kvserver.machine.services import BACKUP, CONSOLE, MEMBER, shared_server_variables, start
 from kvserver.machine.state import SETTINGS_KEY
+from kvserver.tools.kvctl.doctor import check_backup
 from tests.machine.local_system import LocalSystem
 from tests.support.members.servers import wait_until
 
@@ -121,7 +122,9 @@ def test_restores_in_any_order_raise_the_revision_and_keep_old_data(systems, tmp
     m1.keydeck(f"init --backup {backup}")
     first = put(m1, "first")
     m1.machine.set_variables("backup", {"BACKUP_KEEP": "720h"})
-    m1.machine.set_variables("server", {"ETCD_MAX_TXN_OPS": "5"})
+    m1.machine.set_variables(
+        "server", {"ETCD_MAX_TXN_OPS": "5", "ETCD_AUTO_COMPACTION_RETENTION": ""}
+    )
     m1.keydeck("refresh")
     second = put(m1, "second")
     wait_for_backup(backup)
@@ -129,11 +132,11 @@ def test_restores_in_any_order_raise_the_revision_and_keep_old_data(systems, tmp
     m1.stop(BACKUP)
     m1.power_off()
 
-    m2.refuses(f"restore --invitation {saved} --rev {first}", f"up to revision {second}")
-    m2.keydeck(f"restore --invitation {saved} --rev {first}", "y\n")
+    m2.refuses(f"restore {backup} --invitation {saved} --rev {first}", f"up to revision {second}")
+    m2.keydeck(f"restore {backup} --invitation {saved} --rev {first}", "y\n")
     assert value(m2) == "first"
     assert m2.machine.variables("backup")["BACKUP_KEEP"] == "720h"
-    assert m2.machine.variables("server")["ETCD_MAX_TXN_OPS"] == "5"
+    assert shared_server_variables(m2.machine) == {"ETCD_MAX_TXN_OPS": "5"}
 
     start(m1.machine, MEMBER)  # it returns, and doesn't know m2
     m1.refuses("join", "member of another cluster", m2.invitation())
@@ -142,6 +145,7 @@ def test_restores_in_any_order_raise_the_revision_and_keep_old_data(systems, tmp
 
     third = put(m2, "third")
     wait_for_backup(backup)
+    assert not [one for one in check_backup(str(backup)) if one.severity]
     m2.stop(BACKUP)
     m2.power_off()
     m2.keydeck(f"restore --rev {second} --yes")

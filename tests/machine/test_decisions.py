@@ -34,7 +34,7 @@ def installed(m1: LocalSystem) -> LocalSystem:
     """A machine with all files except for the member's data."""
     settings = replace(SETTINGS, addresses=[m1.address], console_address=m1.address)
     state = State(new_authorities(), settings, "m1", m1.address, "init", is_finished=True)
-    services.install(m1.machine, state, {}).run()
+    services.install(m1.machine, state).run()
     return m1
 
 
@@ -81,6 +81,10 @@ def test_join_refuses_a_cut_invitation_and_a_slow_clock(installed, systems) -> N
     m2.refuses("join", "the invitation is damaged", installed.invitation()[:-20])
     m2.clock_offset_seconds = -3600
     m2.refuses("join", "this machine's clock shows", installed.invitation())
+
+
+def test_saved_invitation_does_not_choose_the_backup(installed, systems) -> None:
+    systems[1].refuses("restore --invitation -", "it was: s3://b", installed.invitation())
 
 
 def test_invitation_omits_the_settings_of_one_member(installed: LocalSystem) -> None:

@@ -228,7 +228,8 @@ class Year:
     def lose_first_machine(self) -> None:
         self.m[1].destroy()
         m4 = self.site.new_machine(4)
-        refused(m4, "ssh 10.0.0.2 keydeck invite | keydeck restore --invitation - -y", "a quorum")
+        restore = "keydeck restore /mnt/backup/keydeck --invitation - --yes"
+        refused(m4, f"ssh 10.0.0.2 keydeck invite | {restore}", "a quorum")
         output = self.type(self.m[2], "keydeck invite | ssh 10.0.0.4 keydeck join --replace m1")
         assert "password for admin" in output
         self.check(m4)
@@ -285,7 +286,7 @@ class Year:
         m6 = self.site.new_machine(6)
         refused(m6, "keydeck init 10.0.0.6 --backup /mnt/backup/keydeck", "keydeck restore")
         (m6.root / "root/invitation.json").write_text(self.invitation)
-        self.restore(m6, "keydeck restore --invitation invitation.json", kept)
+        self.restore(m6, "keydeck restore /mnt/backup/keydeck --invitation invitation.json", kept)
         self.type(m6, STOP)
         self.restore(m6, "keydeck restore", kept)
         self.join(m6, 1, 7)

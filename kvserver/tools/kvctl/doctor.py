@@ -98,6 +98,8 @@ def check_backup(url: str) -> Finding:
     if age_seconds > BACKUP_AGE_SECONDS_MAX:
         return Finding("backup-overdue", Severity.DANGER, "Backup overdue", summary, advice)
     for ended in reversed(catalog.periods):
+        if ended.cluster_id != period.cluster_id:
+            break  # a person has restored the cluster
         if ended.timeline != period.timeline and moment.time - ended.end < NEW_TIMELINE_SECONDS:
             summary += f" Timeline {ended.timeline} has ended at revision {ended.last_revision}."
             advice = "Unless you have restored the cluster, check whether it has lost data."
