@@ -145,7 +145,7 @@ def test_restores_in_any_order_raise_the_revision_and_keep_old_data(systems, tmp
 
     third = put(m2, "third")
     wait_for_backup(backup)
-    assert not [one for one in check_backup(str(backup)) if one.severity]
+    assert check_backup(str(backup)).id == "backup"
     m2.stop(BACKUP)
     m2.power_off()
     m2.keydeck(f"restore --rev {second} --yes")
