@@ -51,9 +51,14 @@ def rewrite_for_new_cluster(
 
     `conf_state` is the configuration at `applied_index`.
     """
-    kept = [entry for entry in entries if entry.index <= hard_state.commit]
-    unapplied = (entry for entry in kept if entry.index > applied_index)
-    voters, learners = committed_members(conf_state, unapplied)
+    commit = hard_state.commit
+    unapplied = [entry for entry in entries if entry.index > applied_index]
+    voters, learners = committed_members(conf_state, (e for e in unapplied if e.index <= commit))
+    if voters == {member_id} and unapplied:
+        # An only voter acknowledges an entry once it is written, and stores the commit index later.
+        commit = unapplied[-1].index
+        voters, learners = committed_members(conf_state, unapplied)
+    kept = [entry for entry in entries if entry.index <= commit]
     changes = []
     if member_id not in voters:
         # Add this member before the others are removed: a configuration needs a voter.
@@ -69,7 +74,7 @@ def rewrite_for_new_cluster(
     ]
     new = [
         Entry(index, hard_state.term, EntryType.CONF_CHANGE, encode_conf_change(change))
-        for index, change in enumerate(changes, hard_state.commit + 1)
+        for index, change in enumerate(changes, commit + 1)
     ]
-    new_hard_state = HardState(hard_state.term, hard_state.vote, hard_state.commit + len(new))
+    new_hard_state = HardState(hard_state.term, hard_state.vote, commit + len(new))
     return new_hard_state, kept + new, new

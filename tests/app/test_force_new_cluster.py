@@ -59,7 +59,7 @@ def test_force_new_cluster_considers_committed_but_unapplied_member_changes() ->
         change(5, ADD, 4),  # not committed
     ]
     _, entries, new = rewrite_for_new_cluster(OWN, HardState(1, 0, 4), log, ConfState(), 0)
-    assert conf_changes(new) == [(REMOVE, THIRD)]
+    assert conf_changes(new) == [(REMOVE, THIRD), (REMOVE, 4)]  # an only voter keeps its whole log
     assert entries[:4] == log[:4]
 
 

@@ -51,6 +51,14 @@ def test_forgotten_force_new_cluster_is_refused_and_changes_no_file(
         assert len(cluster[0].members()) == size
 
 
+def test_only_member_that_is_always_forced_keeps_its_last_write(tmp_path: Path) -> None:
+    with cluster_of(tmp_path, KEYDECK_COMMAND, flags=["--force-new-cluster"]) as cluster:
+        cluster[0].put(b"k", b"v")
+        cluster[0].process.kill()
+        cluster[0].process.start()
+        assert cluster[0].get(b"k") == b"v"
+
+
 def test_empty_member_founds_nothing_next_to_a_running_cluster(tmp_path: Path) -> None:
     flags = ["--strict-reconfig-check=false"]
     with cluster_of(tmp_path, KEYDECK_COMMAND, KEYDECK_COMMAND, flags=flags) as cluster:
