@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -117,8 +118,11 @@ class Container:
 
     def _systemd(self) -> psutil.Process | None:
         assert self._process.poll() is None, (self.directory / "console.log").read_text()
-        children = psutil.Process(self._process.pid).children()
-        return next((one for one in children if one.as_dict(["name"])["name"] == "systemd"), None)
+        for child in psutil.Process(self._process.pid).children():
+            with suppress(psutil.NoSuchProcess):  # nspawn has short-lived helpers
+                if child.name() == "systemd":
+                    return child
+        return None
 
     def _has_booted(self) -> bool:
         return bool(self._systemd()) and self.succeeds("systemctl is-active ssh")
@@ -130,6 +134,8 @@ class Container:
         self.set_connected(False)
         if self._process.poll() is None and (systemd := self._systemd()):
             systemd.kill()
+        else:
+            self._process.terminate()
         self._process.wait()
         self._process = None
         for cgroup in self._cgroups:
