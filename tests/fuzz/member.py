@@ -152,7 +152,9 @@ class Member:
         """Open a connection. With `is_tls`, it is served as if a TLS handshake had been done."""
         detector = virtual_loop().listeners[f"{port}:0"].accept()
         if is_tls:
-            detector._tls = SimpleNamespace(getpeercert=lambda: None)
+            detector._tls = SimpleNamespace(
+                getpeercert=lambda: None, selected_alpn_protocol=lambda: "h2"
+            )
         return Wire(detector)
 
     async def expect_closed(self, wire: Wire) -> None:
