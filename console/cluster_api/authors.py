@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 
 from console.cluster_api.client_pool import clients
 from console.models import Cluster
-from kvserver.admin.changes_service import best_authors
 from kvserver.admin.fan_out import fan_out
+from kvserver.admin.history.changes_service import best_authors
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2
 

@@ -13,8 +13,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from math import inf
 
-from kvserver.admin.observation import Member
-from kvserver.admin.observer import certificate_end
+from kvserver.admin.health.facts import Member
+from kvserver.admin.health.observer import certificate_end
 from kvserver.client import ClientConfig, Endpoint
 
 REFRESH_SECONDS = 600.0

@@ -15,7 +15,7 @@ from console.cluster_api.personal_credentials import password_of
 from console.encryption import decrypt
 from console.models import Cluster, PersonalCredentials
 from kvserver.admin.endpoint_guard import EndpointGuard
-from kvserver.admin.observer import Observer
+from kvserver.admin.health.observer import Observer
 from kvserver.client import Client, ClientConfig, Endpoint
 
 CHECK_SECONDS = 2.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from console.cluster_api import conversion
 from console.domain.keys.txn import Answer, TxnResult
 from console.domain.records import Event, Key
-from kvserver.admin.secret_masks import labelled
+from kvserver.admin.values.secret_masks import labelled
 from kvserver.client.txn import Get, Operation, Txn
 from kvserver.proto import kv_pb2, rpc_pb2
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvserver.admin.observation import Member
+from kvserver.admin.health.facts import Member
 
 STUCK_SECONDS = 10.0
 

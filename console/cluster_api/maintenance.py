@@ -15,11 +15,11 @@ from console.cluster_api.reader import STATUS_SECONDS, Reader
 from console.cluster_api.writer import Writer
 from console.domain.maintenance.member_comparison import MemberAnswer, Reading
 from console.domain.maintenance.plan import MemberHash, Sizes
-from kvserver.admin.diagnosis import Health
 from kvserver.admin.fan_out import EndpointResult, fan_out
-from kvserver.admin.metrics import DEFRAGMENTED, read_metrics
-from kvserver.admin.observation import Member, MemberStatus
-from kvserver.admin.observer import status_of
+from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.facts import Member, MemberStatus
+from kvserver.admin.health.metrics import DEFRAGMENTED, read_metrics
+from kvserver.admin.health.observer import status_of
 from kvserver.client import CallFailed, Endpoint
 from kvserver.client.stubs import MethodSelector
 from kvserver.client.waiting import in_thread

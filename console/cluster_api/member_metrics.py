@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 
-from kvserver.admin.activity import (
+from kvserver.admin.health.activity import (
     ACTIVITY_METRICS,
     Activity,
     activity_between,
@@ -16,7 +16,8 @@ from kvserver.admin.activity import (
     sustained_p99_seconds,
     with_metrics,
 )
-from kvserver.admin.metrics import (
+from kvserver.admin.health.facts import Member
+from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
     LAST_REPAIR,
     MEMORY_SHORTAGE,
@@ -25,7 +26,6 @@ from kvserver.admin.metrics import (
     Metrics,
     read_metrics,
 )
-from kvserver.admin.observation import Member
 from kvserver.client import ClientConfig, Endpoint
 
 INTERVAL_SECONDS = 10.0

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from console.cluster_api.writer import Writer
-from kvserver.admin.observation import Member
+from kvserver.admin.health.facts import Member
 from kvserver.client import Endpoint
 
 PROMOTE_SECONDS = 15.0

@@ -12,8 +12,8 @@ from console.cluster_api.client_pool import client_config
 from console.models import Cluster
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.fan_out import EndpointResult, fan_out
-from kvserver.admin.observation import Cause
-from kvserver.admin.observer import Observer, cause_of, failure_reason
+from kvserver.admin.health.facts import Cause
+from kvserver.admin.health.observer import Observer, cause_of, failure_reason
 from kvserver.client import CallFailed, Client
 from kvserver.client.tls import explained
 from kvserver.errors import Code

@@ -28,12 +28,12 @@ from console.domain.history.versions import KeyVersions
 from console.domain.paging import PAGE_KEYS, Page
 from console.domain.records import Event, History, Key, LeaseList, LeaseTime, Listing, Part
 from console.models import Cluster
-from kvserver.admin.diagnosis import Finding, Health, diagnose
-from kvserver.admin.history import compact_revision, recent_start
+from kvserver.admin.health.diagnosis import Finding, Health, diagnose
+from kvserver.admin.health.facts import Member
+from kvserver.admin.health.metrics import QUOTA, read_metrics
+from kvserver.admin.health.revision_check import check_revisions
+from kvserver.admin.history.windows import compact_revision, recent_start
 from kvserver.admin.locks import HeldLock, find_locks
-from kvserver.admin.metrics import QUOTA, read_metrics
-from kvserver.admin.observation import Member
-from kvserver.admin.revision_check import check_revisions
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, one_key
 from kvserver.proto import rpc_pb2

@@ -10,7 +10,7 @@ from console.cluster_api.errors import cluster_errors
 from console.cluster_api.maintenance import verified_response
 from console.cluster_api.reader import Reader
 from console.domain.records import Key
-from kvserver.admin.observation import Member
+from kvserver.admin.health.facts import Member
 from kvserver.admin.snapshot_files import (
     BackupRecord,
     backup_record,

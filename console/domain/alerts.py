@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from console.domain.cluster.verdict import LINKS, MEMBERS
-from kvserver.admin.diagnosis import Health, Severity
+from kvserver.admin.health.diagnosis import Health, Severity
 
 CHECKS_MIN = 3
 """The number of checks after which an alert fires or is resolved."""

@@ -37,7 +37,7 @@ from console.monitoring.background import exclusive, stalled_tasks
 from console.monitoring.continuous_backup import backup_state
 from console.monitoring.sampler import sampler
 from console.monitoring.ticker import Ticker
-from kvserver.admin.diagnosis import Severity
+from kvserver.admin.health.diagnosis import Severity
 
 CHECK_SECONDS = 10.0
 PENDING_CHECKS = 5

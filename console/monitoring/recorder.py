@@ -24,7 +24,7 @@ from console.monitoring.background import exclusive, lease
 from console.monitoring.sampler import sampler
 from console.monitoring.thinning import thin
 from console.monitoring.ticker import Ticker
-from kvserver.admin.diagnosis import Health
+from kvserver.admin.health.diagnosis import Health
 
 SAMPLE_SECONDS = 10
 THIN_EVERY_SECONDS = 300.0

@@ -5,7 +5,7 @@ in any single poll."""
 
 from __future__ import annotations
 
-from kvserver.admin.diagnosis import Finding, Health, Severity
+from kvserver.admin.health.diagnosis import Finding, Health, Severity
 
 SHOWN_SECONDS = 3600
 

@@ -12,9 +12,9 @@ from datetime import UTC, datetime, timedelta
 from console.cluster_api import NoLeader, Reader, check_endpoint
 from console.models import Cluster
 from console.monitoring.revision_drop import RevisionDrop
-from kvserver.admin.diagnosis import Finding, Health, Severity, State
-from kvserver.admin.observation import Member, Server
-from kvserver.admin.revision_check import has_revision_gap
+from kvserver.admin.health.diagnosis import Finding, Health, Severity, State
+from kvserver.admin.health.facts import Member, Server
+from kvserver.admin.health.revision_check import has_revision_gap
 
 _pool = ThreadPoolExecutor(8, thread_name_prefix="poll")
 """The threads that poll members, so that a page can stop waiting after a timeout."""

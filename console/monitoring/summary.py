@@ -18,8 +18,8 @@ from console.models import Cluster, ContinuousBackup, Sample, Snapshot
 from console.monitoring.alerts import console_verdict
 from console.monitoring.sampler import Poll, sampler
 from console.monitoring.thinning import FINE_SECONDS
-from kvserver.admin.diagnosis import Health, Severity
-from kvserver.admin.observation import MemberStatus
+from kvserver.admin.health.diagnosis import Health, Severity
+from kvserver.admin.health.facts import MemberStatus
 
 WAIT_SECONDS = 0.8
 HOUR_SECONDS = 3600

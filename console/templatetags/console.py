@@ -38,9 +38,9 @@ from console.web.forms import Form
 from console.web.help import guide_url
 from console.web.icons import PATHS
 from kvserver import guides
-from kvserver.admin.diagnosis import Health
-from kvserver.admin.observation import Server
-from kvserver.admin.value_diff import Difference
+from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.facts import Server
+from kvserver.admin.values.value_diff import Difference
 from kvserver.client.key_ranges import KeyRange
 
 register = template.Library()

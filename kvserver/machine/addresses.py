@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from urllib.parse import urlsplit
 
-from kvserver.admin.observation import Member
+from kvserver.admin.health.facts import Member
 from kvserver.client import Endpoint
 
 CLIENT_PORT = 2379

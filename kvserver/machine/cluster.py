@@ -10,10 +10,10 @@ from typing import Any
 from cryptography import x509
 
 from kvserver import errors
-from kvserver.admin.diagnosis import Health, diagnose
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.fan_out import fan_out
-from kvserver.admin.observer import Observer
+from kvserver.admin.health.diagnosis import Health, diagnose
+from kvserver.admin.health.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Compare, Put
 from kvserver.machine.addresses import address_in, client_endpoint, described
 from kvserver.machine.state import SETTINGS_KEY, Authorities, Settings, decrypt, encrypt, newest

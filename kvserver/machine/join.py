@@ -8,8 +8,8 @@ from dataclasses import replace
 from functools import partial
 
 from kvserver import errors
-from kvserver.admin.metrics import read_metrics
-from kvserver.admin.observation import Member
+from kvserver.admin.health.facts import Member
+from kvserver.admin.health.metrics import read_metrics
 from kvserver.machine import backups, checks, services
 from kvserver.machine.addresses import PEER_PORT, address_of, client_endpoint, described
 from kvserver.machine.cluster import (

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from kvserver.admin.diagnosis import Health
+from kvserver.admin.health.diagnosis import Health
 from kvserver.backup import time_text
 from kvserver.errors import BackupError, KeydeckError
 from kvserver.machine import backups, checks, founding

@@ -9,8 +9,8 @@ from typing import Any
 
 from lightkube.resources.core_v1 import Pod, Secret
 
-from kvserver.admin.diagnosis import Health, MemberHealth
-from kvserver.admin.observation import Observation
+from kvserver.admin.health.diagnosis import Health, MemberHealth
+from kvserver.admin.health.facts import Observation
 from kvserver.client import CallFailed, Endpoint
 from kvserver.operator import manifests
 from kvserver.operator.images import ImageCheck

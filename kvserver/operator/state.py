@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from kvserver.admin.diagnosis import quorum
+from kvserver.admin.health.diagnosis import quorum
 
 SEVERAL_IMAGES = "*"
 """Stands for a volume's image from an image change until the member has been ready again. Until

@@ -12,7 +12,7 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from kvserver.admin.replay import Replay
+from kvserver.admin.history.replay import Replay
 from kvserver.client import AsyncClient, CallFailed, Client
 from kvserver.client.resumable_watch import Events, Gap, Progress, ResumableWatch, Resuming
 from kvserver.client.watch_stream import WatchStream

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from kvserver.admin.auth_status import auth_status
-from kvserver.admin.observer import Observer
+from kvserver.admin.health.observer import Observer
 from kvserver.client import CallFailed, Client, ClientConfig, Endpoint, promotion
 from kvserver.errors import LearnerNotReady, Unhealthy
 from kvserver.proto import rpc_pb2 as rpc

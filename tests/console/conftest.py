@@ -105,7 +105,7 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def tolerate_slow_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the latencies of a busy test machine out of the console's diagnosis."""
-    monkeypatch.setattr("kvserver.admin.activity.LIMIT_FACTOR", float("inf"))
+    monkeypatch.setattr("kvserver.admin.health.activity.LIMIT_FACTOR", float("inf"))
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import yaml
 
 from console.domain.alerts import BACKUP_KINDS
-from kvserver.admin.diagnosis import LATENCY_LIMITS, SILENT_FINDINGS
+from kvserver.admin.health.diagnosis import LATENCY_LIMITS, SILENT_FINDINGS
 from tests.support.programs.etcd_binaries import REPOSITORY
 
 

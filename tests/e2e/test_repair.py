@@ -13,8 +13,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvserver.admin.observation import Cause
-from kvserver.admin.observer import Observer
+from kvserver.admin.health.facts import Cause
+from kvserver.admin.health.observer import Observer
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.storage.filesystem import RealFileSystem
 from kvserver.storage.member_record import read_record, write_record

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvserver.admin.observation import Member
+from kvserver.admin.health.facts import Member
 from kvserver.machine.join_plan import Candidate, plan_join
 from kvserver.tools.cli.arguments import CommandFailed
 from tests.support.members.observations import health_of, responding, silent

@@ -1,6 +1,6 @@
 """The spec of a cluster of three members, and observations of it."""
 
-from kvserver.admin.observation import MemberStatus, Observation
+from kvserver.admin.health.facts import MemberStatus, Observation
 from kvserver.operator.spec import ClusterSpec
 from kvserver.operator.status import known_members
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from prometheus_client import REGISTRY
 
-from kvserver.admin.diagnosis import diagnose
+from kvserver.admin.health.diagnosis import diagnose
 from kvserver.observability.logs import Level, Logger
 from kvserver.operator import reconciler, steps
 from kvserver.operator.manifests import (

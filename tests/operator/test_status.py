@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod
 
-from kvserver.admin.observation import Cause, Observation
+from kvserver.admin.health.facts import Cause, Observation
 from kvserver.operator.images import judge
 from kvserver.operator.manifests import INITIAL_CLUSTER, JOINED, LAST_IMAGE
 from kvserver.operator.members import diagnose_pods

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from math import inf
 
-from kvserver.admin import observation
-from kvserver.admin.diagnosis import diagnose, quorum
-from kvserver.admin.observation import Cause, Observation
+from kvserver.admin.health import facts
+from kvserver.admin.health.diagnosis import diagnose, quorum
+from kvserver.admin.health.facts import Cause, Observation
 from kvserver.operator import steps
 from kvserver.operator.images import judge
 from kvserver.operator.outage import Outage, shows_no_quorum
@@ -542,7 +542,7 @@ class World:
 def _diagnose_silent(members: tuple[tuple[bool, bool], ...], has_ready_pod: bool) -> bool:
     """Diagnose members that don't respond, each given as (is a learner, has a ready pod)."""
     silent = tuple(
-        observation.Member(
+        facts.Member(
             id=number,
             name=f"m{number}",
             is_learner=is_learner,

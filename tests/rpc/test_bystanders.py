@@ -22,7 +22,7 @@ from google.protobuf.json_format import MessageToJson
 from google.protobuf.message import Message
 from websockets.asyncio.client import connect
 
-from kvserver.admin.examination import examine
+from kvserver.admin.health.doctor_checks import examine
 from kvserver.client import Client
 from kvserver.proto import election_pb2, lock_pb2
 from kvserver.proto import rpc_pb2 as rpc

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from statistics import linear_regression
 
-from kvserver.admin.diagnosis import Finding, Severity
+from kvserver.admin.health.diagnosis import Finding, Severity
 from kvserver.limits import REVISIONS_PER_SECOND
 
 Point = tuple[int, float | None]

@@ -14,7 +14,7 @@ from console.domain.values.masking import masked
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.secret_masks import MASK
+from kvserver.admin.values.secret_masks import MASK
 from kvserver.client.key_ranges import KeyRange, after
 
 KEYS_PER_CALL, CALLS_PER_STEP = 5000, 4

@@ -9,8 +9,8 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from kvserver.admin.diagnosis import Health, MemberHealth, State
-from kvserver.admin.observation import Member, MemberStatus
+from kvserver.admin.health.diagnosis import Health, MemberHealth, State
+from kvserver.admin.health.facts import Member, MemberStatus
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.reclaim import record_bytes
 from console.domain.records import Event, Key
-from kvserver.admin.diagnosis import check_database
+from kvserver.admin.health.diagnosis import check_database
 
 HISTORY_SHARE = 0.3
 """Compaction is recommended if old versions take more than this share of all stored data."""

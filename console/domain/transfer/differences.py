@@ -11,7 +11,7 @@ from itertools import groupby
 from console.domain.records import Key
 from console.domain.transfer.prefixes import neighbour
 from kvserver.admin.batches import Change, Leased
-from kvserver.admin.key_files import KeyFileEntry
+from kvserver.admin.values.key_files import KeyFileEntry
 
 
 class BadPlan(ValueError):

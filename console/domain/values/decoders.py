@@ -30,7 +30,7 @@ from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC
 from kvserver.admin.kubernetes_objects.objects import decode as decode_object
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.value_check import YamlReader, is_json
+from kvserver.admin.values.value_check import YamlReader, is_json
 
 HIGHLIGHT_BYTES_MAX = 256 * 1024
 SHOWN_BYTES_MAX = 512 * 1024

@@ -18,10 +18,10 @@ from console.domain.values.decoders import (
 )
 from console.domain.values.encodings import INFLATED_BYTES_MAX, from_gzip
 from console.domain.values.masking import masked_pair
-from kvserver.admin.line_diff import changes, hunks
-from kvserver.admin.secret_masks import SecretValue
-from kvserver.admin.value_check import is_json
-from kvserver.admin.value_diff import Difference, differences
+from kvserver.admin.values.line_diff import changes, hunks
+from kvserver.admin.values.secret_masks import SecretValue
+from kvserver.admin.values.value_check import is_json
+from kvserver.admin.values.value_diff import Difference, differences
 
 KINDS = {" ": "same", "+": "add", "-": "del"}
 LINES_MAX = 5_000

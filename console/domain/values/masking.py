@@ -1,4 +1,5 @@
-"""Decides for each request whether secrets are masked (kvserver/admin/secret_masks.py finds them).
+"""Decides for each request whether secrets are masked (kvserver/admin/values/secret_masks.py finds
+them).
 
 The helpers that render values (summaries, decoders, diffs, commands) call `masked`, so a page is
 masked by default. A request lifts the mask only after writing an audit row (`audit_log.reveal`).
@@ -11,7 +12,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from kvserver.admin import secret_masks
+from kvserver.admin.values import secret_masks
 
 PARSED_BYTES_MAX = 64 * 1024
 

@@ -27,8 +27,8 @@ from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
 from console.models import AuditRow, Cluster, Job
 from console.monitoring.past_samples import sizes_in_use
 from console.monitoring.sampler import sampler
-from kvserver.admin.diagnosis import Alarm, Health
-from kvserver.admin.observation import Member
+from kvserver.admin.health.diagnosis import Alarm, Health
+from kvserver.admin.health.facts import Member
 
 COMPACT = "compact"
 DISARM = "disarm"

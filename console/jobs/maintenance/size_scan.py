@@ -15,7 +15,7 @@ from console.domain.paging import EVERYTHING
 from console.domain.records import Event, History
 from console.jobs.worker import JobStep, Stopped, Worker, stage
 from console.models import Cluster, Job, PrefixSize
-from kvserver.admin.diagnosis import Health
+from kvserver.admin.health.diagnosis import Health
 
 KEYS_MAX = 5_000_000
 EVENTS_MAX = 5_000_000

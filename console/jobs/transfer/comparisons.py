@@ -30,7 +30,7 @@ from console.domain.transfer.differences import (
     paired,
 )
 from console.jobs.transfer.plan import Expired, Plan, open_plan
-from kvserver.admin.key_files import KeyFileEntry, key_digest, read_entries
+from kvserver.admin.values.key_files import KeyFileEntry, key_digest, read_entries
 from kvserver.client.key_ranges import KeyRange, after, prefix_range
 
 NAMES_PER_CALL = 1000

@@ -26,7 +26,7 @@ from console.domain.byte_text import show
 from console.domain.transfer.differences import BadPlan, Caution, Difference
 from console.models import Job
 from kvserver.admin.batches import Change
-from kvserver.admin.secret_masks import labelled
+from kvserver.admin.values.secret_masks import labelled
 
 PREVIEW_SECONDS = 3600
 APPLIED_SECONDS = 24 * 3600

@@ -23,7 +23,7 @@ from console.jobs.transfer.plan import Expired, Plan, Row, open_plan
 from console.jobs.worker import Actor, JobStep, Stopped, Worker
 from console.models import Cluster, Job
 from kvserver.admin import batches
-from kvserver.admin.key_files import KeyFileError
+from kvserver.admin.values.key_files import KeyFileError
 from kvserver.client.key_ranges import KeyRange, after, one_key
 from kvserver.client.txn import Delete, Txn
 

@@ -33,7 +33,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.forms import Form
 from console.web.key_urls import page_url
 from console.web.layout import page_context
-from kvserver.admin.diagnosis import FREE_SHARE_MAX, LATENCY_LIMITS, QUOTA_SHARE_MAX
+from kvserver.admin.health.diagnosis import FREE_SHARE_MAX, LATENCY_LIMITS, QUOTA_SHARE_MAX
 
 SPANS = {
     "1h": ("1 hour", 3600),

@@ -1,6 +1,7 @@
 """Decides how far back a page replays the history, and offers to search the rest.
 
-Replaying old revisions delays etcd's writes (kvserver/admin/history.py), so it needs the parameter
+Replaying old revisions delays etcd's writes (kvserver/admin/history/windows.py), so it needs the
+parameter
 `older`, which the button in history/_older.html adds. Each request searches for a few seconds. The
 browser sends the next one until something is found, so leaving the page ends the search."""
 

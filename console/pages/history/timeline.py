@@ -24,7 +24,7 @@ from console.web.access import ConsoleRequest
 from console.web.change_filter import ChangeFilter
 from console.web.key_urls import BadAddress, number_of, page_url, pairs_url, query_url
 from console.web.revision_field import time_of
-from kvserver.admin.history import RECENT_REVISIONS
+from kvserver.admin.history.windows import RECENT_REVISIONS
 from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40

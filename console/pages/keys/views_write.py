@@ -27,8 +27,8 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain
 from console.web.key_urls import bytes_of, key_of, key_url, list_url, number_of
 from console.web.layout import is_dialog, page_context
-from kvserver.admin.secret_masks import has_secrets
-from kvserver.admin.value_check import check, format_of, problem_of
+from kvserver.admin.values.secret_masks import has_secrets
+from kvserver.admin.values.value_check import check, format_of, problem_of
 from kvserver.client.txn import Put
 
 FORM = "keys/form.html"

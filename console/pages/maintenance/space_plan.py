@@ -17,8 +17,8 @@ from console.monitoring.history_size import estimate_history
 from console.monitoring.sampler import Poll, sampler
 from console.web.access import ConsoleRequest
 from console.web.forms import Form, RevisionField
-from kvserver.admin.diagnosis import Health, MemberHealth
-from kvserver.admin.observation import Member
+from kvserver.admin.health.diagnosis import Health, MemberHealth
+from kvserver.admin.health.facts import Member
 
 
 @dataclass(frozen=True)

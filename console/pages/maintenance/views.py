@@ -21,7 +21,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
 from console.web.visibility import visible_jobs
-from kvserver.admin.diagnosis import Alarm
+from kvserver.admin.health.diagnosis import Alarm
 
 JOBS_SHOWN = 8
 

@@ -17,9 +17,9 @@ from console.pages.members.managed import unless_from_init, unless_managed
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
-from kvserver.admin.diagnosis import Health, MemberHealth
-from kvserver.admin.membership_plan import start_flags
-from kvserver.admin.observation import Member, Server
+from kvserver.admin.health.diagnosis import Health, MemberHealth
+from kvserver.admin.health.facts import Member, Server
+from kvserver.admin.health.membership_plan import start_flags
 
 PROGRAMS = {Server.KEYDECK: "kvserver", Server.ETCD: "etcd"}
 

@@ -24,8 +24,8 @@ from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.forms import Form
 from console.web.key_urls import query_url
 from console.web.layout import page_context
-from kvserver.admin.diagnosis import Health, MemberHealth
-from kvserver.admin.membership_plan import (
+from kvserver.admin.health.diagnosis import Health, MemberHealth
+from kvserver.admin.health.membership_plan import (
     Plan,
     plan_add,
     plan_move,

@@ -11,7 +11,7 @@ from console.domain.roles import Role
 from console.models import Account, Alert, Cluster
 from console.monitoring.sampler import Poll
 from console.monitoring.summary import verdict_of
-from kvserver.admin.diagnosis import Finding, MemberHealth, State
+from kvserver.admin.health.diagnosis import Finding, MemberHealth, State
 
 INCIDENTS_SHOWN = 5
 

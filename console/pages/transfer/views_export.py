@@ -21,7 +21,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt, plain
 from console.web.file_download import as_download, file_name
 from console.web.key_urls import bytes_of
-from kvserver.admin.key_files import FORMATS, encode_entry, encode_error
+from kvserver.admin.values.key_files import FORMATS, encode_entry, encode_error
 from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 
 PAGE_KEYS = 200

@@ -45,7 +45,7 @@ from console.web.forms import Form
 from console.web.key_urls import BadAddress, number_of, page_url
 from console.web.revision_field import look_up, time_of
 from console.web.uploads import receive_piece
-from kvserver.admin.key_files import KeyFileError, encode_entry
+from kvserver.admin.values.key_files import KeyFileError, encode_entry
 from kvserver.backup import time_text
 from kvserver.client.key_ranges import prefix_range
 from kvserver.errors import BackupError

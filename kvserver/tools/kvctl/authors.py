@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from functools import partial
 
-from kvserver.admin.changes_service import Around, best_authors, changes_around
+from kvserver.admin.history.changes_service import Around, best_authors, changes_around
 from kvserver.errors import Code
 from kvserver.platform.clock import utc
 from kvserver.platform.times import BadTime, format_time, parse_time

@@ -308,7 +308,7 @@ def datascale(
 
 def _memory_bytes(connection: Connection, settings: CtlSettings, when: str) -> float:
     """Return the memory usage of the server at the first endpoint."""
-    from kvserver.admin.metrics import read_metrics  # a slow import
+    from kvserver.admin.health.metrics import read_metrics  # a slow import
 
     try:
         config = connection.client.config

@@ -18,9 +18,9 @@ from rich.text import Text
 
 from kvserver.admin.clients_service import busy_keys, list_clients, traffic_bytes
 from kvserver.admin.endpoint_guard import EndpointGuard
-from kvserver.admin.metrics import CPU, MEMORY, REQUESTS, Metrics, read_metrics
-from kvserver.admin.observation import Member
-from kvserver.admin.observer import Observer
+from kvserver.admin.health.facts import Member
+from kvserver.admin.health.metrics import CPU, MEMORY, REQUESTS, Metrics, read_metrics
+from kvserver.admin.health.observer import Observer
 from kvserver.client import CallFailed, Endpoint
 from kvserver.client.resumable_watch import Events, ResumableWatch
 from kvserver.client.waiting import monotonic

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 import click
 
 from kvserver import guides
-from kvserver.admin.diagnosis import Finding, Severity
-from kvserver.admin.revision_check import check_revisions
+from kvserver.admin.health.diagnosis import Finding, Severity
+from kvserver.admin.health.revision_check import check_revisions
 from kvserver.client import CallFailed
 from kvserver.errors import KeydeckError
 from kvserver.platform.clock import SystemClock
@@ -42,7 +42,7 @@ PREFIX_SHARE_MAX = 0.5
 )
 def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> None:
     # This takes a while to import, which `kvctl --help` shouldn't pay for.
-    from kvserver.admin.examination import examine
+    from kvserver.admin.health.doctor_checks import examine
 
     connection = Connection(settings, signs_in=False)
     health = examine(connection.client, settings.command_timeout)

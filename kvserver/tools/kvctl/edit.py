@@ -15,7 +15,7 @@ from pathlib import Path
 import click
 
 from kvserver.admin.batches import Change, txn_of
-from kvserver.admin.value_check import check, format_of
+from kvserver.admin.values.value_check import check, format_of
 from kvserver.tools.cli.arguments import CommandFailed, expect_count, os_reason
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.cli.terminal import escaped

@@ -13,7 +13,7 @@ from typing import IO
 import click
 
 from kvserver.admin.batches import Leased
-from kvserver.admin.key_files import (
+from kvserver.admin.values.key_files import (
     FORMATS,
     KeyFileEntry,
     KeyFileError,

@@ -13,9 +13,9 @@ from kvserver.admin.batches import Leased
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.line_diff import hunks
-from kvserver.admin.secret_masks import labelled, masked_pair
-from kvserver.admin.value_diff import Difference, differences
+from kvserver.admin.values.line_diff import hunks
+from kvserver.admin.values.secret_masks import labelled, masked_pair
+from kvserver.admin.values.value_diff import Difference, differences
 from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (

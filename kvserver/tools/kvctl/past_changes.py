@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 
-from kvserver.admin.history import KeyHistory, compact_revision, recent_start
-from kvserver.admin.replay import Replay
+from kvserver.admin.history.replay import Replay
+from kvserver.admin.history.windows import KeyHistory, compact_revision, recent_start
 from kvserver.client import Client
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import CommandFailed, Switch

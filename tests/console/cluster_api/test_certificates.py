@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from console.cluster_api import certificates
-from kvserver.admin.observation import Member
+from kvserver.admin.health.facts import Member
 from kvserver.client import ClientConfig, Endpoint
 from tests.support.members.servers import wait_until
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from console.cluster_api import Reader
 from console.models import Cluster
 from console.monitoring.sampler import Sampler
-from kvserver.admin.diagnosis import diagnose
-from kvserver.admin.observation import Observation
+from kvserver.admin.health.diagnosis import diagnose
+from kvserver.admin.health.facts import Observation
 from tests.support.members.observations import responding, silent
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvserver.admin.diagnosis import Health
-from kvserver.admin.observation import Member, MemberStatus
+from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.facts import Member, MemberStatus
 from tests.support.members.observations import health_of
 
 

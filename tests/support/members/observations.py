@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from kvserver.admin.diagnosis import Health, diagnose, quorum
-from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
+from kvserver.admin.health.diagnosis import Health, diagnose, quorum
+from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation
 
 STATUS = MemberStatus("3.7.1", 1000, 900, 0, 1, 4, 100, 100, 50, False, ())
 

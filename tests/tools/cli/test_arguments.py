@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.admin.value_check import format_of
+from kvserver.admin.values.value_check import format_of
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.printing import aligned, quoted, unquoted
 from kvserver.tools.kvctl.edit import problem

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.admin import observer
-from kvserver.admin.examination import (
+from kvserver.admin.health import observer
+from kvserver.admin.health.doctor_checks import (
     AUTO_COMPACTION,
     COMPACTED,
     check_compaction,
@@ -19,8 +19,8 @@ from kvserver.admin.examination import (
     examine,
     is_network_usually_slow,
 )
-from kvserver.admin.metrics import LATENCIES, Metrics
-from kvserver.admin.observation import Member
+from kvserver.admin.health.facts import Member
+from kvserver.admin.health.metrics import LATENCIES, Metrics
 from kvserver.backup import open_target
 from kvserver.client import Client
 from kvserver.tools.kvctl import doctor

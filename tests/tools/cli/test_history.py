@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kvserver.admin import history
+from kvserver.admin.history import windows
 from kvserver.admin.kubernetes_objects.objects import encode
 from kvserver.client.watch_stream import WatchStream
 from tests.console.support import shapes
@@ -26,7 +26,7 @@ def test_old_revisions_are_replayed_only_with_all(kvctl, done, monkeypatch, comm
 
     starts, original = [], WatchStream.create
     monkeypatch.setattr(WatchStream, "create", create)
-    monkeypatch.setattr(history, "RECENT_REVISIONS", 1)
+    monkeypatch.setattr(windows, "RECENT_REVISIONS", 1)
     monkeypatch.setattr("kvserver.tools.kvctl.past_changes.FIRST_WINDOW_REVISIONS", 1)
     put(done, "gone", b"v")
     done("del", "gone")

@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from console.domain.cluster.replacement import follow
-from kvserver.admin.diagnosis import Health, MemberHealth, diagnose
-from kvserver.admin.membership_plan import (
+from kvserver.admin.health.diagnosis import Health, MemberHealth, diagnose
+from kvserver.admin.health.facts import Member, Observation
+from kvserver.admin.health.membership_plan import (
     Quorum,
     bad_peer_urls,
     plan_add,
@@ -18,7 +19,6 @@ from kvserver.admin.membership_plan import (
     plan_update,
     start_flags,
 )
-from kvserver.admin.observation import Member, Observation
 from tests.console.support.health import INDEX, health, member
 from tests.console.support.pages import numbers
 from tests.support.members.observations import responding, silent

@@ -38,7 +38,7 @@ from console.monitoring import alerts, senders
 from console.monitoring.alerts import check_clusters, check_console
 from console.monitoring.deliveries import Dispatcher, attempt, due_messages, queue_messages
 from console.monitoring.sampler import Poll, sampler
-from kvserver.admin.diagnosis import Health
+from kvserver.admin.health.diagnosis import Health
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.pages import errors, select, states, texts
 from tests.console.support.webhook import HANG, Webhook, running_webhook

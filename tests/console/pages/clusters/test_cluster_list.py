@@ -13,7 +13,7 @@ from console.cluster_api import Reader
 from console.domain.roles import Role
 from console.models import Cluster, Snapshot
 from console.monitoring.sampler import sampler
-from kvserver.admin.observer import certificate_end
+from kvserver.admin.health.observer import certificate_end
 from kvserver.client import ClientConfig, Endpoint
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account

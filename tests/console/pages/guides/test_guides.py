@@ -12,8 +12,8 @@ from console.domain.cluster.verdict import verdict_for
 from console.pages.guides.views import to_html
 from console.web.help import AREAS, GUIDES
 from kvserver import guides
-from kvserver.admin.diagnosis import diagnose
-from kvserver.admin.observation import Observation
+from kvserver.admin.health.diagnosis import diagnose
+from kvserver.admin.health.facts import Observation
 from tests.console.support.routes import ROUTES
 
 pytestmark = pytest.mark.django_db

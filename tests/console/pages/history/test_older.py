@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from console.domain.byte_text import show
-from kvserver.admin import history
+from kvserver.admin.history import windows
 from kvserver.client.watch_stream import WatchStream
 from tests.console.support.pages import revisions, select, states, texts
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.also_on_etcd
 @pytest.fixture
 def old(store, prefix, monkeypatch) -> list[int]:
     """The revisions at which `gone` was put and deleted, and `kept` was put twice."""
-    monkeypatch.setattr(history, "RECENT_REVISIONS", 2)
+    monkeypatch.setattr(windows, "RECENT_REVISIONS", 2)
     written = [store.put(prefix + b"gone", b"1"), store.delete(prefix + b"gone")]
     written += [store.put(prefix + b"kept", value) for value in (b"1", b"2")]
     for _ in range(2):
@@ -94,7 +94,7 @@ def test_search_continues_until_it_finds_a_change_or_is_cancelled(
 
 
 def test_revisions_of_a_large_import_are_not_recent(as_viewer, store, prefix, monkeypatch) -> None:
-    monkeypatch.setattr(history, "RECENT_KEYS_MAX", 10)
+    monkeypatch.setattr(windows, "RECENT_KEYS_MAX", 10)
     store.put_all({prefix + b"%d" % number: b"" for number in range(100)})
     later = store.put(prefix, b"")
     page = as_viewer.get("/c/one/history", {"prefix": show(prefix)})

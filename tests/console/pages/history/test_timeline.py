@@ -8,7 +8,7 @@ from console.cluster_api import events, timeline
 from console.domain.byte_text import show
 from console.jobs import runner
 from console.models import AuditRow
-from kvserver.admin.replay import WatchStream
+from kvserver.admin.history.replay import WatchStream
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.txn import Delete, Put, Txn, txn_request
 from tests.console.support import shapes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from console.models import AuditRow
-from kvserver.admin.value_check import problem_of
+from kvserver.admin.values.value_check import problem_of
 from tests.console.support.keys import page_of, post_to
 from tests.console.support.pages import counts, fact, select, states
 from tests.console.support.store import Store

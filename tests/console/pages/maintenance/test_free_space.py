@@ -19,9 +19,9 @@ from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Job
 from console.monitoring.history_size import estimate_history
 from console.pages.maintenance.space_plan import Usage
-from kvserver.admin import observer
-from kvserver.admin.metrics import Metrics
-from kvserver.admin.observation import MemberStatus
+from kvserver.admin.health import observer
+from kvserver.admin.health.facts import MemberStatus
+from kvserver.admin.health.metrics import Metrics
 from kvserver.client import CallFailed, Client
 from kvserver.testing.ports import free_port
 from tests.console.support.accounts import browser_of, make_account

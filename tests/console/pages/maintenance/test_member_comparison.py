@@ -27,9 +27,9 @@ from console.domain.roles import Role
 from console.jobs.backups import snapshot_job
 from console.jobs.worker import Stopped
 from console.models import Cluster
-from kvserver.admin.diagnosis import Health
 from kvserver.admin.fan_out import EndpointResult
-from kvserver.admin.observation import Member, MemberStatus
+from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.health.facts import Member, MemberStatus
 from kvserver.proto import rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.health import clear_sampler_cache

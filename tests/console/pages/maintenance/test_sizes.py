@@ -21,7 +21,7 @@ from console.jobs.maintenance import size_scan as sizes_job
 from console.jobs.maintenance.size_scan import Dependencies, stages, usage_by_prefix
 from console.models import AuditRow, Job, PrefixSize, Sample
 from console.monitoring.past_samples import revisions_before, sizes_in_use
-from kvserver.admin.observation import Member, MemberStatus
+from kvserver.admin.health.facts import Member, MemberStatus
 from kvserver.proto import kv_pb2, rpc_pb2
 from tests.console.support.accounts import browser_of, make_account
 from tests.console.support.events import history

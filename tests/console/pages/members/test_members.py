@@ -309,7 +309,7 @@ def test_membership_change_rejected_by_the_server_shows_its_error(
     as_operator, three, monkeypatch
 ) -> None:
     """The server's state has changed since the console's checks passed."""
-    from kvserver.admin import membership_plan as plan
+    from kvserver.admin.health import membership_plan as plan
 
     monkeypatch.setattr(plan, "IN_SYNC_PERCENT", 0)
     peer = f"http://127.0.0.1:{free_ports(1)[0]}"

@@ -16,8 +16,8 @@ from console.jobs.backups.snapshot_job import source
 from console.models import Cluster, Snapshot
 from console.monitoring.sampler import Poll, sampler
 from console.pages.members.views import start_command_context
-from kvserver.admin.diagnosis import diagnose
-from kvserver.admin.observation import Cause, Observation, Server
+from kvserver.admin.health.diagnosis import diagnose
+from kvserver.admin.health.facts import Cause, Observation, Server
 from kvserver.errors import DISK_STALLED
 from kvserver.storage.bbolt.backup_file import open_backup
 from kvserver.storage.bbolt.bump import ClockBump

@@ -25,7 +25,7 @@ from console.domain.roles import Role
 from console.models import Alert, AuditRow, Cluster
 from console.monitoring import sampler as sampling
 from console.monitoring.sampler import Sampler
-from kvserver.admin.observer import Observer
+from kvserver.admin.health.observer import Observer
 from kvserver.client.transport import Transport
 from kvserver.testing.ports import free_ports
 from tests.console.support.accounts import browser_of, make_account

@@ -17,8 +17,8 @@ from console.domain.records import Key
 from console.jobs.transfer.plan import directory
 from console.models import AuditRow
 from console.pages.transfer import forms
-from kvserver.admin import key_files
-from kvserver.admin.key_files import KeyFileError, encode_entry, read_entries
+from kvserver.admin.values import key_files
+from kvserver.admin.values.key_files import KeyFileError, encode_entry, read_entries
 from tests.console.support.pages import counts, errors, fact, numbers, plain
 from tests.console.support.previews import apply, effect, press, problem, upload
 from tests.console.support.store import Store

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-from kvserver.admin.diagnosis import Health, MemberHealth, State, quorum
-from kvserver.admin.observation import Member
+from kvserver.admin.health.diagnosis import Health, MemberHealth, State, quorum
+from kvserver.admin.health.facts import Member
 
 IN_SYNC_PERCENT = 90
 """The share of the leader's log that a learner needs to be promoted (spec/cluster.md §3.4)."""

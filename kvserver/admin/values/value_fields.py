@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import yaml
 
-from kvserver.admin.value_check import YamlReader, check
+from kvserver.admin.values.value_check import YamlReader, check
 
 YAML_CHARACTERS_MAX = 256 * 1024
 ANCHOR = re.compile(r"&([\w-]+)\s*")

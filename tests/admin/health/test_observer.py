@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.admin.observation import Cause
-from kvserver.admin.observer import Observer
+from kvserver.admin.health.facts import Cause
+from kvserver.admin.health.observer import Observer
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.proto import rpc_pb2
 from kvserver.testing.ports import free_port

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.admin.changes_service import best_authors
+from kvserver.admin.history.changes_service import best_authors
 from kvserver.proto.changes_pb2 import Author, AuthorsResponse
 
 

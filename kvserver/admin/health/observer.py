@@ -19,8 +19,8 @@ from cryptography import x509
 
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.fan_out import EndpointResult, Timer
-from kvserver.admin.metrics import read_metrics
-from kvserver.admin.observation import Cause, Member, MemberStatus, Observation
+from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation
+from kvserver.admin.health.metrics import read_metrics
 from kvserver.client.client import Client
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (

@@ -8,7 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
 
-from kvserver.admin.activity import (
+from kvserver.admin.auth_status import auth_status
+from kvserver.admin.endpoint_guard import EndpointGuard
+from kvserver.admin.health.activity import (
     SUSTAINED_INTERVALS,
     Activity,
     activity_between,
@@ -16,10 +18,9 @@ from kvserver.admin.activity import (
     sustained_p99_seconds,
     with_metrics,
 )
-from kvserver.admin.auth_status import auth_status
-from kvserver.admin.diagnosis import LATENCY_LIMITS, Finding, Health, Severity, diagnose
-from kvserver.admin.endpoint_guard import EndpointGuard
-from kvserver.admin.metrics import (
+from kvserver.admin.health.diagnosis import LATENCY_LIMITS, Finding, Health, Severity, diagnose
+from kvserver.admin.health.facts import Member
+from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
     LAST_REPAIR,
     LATENCIES,
@@ -29,9 +30,8 @@ from kvserver.admin.metrics import (
     Metrics,
     read_metrics,
 )
-from kvserver.admin.observation import Member
-from kvserver.admin.observer import Observer, certificate_end
-from kvserver.admin.unfinished_work import (
+from kvserver.admin.health.observer import Observer, certificate_end
+from kvserver.admin.health.unfinished_work import (
     FORCED,
     PEER_URL,
     check_flags,

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from kvserver.admin.diagnosis import LATENCY_LIMITS
-from kvserver.admin.metrics import (
+from kvserver.admin.health.diagnosis import LATENCY_LIMITS
+from kvserver.admin.health.facts import Member, Server
+from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
     CPU,
     LATENCIES,
@@ -18,7 +19,6 @@ from kvserver.admin.metrics import (
     WATCHERS,
     Metrics,
 )
-from kvserver.admin.observation import Member, Server
 
 ACTIVITY_METRICS = (REQUESTS, CPU, MEMORY, STARTED, WATCHERS, *LATENCIES.values())
 SUSTAINED_INTERVALS = 3

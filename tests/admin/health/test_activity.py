@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver.admin.activity import Activity, activity_between, sustained_p99_seconds
-from kvserver.admin.metrics import CPU, REQUESTS, STARTED, Metrics
+from kvserver.admin.health.activity import Activity, activity_between, sustained_p99_seconds
+from kvserver.admin.health.metrics import CPU, REQUESTS, STARTED, Metrics
 
 
 def reading(count: int, started: int = 1) -> Metrics:

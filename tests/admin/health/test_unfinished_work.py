@@ -7,8 +7,14 @@ from typing import Any
 
 import pytest
 
-from kvserver.admin.metrics import Metrics
-from kvserver.admin.unfinished_work import FORCED, PEER_URL, check_flags, check_learners, check_urls
+from kvserver.admin.health.metrics import Metrics
+from kvserver.admin.health.unfinished_work import (
+    FORCED,
+    PEER_URL,
+    check_flags,
+    check_learners,
+    check_urls,
+)
 from tests.support.members.observations import health_of, responding, silent
 
 M1 = replace(responding(1), peer_urls=("http://10.0.0.1:2380",), endpoints=("http://m1:2379",))

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
-from kvserver.admin.observation import Cause, Member, MemberStatus, Observation, Server
+from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation, Server
 from kvserver.errors import DISK_STALLED, NoLeader
 from kvserver.limits import CERTIFICATE_DAYS_MIN
 from kvserver.platform.clock import utc

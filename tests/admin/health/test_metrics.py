@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.admin.metrics import LATENCIES, Metrics, read_metrics
+from kvserver.admin.health.metrics import LATENCIES, Metrics, read_metrics
 from kvserver.proto import rpc_pb2
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import kinds

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import pairwise, permutations
 
-from kvserver.admin.diagnosis import Finding, Health, Severity
+from kvserver.admin.health.diagnosis import Finding, Health, Severity
 from kvserver.client import CallFailed, Client
 
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.value_fields import Field, Scalar, parse_fields
+from kvserver.admin.values.value_fields import Field, Scalar, parse_fields
 
 MASK = "••••••••".encode()
 _MASKED = re.compile(rb"%b(?:#\d+)?" % MASK)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.admin.changes_service import Around, changes_around
+from kvserver.admin.history.changes_service import Around, changes_around
 from kvserver.proto.changes_pb2 import Author
 
 READS_MAX = 12

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import chain
 
-from kvserver.admin.replay import Replay
+from kvserver.admin.history.replay import Replay
 from kvserver.client import CallFailed, Client, Compacted
 from kvserver.client.key_ranges import FROM_NUL
 from kvserver.errors import Code

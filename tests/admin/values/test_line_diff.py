@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.admin import line_diff
-from kvserver.admin.line_diff import Edit, changes, hunks
+from kvserver.admin.values import line_diff
+from kvserver.admin.values.line_diff import Edit, changes, hunks
 
 LINES = st.lists(st.sampled_from("abc"), max_size=30)
 

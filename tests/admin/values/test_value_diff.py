@@ -9,7 +9,7 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.admin.value_diff import differences
+from kvserver.admin.values.value_diff import differences
 
 LONG = "word " * 20
 

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TypeAlias
 
-from kvserver.admin.line_diff import Edit, changes
-from kvserver.admin.value_check import check
-from kvserver.admin.value_fields import ANCHOR, Field, parse_fields
+from kvserver.admin.values.line_diff import Edit, changes
+from kvserver.admin.values.value_check import check
+from kvserver.admin.values.value_fields import ANCHOR, Field, parse_fields
 
 WHOLE_CHARACTERS_MAX = 60
 """Of a longer string in a field, only the changed words are reported."""

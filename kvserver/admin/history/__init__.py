@@ -1,0 +1,1 @@
+"""Reads the past changes of keys, and their times and authors."""
