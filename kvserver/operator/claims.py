@@ -29,7 +29,12 @@ def claim_state(spec: ClusterSpec, claim: Any) -> Claim:
 
 
 def _has_other_storage(spec: ClusterSpec, claim: Any) -> bool:
-    if to_integer(claim.spec.resources.requests["storage"]) != to_integer(spec.storage_size):
+    requested_bytes = to_integer(claim.spec.resources.requests["storage"])
+    wanted_bytes = to_integer(spec.storage_size)
+    if requested_bytes < wanted_bytes:
+        return True
+    # A larger volume does no harm, but a claim that is too large may never get one.
+    if requested_bytes > wanted_bytes and not claim.spec.volumeName:
         return True
     if spec.storage_class is None:
         return NAMED_CLASS in (claim.metadata.annotations or {})

@@ -73,7 +73,9 @@ def _delete_orphans(objects: Objects, spec: ClusterSpec) -> None:
 
 
 def _endpoint(spec: ClusterSpec) -> str:
-    return f"{spec.scheme}://{spec.client_host}:{CLIENT_PORT}"
+    """Return the client Service's URL without a namespace, so that a copy of the pod in another
+    namespace can't reach this cluster and compete for its backup."""
+    return f"{spec.scheme}://{spec.name}-client:{CLIENT_PORT}"
 
 
 def continuous_problem(objects: Objects, cluster: Mapping[str, Any], now: float) -> str:

@@ -60,6 +60,10 @@ FAULT_TOLERANT_MIN = 3
 SERVER = "etcd"
 """The name of the server's container. Admission webhooks can add others, also before it."""
 PLACEHOLDER = "member"
+NAMESPACE_VARIABLE: Manifest = {
+    "name": "NAMESPACE",
+    "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}},
+}
 CONVERT_SCRIPT = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data-dir "$0"'
 
 
@@ -123,10 +127,11 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
     before = []
     if start.converts_to_etcd:
         command = ["sh", "-c", CONVERT_SCRIPT, data_directory(name)]
-        before.append(_container("convert", spec.tools_image, command))
-    for container in before:
-        container["imagePullPolicy"] = spec.image_pull_policy
-        container["resources"] = spec.resources
+        converter = _container("convert", spec.tools_image, command)
+        converter["env"] = [NAMESPACE_VARIABLE]
+        converter["imagePullPolicy"] = spec.image_pull_policy
+        converter["resources"] = spec.resources
+        before.append(converter)
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -243,10 +248,13 @@ CONTAINER_SECURITY: Manifest = {
 }
 
 
-def data_directory(member: str) -> str:
-    """Return a path with the member's name, so that it never starts with the data of another member
-    or cluster if it gets their disk (spec/operator.md R4)."""
-    return f"{DATA}/{member}"
+def data_directory(member: str, namespace: str = "$(NAMESPACE)") -> str:
+    """Return the path of a member's data. By default, the kubelet fills in the pod's namespace.
+
+    Because of the name, a member that gets another member's disk finds no data. Because of the
+    namespace, neither does a pod that was copied to another namespace with its volume. That copy
+    would otherwise connect to the original cluster and vote in it (spec/operator.md R4)."""
+    return f"{DATA}/{member}.{namespace}"
 
 
 def _container(name: str, image: str, command: list[str], *mounts: Manifest) -> Manifest:
@@ -301,6 +309,7 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
         **_container(SERVER, spec.image, command, *mounts),
         "imagePullPolicy": spec.image_pull_policy,
         "env": [
+            NAMESPACE_VARIABLE,
             _from_annotation("INITIAL_CLUSTER", INITIAL_CLUSTER),
             _from_annotation("INITIAL_STATE", INITIAL_STATE),
             {"name": "ETCD_FEATURE_GATES", "value": gates},
@@ -397,10 +406,16 @@ def operator_certificate_name(spec: ClusterSpec) -> str:
     return f"{spec.name}-operator-tls"
 
 
+def password_record_name(spec: ClusterSpec) -> str:
+    """Return the name of the Secret that records which password the operator last gave root."""
+    return f"{spec.name}-applied-password"
+
+
 def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str) -> Manifest:
     data = {key: b64encode(value).decode() for key, value in content.items()}
-    # The CAs are retained with the volumes, so that the clients' certificates stay valid.
-    is_retained = name == authority_name(spec)
+    # These are retained with the volumes, so that the clients' certificates and root's current
+    # password stay valid if the EtcdCluster is created again.
+    is_retained = name in (authority_name(spec), password_record_name(spec))
     metadata = _meta(spec, name, is_owned=not is_retained)
     return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}
 

@@ -132,17 +132,15 @@ class Members:
     def change_password(self, password: str) -> None:
         self._client.change_password("root", password)
 
-    def enable_auth(self, password: str) -> None:
-        """Create the user root with the root role, and enable authentication."""
-        try:
+    def create_root(self, password: str) -> None:
+        """Create the user root with the root role. An existing user keeps its password."""
+        with _ignoring("already exists"):
             self._client.add_user("root", password)
-        except CallFailed as error:
-            if "already exists" not in error.message:
-                raise
-            self.change_password(password)
         with _ignoring("already exists"):
             self._client.add_role("root")
         self._client.grant_role("root", "root")
+
+    def enable_auth(self) -> None:
         self._client.enable_auth()
 
 

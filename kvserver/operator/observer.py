@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from lightkube.resources.core_v1 import Pod, Secret
+from lightkube.resources.core_v1 import Pod
 
 from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.facts import Observation
 from kvserver.client import CallFailed, Endpoint
-from kvserver.operator import manifests
+from kvserver.operator import manifests, root_password
 from kvserver.operator.images import ImageCheck
 from kvserver.operator.members import Members, Report, diagnose_pods, name_of
 from kvserver.operator.objects import EtcdCluster, Objects, address_of
@@ -32,18 +32,8 @@ from kvserver.platform.clock import Clock
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 """The annotation in which Kubernetes records the node that a volume belongs to."""
 TLS_KEYS = ("ca.crt", "tls.crt", "tls.key")
-PASSWORD_BYTES_MAX = 72
 NAME_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
 """The characters of random name suffixes; without vowels, so that they can't form words."""
-
-
-@dataclass(frozen=True, slots=True)
-class RootPassword:
-    """The password in the Secret `spec.auth.rootSecret` (spec/operator.md R16)."""
-
-    text: str = field(repr=False)
-    version: str
-    """The Secret's resourceVersion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +45,8 @@ class ObservedCluster:
     report: Report | None
     pods: Mapping[str, Any]
     volumes: Mapping[str, Any]
-    password: RootPassword | None
+    password: str = field(repr=False)
+    """The password that the user wants root to have; "" if there is none."""
 
 
 class ClusterObserver:
@@ -81,9 +72,11 @@ class ClusterObserver:
         volumes = self._objects.volumes(spec)
         stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
         found = instances(spec, pods, volumes, stranded, self._clock.wall())
-        password = wanted_password(self._objects, spec)
-        is_new_password = password is not None and password.version != last.get("rootSecretVersion")
         health, report, problem = self._diagnose(spec, pods, found, last)
+        password = root_password.wanted(self._objects, spec)
+        is_new_password = False
+        if password and report:
+            is_new_password = root_password.is_new(self._objects, spec, report.cluster_id, password)
         now = self._clock.wall()
         since = unhealthy_since(last)
         members = tuple(_member(spec, health, row, since, now) for row in health.rows)
@@ -116,9 +109,9 @@ class ClusterObserver:
             stale_alarms=tuple(sorted(alarmed - {0, *(member.id for member in members)})),
             replace_after_seconds=spec.replace_after_seconds,
             recovery=spec.recovery,
-            missing=missing_password(spec, password),
+            missing=root_password.problem(spec, password),
             wants_auth=bool(spec.root_secret) and not has_auth,
-            wants_new_password=has_auth and is_new_password,
+            wants_new_password=is_new_password,
         )
         self._lost_since = lost_since(state, self._lost_since)
         state = replace(state, lost_since=self._lost_since)
@@ -220,33 +213,6 @@ def _foreign_url(spec: ClusterSpec, found: Sequence[Instance], volumes: Mapping[
 
 def _new_suffix() -> str:
     return "".join(secrets.choice(NAME_CHARACTERS) for _ in range(5))
-
-
-def wanted_password(objects: Objects, spec: ClusterSpec) -> RootPassword | None:
-    """Read root's password. Return None if there is none, or if bcrypt can't hash it."""
-    # The version is read first, so a change between the two reads is applied again, not missed.
-    secret = objects.find(Secret, spec.root_secret) if spec.root_secret else None
-    if secret is None:
-        return None
-    content = objects.secret(spec, spec.root_secret).get("password", b"")
-    content = content.rstrip(b"\r\n")  # `kubectl create secret --from-file` keeps the newline
-    if not 0 < len(content) <= PASSWORD_BYTES_MAX:
-        return None
-    try:
-        return RootPassword(content.decode(), secret.metadata.resourceVersion)
-    except UnicodeDecodeError:
-        return None
-
-
-def missing_password(spec: ClusterSpec, wanted: RootPassword | None) -> str:
-    """Return what the user must do if `spec.auth` lacks its password, otherwise ""."""
-    if wanted or not spec.root_secret:
-        return ""
-    label = f"{manifests.CLUSTER}={spec.name}"
-    return (
-        f"Secret {spec.root_secret} needs UTF-8 text of up to {PASSWORD_BYTES_MAX} bytes"
-        f" under the key password, and the label {label}"
-    )
 
 
 def _member(

@@ -62,7 +62,7 @@ def plan(state: ClusterState) -> Step:
         held = [found.name for found in running if not (found.has_volume or found.is_retired)]
         if held:
             text = f"Only their pods keep the deleted volumes of {', '.join(held)}"
-            return Wait(f"{text}. Save a snapshot, then delete these pods", True)
+            return Wait(f"{text}. Raise spec.replicas until these members are replaced", True)
         return _stop(state, "spec.replicas is 0") or Step()
     if state.foreign_url:  # a copy would take part in the original cluster
         text = (
@@ -525,7 +525,8 @@ def _size(state: ClusterState) -> int:
 
 def _scale(state: ClusterState) -> Step | None:
     """Return a step that adds or removes a member to reach the requested size. Unhealthy and lost
-    members are removed first, then the youngest, and the leader last (spec/operator.md R5)."""
+    members are removed first, then those with an outdated volume. Among equals, the youngest goes
+    first and the leader last (spec/operator.md R5)."""
     count = len(state.voters)
     if count < _size(state):
         if not all(member.is_healthy for member in state.voters):
@@ -537,9 +538,16 @@ def _scale(state: ClusterState) -> Step | None:
 
     def order(member: Member) -> tuple[float, ...]:
         instance = state.instance(member.name)
-        age = -(instance.created if instance else 0)
-        works = state.works(member.name)
-        return member.is_healthy, not loss(state, member), works, member.id == state.leader, age
+        created = instance.created if instance else 0
+        has_outdated_volume = instance is not None and instance.claim.is_outdated
+        return (
+            member.is_healthy,
+            not loss(state, member),
+            state.works(member.name),
+            not has_outdated_volume,
+            member.id == state.leader,
+            -created,
+        )
 
     member = min(state.voters, key=order)
     updated = {i.name for i in state.instances if i.pod and i.pod.revision == state.revision}
@@ -621,17 +629,21 @@ def _cancel_removal(state: ClusterState) -> Step | None:
 
 
 def _report_volumes(state: ClusterState) -> Step | None:
-    """Return a `Wait` if a member's volume differs from `spec.storage`."""
+    """Return a `Wait` if a member's volume differs from `spec.storage`.
+
+    The advice is to scale, because that deletes nothing: a member with an outdated volume is
+    removed only after its successor has all the data, and its volume is kept."""
+    advice = (
+        "To replace such a member, scale the cluster up, wait until all members are ready, and"
+        " scale it down again. Members with outdated volumes leave first"
+    )
     for instance in _expected(state):
         name = instance.name
         claim = instance.claim
+        if claim.is_outdated:
+            return Wait(f"{name} has {claim.request}, which differs from spec.storage. {advice}")
         if claim.is_too_small:
             return Wait(f"Waiting for the volume of {name} to grow")
-        if claim.is_outdated:
-            return Wait(
-                f"{name} has {claim.request}, which differs from spec.storage. To replace the"
-                f" member, run `kubectl delete pvc {name} --wait=false`"
-            )
     return None
 
 

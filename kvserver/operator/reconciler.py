@@ -14,7 +14,7 @@ from prometheus_client import Counter, Gauge
 from kvserver.admin.kubernetes_objects.quantity import to_integer
 from kvserver.client import CallFailed
 from kvserver.observability.logs import Logger
-from kvserver.operator import manifests, steps, tasks
+from kvserver.operator import manifests, root_password, steps, tasks
 from kvserver.operator.backups import backup_problem, scheduled_backups, target_problem
 from kvserver.operator.certificates import certify, create_authorities, identities
 from kvserver.operator.continuous_backup import continuous_problem
@@ -251,6 +251,8 @@ class Reconciler:
                 self._change_members(spec, observed, step)
                 if (instance := observed.state.instance(name)) and not instance.is_retired:
                     label(name, {RETIRED: REMOVED, FORMER: "true", LEAVING: None})
+            case steps.EnableAuth() | steps.ChangePassword():
+                self._secure(spec, observed)
             case _:
                 self._change_members(spec, observed, step)
 
@@ -269,12 +271,22 @@ class Reconciler:
                 members.disarm_alarms(member_id)
             case steps.MoveLeader(member_id):
                 members.move_leader(leader, member_id)
-            case steps.EnableAuth() if observed.password:
-                members.enable_auth(observed.password.text)
-            case steps.ChangePassword() if observed.password:
-                members.change_password(observed.password.text)
             case _:
                 raise AssertionError(step)
+
+    def _secure(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
+        """Give root a new password of the Secret, and enable authentication if it is disabled."""
+        members = self._observer.members
+        assert members is not None and observed.report is not None and observed.password
+        state = observed.state
+        password = observed.password
+        if state.wants_auth:
+            members.create_root(password)
+        if state.wants_new_password:
+            with root_password.recorded(self._objects, spec, observed.report.cluster_id, password):
+                members.change_password(password)
+        if state.wants_auth:
+            members.enable_auth()
 
     def _start_pod(
         self, spec: ClusterSpec, observed: ObservedCluster, step: steps.StartPod
@@ -383,8 +395,6 @@ class Reconciler:
             backups,
             self._errors,
         )
-        if observed.password and isinstance(step, steps.EnableAuth | steps.ChangePassword):
-            status["rootSecretVersion"] = observed.password.version
         export_conditions(spec.namespace, spec.name, status["conditions"])
         if status != last:
             self._objects.set_status(EtcdCluster, spec.name, status)

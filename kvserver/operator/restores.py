@@ -14,11 +14,10 @@ from lightkube import ApiError
 from lightkube.resources.core_v1 import ConfigMap, PersistentVolumeClaim, Pod
 
 from kvserver.membership.ids import cluster_id, member_id
-from kvserver.operator import manifests, tasks
+from kvserver.operator import manifests, root_password, tasks
 from kvserver.operator.certificates import create_authorities
 from kvserver.operator.manifests import CLUSTER, DATA, JOINED, LAST_IMAGE, MANAGED, Manifest
 from kvserver.operator.objects import INVALID, EtcdBackup, EtcdCluster, EtcdRestore, Objects
-from kvserver.operator.observer import missing_password, wanted_password
 from kvserver.operator.spec import ClusterSpec
 from kvserver.operator.state import SEVERAL_IMAGES
 from kvserver.operator.tasks import COMPLETED, FAILED, PENDING, RUNNING, Task, Unfinished
@@ -92,7 +91,7 @@ def _admit(
             f" {', '.join(sorted(volumes))} were not replaced. To continue with their data, apply"
             f" EtcdCluster {name}. To replace them, create an EtcdRestore with a new name",
         )
-    if text := missing_password(spec, wanted_password(objects, spec)):
+    if text := root_password.problem(spec, root_password.wanted(objects, spec)):
         raise Unfinished(PENDING, text)  # the backup may have no authentication
     return spec
 
@@ -172,7 +171,7 @@ def restore_task(restore: Mapping[str, Any], spec: ClusterSpec, source: Manifest
         "TIME": source.get("time", ""),
         "TIMELINE": str(source.get("timeline", 0)),
         "REVISION": str(source.get("revision", 0)),
-        "DATA": manifests.data_directory(name),
+        "DATA": manifests.data_directory(name, spec.namespace),
         "FLAGS": " ".join(flags),
     }
     volumes = {DATA: {"persistentVolumeClaim": {"claimName": name}}}

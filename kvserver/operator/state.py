@@ -181,7 +181,7 @@ class ClusterState:
     wants_auth: bool = False
     """Whether authentication has to be enabled."""
     wants_new_password: bool = False
-    """Whether the user's Secret has changed since the operator last set root's password."""
+    """Whether the user's Secret has another password than the operator last gave root."""
 
     def instance(self, name: str) -> Instance | None:
         return next((found for found in self.instances if found.name == name), None)

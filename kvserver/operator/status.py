@@ -184,7 +184,6 @@ def new_status(
         "members": members,
         "outage": state.outage,
         "recoveredOutage": recovered,
-        "rootSecretVersion": last.get("rootSecretVersion", ""),
         "reason": _sentences([problem, refusal]),
         "conditions": conditions.all,
     }

@@ -80,8 +80,11 @@ class Kubernetes:
 
     def data_directory(self, claim: str) -> Path:
         """Return the path, outside of the node, of the data directory on a member's volume."""
-        number = self.get("pvc", claim)["spec"]["volumeName"].removeprefix("local-")
-        name = f"{claim[5:]}-of-3" if claim.startswith("data-") else claim  # the StatefulSet's
+        found = self.get("pvc", claim)
+        number = found["spec"]["volumeName"].removeprefix("local-")
+        name = f"{claim}.{found['metadata']['namespace']}"
+        if claim.startswith("data-"):  # the StatefulSet's
+            name = f"{claim.removeprefix('data-')}-of-3"
         return self.node.directory / f"lib/volumes/{number}" / name
 
     # Waiting

@@ -57,7 +57,7 @@ def first(kubernetes: Kubernetes) -> str:
     kubernetes.node.apply(secret("root", NAME, password=ROOT["password"]))
     edit(kubernetes, replicas=1)
     name = str(kubernetes.wait_settled(NAME, 1)["leader"])
-    kubernetes.run_in(name, "cp", "-a", f"/var/lib/etcd/{name}", "/var/lib/etcd/past")
+    kubernetes.run_in(name, "sh", "-c", f"cp -a /var/lib/etcd/{name}.* /var/lib/etcd/past")
     edit(kubernetes)
     kubernetes.wait_settled(NAME, 3)
     kubernetes.put(NAME, b"k", b"v", **ROOT)

@@ -112,8 +112,10 @@ def test_cluster_starts_when_its_mistakes_are_corrected_one_by_one(kubernetes: K
     kubernetes.put("typos", b"a", b"1")
 
     edit(storage={"size": "1Gi"})
-    wait_status(f"kubectl delete pvc {member} --wait=false")
-    kubernetes.node.kubectl("delete", "pvc", member, "--wait=false")
+    wait_status("scale the cluster up")
+    edit(replicas=2)
+    kubernetes.wait("both are ready", lambda: kubernetes.status("typos")["readyReplicas"] == 2)
+    edit(replicas=1)
     successor = kubernetes.wait_settled("typos", 1)["leader"]
     assert kubernetes.get("pvc", successor)["spec"]["storageClassName"] == "local"
     assert kubernetes.run_in(successor, "kvctl", "get", "a").split() == ["a", "1"]

@@ -103,10 +103,24 @@ def next_step(api: FakeApi, *members: Member) -> steps.Step:
     return plan(replace(state, members=members))
 
 
-@pytest.mark.parametrize(("field", "value"), [("size", "9Gi"), ("storageClassName", "slow")])
+@pytest.mark.parametrize(("field", "value"), [("size", "7Gi"), ("storageClassName", "slow")])
 def test_voter_with_another_volume_is_reported_and_left_alone(field: str, value: str) -> None:
     step = next_step(running(["c-a"], **{field: value}), Member(1, "c-a"))
     assert isinstance(step, steps.Wait) and value in str(step)
+    assert "scale the cluster up" in str(step) and "delete" not in str(step)
+
+
+def test_volume_that_was_enlarged_by_hand_matches_the_spec() -> None:
+    assert next_step(running(["c-a"], size="9Gi"), Member(1, "c-a")) == steps.Step()
+
+
+@pytest.mark.parametrize("outdated", ["c-a", "c-b"])
+def test_scaling_down_removes_the_member_with_the_outdated_volume(outdated: str) -> None:
+    api = running(["c-a", "c-b"])
+    api.stored[CLAIM, outdated]["spec"]["resources"]["requests"]["storage"] = "1Gi"
+    api.stored["EtcdCluster", "c"]["spec"]["replicas"] = 1
+    step = next_step(api, Member(1, "c-a"), Member(2, "c-b"))
+    assert isinstance(step, steps.RemoveMember) and step.name == outdated
 
 
 @pytest.mark.parametrize(("capacity", "expected"), [("1Gi", steps.Wait), ("10Gi", steps.Step)])
@@ -121,3 +135,9 @@ def test_unbound_claim_of_a_learner_is_replaced_after_a_correction() -> None:
     del api.stored[CLAIM, "c-b"]["spec"]["volumeName"]
     step = next_step(api, Member(1, "c-a"), Member(2, "c-b", is_learner=True, is_healthy=False))
     assert isinstance(step, steps.DeleteUnboundClaim) and step.name == "c-b"
+
+
+def test_bound_volume_of_a_learner_is_kept_after_a_correction() -> None:
+    api = running(["c-a", "c-b"], storageClassName="slow")
+    step = next_step(api, Member(1, "c-a"), Member(2, "c-b", is_learner=True, is_healthy=False))
+    assert str(step) == "Waiting for c-b to catch up"

@@ -408,26 +408,76 @@ def test_failed_step_is_logged_as_a_warning() -> None:
     assert "StartPod failed" in str(warnings)
 
 
-def test_password_is_set_once_for_each_version_of_its_secret(monkeypatch) -> None:
-    api = with_outdated_pods(auth={"rootSecret": "root"})
-    del api.stored["EtcdCluster", "c"]["spec"]["options"]
-    secret = api.add("Secret", "root", {CLUSTER: "c"})
+class SecuredCluster:
+    """A running cluster with `spec.auth`, which stands in for the operator's `Members`."""
+
+    def __init__(self) -> None:
+        self.api = with_outdated_pods(auth={"rootSecret": "root"})
+        del self.api.stored["EtcdCluster", "c"]["spec"]["options"]
+        self.secret = self.api.add("Secret", "root", {CLUSTER: "c"})
+        self.id = 1
+        self.has_auth = False
+        self.password = ""
+
+    def create_root(self, password: str) -> None:
+        self.password = self.password or password
+
+    def change_password(self, password: str) -> None:
+        self.password = password
+
+    def enable_auth(self) -> None:
+        self.has_auth = True
+
+    def reconcile(self, secret: bytes = b"first") -> None:
+        self.secret["data"] = {"password": b64encode(secret).decode()}
+        for _ in range(2):
+            self.api.reconcile_cluster("c")
+
+
+@pytest.fixture
+def secured(monkeypatch: pytest.MonkeyPatch) -> SecuredCluster:
+    cluster = SecuredCluster()
     members = tuple(replace(member, status=LEADING) for member in SILENT.members)
     health = diagnose(replace(SILENT, members=members))
-    passwords: list[str] = []
 
     class Observer(ClusterObserver):
         def _diagnose(self, *_: Any) -> Any:
-            self.members = SimpleNamespace(change_password=passwords.append)
-            return health, Report(health, 1, has_auth=True), ""
+            self.members = cluster
+            return health, Report(health, cluster.id, cluster.has_auth), ""
 
     monkeypatch.setattr(reconciler, "ClusterObserver", Observer)
-    for version, content in (("1", b"first"), ("2", b"from a file\n")):
-        secret["metadata"]["resourceVersion"] = version
-        secret["data"] = {"password": b64encode(content).decode()}
-        for _ in range(3):
-            api.reconcile_cluster("c")
-    assert passwords == ["first", "from a file"]
+    cluster.reconcile()
+    assert cluster.has_auth and cluster.password == "first"
+    return cluster
+
+
+def test_new_password_in_the_secret_is_set(secured: SecuredCluster) -> None:
+    secured.reconcile(b"from a file\n")
+    assert secured.password == "from a file"
+
+
+def test_password_that_was_changed_through_the_api_stays(secured: SecuredCluster) -> None:
+    secured.password = "after a leak"
+    secured.secret["metadata"]["resourceVersion"] = "2"
+    del secured.api.stored["EtcdCluster", "c"]["status"]
+    secured.has_auth = False
+    secured.reconcile()
+    assert secured.has_auth and secured.password == "after a leak"
+    assert "ownerReferences" not in secured.api.stored["Secret", "c-applied-password"]["metadata"]
+
+
+def test_restored_cluster_gets_the_current_password(secured: SecuredCluster) -> None:
+    secured.id = 2
+    secured.password = "in the backup"
+    secured.reconcile()
+    assert secured.password == "first"
+
+
+def test_data_directory_depends_on_the_namespace_in_which_the_pod_runs() -> None:
+    (server,) = restarted(FakeApi())["spec"]["containers"]
+    assert "--data-dir=/var/lib/etcd/c-a.$(NAMESPACE)" in server["command"]
+    source = {"fieldRef": {"fieldPath": "metadata.namespace"}}
+    assert {"name": "NAMESPACE", "valueFrom": source} in server["env"]
 
 
 def test_feature_gates_of_the_spec_are_added_to_the_initial_corruption_check() -> None:

@@ -312,7 +312,7 @@ def test_earlier_exit_of_a_healthy_member_is_no_advice_to_delete_its_volume() ->
 def test_zero_replicas_do_not_end_the_pods_that_keep_deleted_volumes() -> None:
     state = observed([pod(READY)] * 3)
     deleted = tuple(replace(found, has_volume=False) for found in state.instances)
-    assert "Save a snapshot" in str(plan(replace(state, replicas=0, instances=deleted)))
+    assert "Raise spec.replicas" in str(plan(replace(state, replicas=0, instances=deleted)))
 
 
 def test_status_without_a_quorum_names_a_damaged_member() -> None:

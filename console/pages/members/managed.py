@@ -85,6 +85,7 @@ def _show_commands(request: ConsoleRequest) -> HttpResponse:
         "health": health,
         "resource": name,
         "scale": scale,
+        "has_other_copies": len(voters) > 1,
         "replace": [(f"Replace {member}", kubectl("delete", "pvc", member, "--wait=false"))],
         "describe": [("Status and events", kubectl("describe", "etcdcluster", name))],
     }

@@ -113,7 +113,7 @@ spec:
                     rootSecret:
                       description: >-
                         A Secret with the password of user root under the key "password", and the label keydeck.dev/cluster with the
-                        cluster's name. The operator sets root's password whenever the Secret changes.
+                        cluster's name. The operator sets root's password whenever the password in the Secret changes.
                       type: string
                       pattern: '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
                 backup:
@@ -296,7 +296,6 @@ spec:
                     The ID of the current loss of the quorum, for spec.recovery.outage. It appears after 30 seconds without a quorum,
                     and changes if the operator restarts.
                   type: string
-                rootSecretVersion: {description: The resourceVersion of the Secret from which root's password was last set., type: string}
                 recoveredOutage: {description: The ID of the last outage that ended with a recovery., type: string}
                 members:
                   description: The last known member list.
