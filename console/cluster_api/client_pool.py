@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import threading
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
 
 from django.conf import settings
 
 from console.cluster_api.errors import OtherCluster
-from console.cluster_api.log_progress import LogProgress
 from console.cluster_api.personal_credentials import password_of
 from console.encryption import decrypt
 from console.models import Cluster, PersonalCredentials
@@ -29,7 +28,6 @@ class Connection:
     guard: EndpointGuard
     observer: Observer
     used_at: float = 0.0
-    log_progress: LogProgress = field(default_factory=LogProgress)
 
     def checked(self) -> Client:
         """Return the client for a call that is made now. Raises `OtherCluster`."""

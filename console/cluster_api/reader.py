@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -289,12 +288,9 @@ class Reader:
         """Poll all members and return a diagnosis of the cluster's health."""
         connection = clients.connection(self.cluster)
         observation = connection.observer.observe(STATUS_SECONDS)
-        stuck = connection.log_progress.stuck_ids(observation.members, time.monotonic())
         ends = certificates.ends(observation.members, self._config)
         members = member_metrics.added_to(observation.members, self._config)
-        return diagnose(
-            replace(observation, members=members, certificate_ends=ends, stuck_ids=stuck)
-        )
+        return diagnose(replace(observation, members=members, certificate_ends=ends))
 
     def compare_revisions(self, health: Health) -> Finding | None:
         """Return a finding if linearizable reads prove that the members' data differs."""

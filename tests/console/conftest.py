@@ -105,7 +105,7 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def tolerate_slow_disks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the latencies of a busy test machine out of the console's diagnosis."""
-    monkeypatch.setattr("kvserver.admin.health.activity.LIMIT_FACTOR", float("inf"))
+    monkeypatch.setattr("console.cluster_api.member_metrics.INTERVALS_KEPT", 2)  # it takes three
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from kvserver.admin.health.diagnosis import QUOTA_SHARE_MAX, SLOW_SECONDS
 from tests.on_call.deployment import RULES
 from tests.support.programs.tools import system_program
 
@@ -138,3 +139,13 @@ def test_each_fault_fires_exactly_its_alerts(job: str, tmp_path: Path) -> None:
 def test_every_rule_has_a_fault() -> None:
     tested = {alert.split()[0] for _, alerts in FAULTS for alert in alerts}
     assert tested == set(re.findall(r"- alert: (\w+)", RULES.read_text()))
+
+
+@pytest.mark.parametrize(
+    ("alert", "limit"),
+    [("EtcdSlowDisk", SLOW_SECONDS["fsync"]), ("EtcdDatabaseNearlyFull", QUOTA_SHARE_MAX)],
+)
+def test_rule_has_the_limit_of_the_diagnosis(alert: str, limit: float) -> None:
+    rules = yaml.safe_load(RULES.read_text())["groups"][0]["rules"]
+    [rule] = [rule for rule in rules if rule.get("alert") == alert]
+    assert rule["expr"].endswith(f" > {limit}")

@@ -33,7 +33,7 @@ from console.web.access import ConsoleRequest, allow
 from console.web.forms import Form
 from console.web.key_urls import page_url
 from console.web.layout import page_context
-from kvserver.admin.health.diagnosis import FREE_SHARE_MAX, LATENCY_LIMITS, QUOTA_SHARE_MAX
+from kvserver.admin.health.diagnosis import FREE_SHARE_MAX, QUOTA_SHARE_MAX, SLOW_SECONDS
 
 SPANS = {
     "1h": ("1 hour", 3600),
@@ -48,7 +48,7 @@ TABLE_ROWS = 12
 UNIX_SECONDS_MAX = 2**33
 OVERVIEW_CHARTS = 3
 """The overview has room for one row of charts."""
-SLOW = {name: (("Slow", 1000 * limit),) for name, limit, *_ in LATENCY_LIMITS}
+SLOW = {name: (("Slow if sustained", 1000 * limit),) for name, limit in SLOW_SECONDS.items()}
 
 
 class PeriodForm(Form):
@@ -197,7 +197,7 @@ def charts_of(found: list[SlotSample], span: Span, size: Line, quota: int) -> li
         Chart("Reachable members", "", [series.answering("Members", found, span)]),
         Chart("Revisions per second", "", [series.rate(revisions, span.slot_seconds)]),
         Chart("Apply lag (entries)", "", by_member("applied_lag")),
-        Chart("Round trip from the console", "ms", by_member("round_trip_ms"), SLOW["network"]),
+        Chart("Round trip from the console", "ms", by_member("round_trip_ms")),
         Chart("Database commits (99th percentile)", "ms", by_member("commit_ms"), SLOW["commit"]),
         Chart("Request apply time (99th percentile)", "ms", by_member("apply_ms")),
         Chart("Free pages in the file", "%", free, (("Fragmented", 100 * FREE_SHARE_MAX),)),

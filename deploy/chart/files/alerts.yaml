@@ -63,7 +63,7 @@ groups:
           summary: "The database of {{ $labels.instance }} will be full within a day"
           description: Look for the prefix that grows, in the console or with `kvctl top`.
       - alert: EtcdSlowDisk
-        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.032
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from kvserver.admin.health.diagnosis import LATENCY_LIMITS
 from kvserver.admin.health.facts import Member, Server
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
@@ -22,9 +21,6 @@ from kvserver.admin.health.metrics import (
 
 ACTIVITY_METRICS = (REQUESTS, CPU, MEMORY, STARTED, WATCHERS, *LATENCIES.values())
 SUSTAINED_INTERVALS = 3
-LIMIT_FACTOR = 3
-"""A short interval has few observations, so its 99th percentile is their maximum, rounded up to a
-power of two. It must exceed a limit by this factor to count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +74,12 @@ def observed_seconds(intervals: Sequence[Activity], name: str) -> list[float]:
 
 
 def sustained_p99_seconds(intervals: Sequence[Activity]) -> dict[str, float]:
-    """The latencies that were far above their limits in each of the last three observations, so
-    that a single slow sync doesn't count as a slow disk. `intervals` has the oldest first."""
+    """The lowest of the last three observations of each latency, so that a single slow sync doesn't
+    count as a slow disk. `intervals` has the oldest first."""
     sustained = {}
-    for name, limit, *_ in LATENCY_LIMITS:
+    for name in LATENCIES:
         recent = observed_seconds(intervals, name)[-SUSTAINED_INTERVALS:]
-        if len(recent) == SUSTAINED_INTERVALS and min(recent) > LIMIT_FACTOR * limit:
+        if len(recent) == SUSTAINED_INTERVALS:
             sustained[name] = min(recent)
     return sustained
 

@@ -33,16 +33,18 @@ SKEW_SECONDS_MAX = 2.0
 """The largest clock difference that isn't reported. It exceeds one second because members report
 their time in whole seconds."""
 DAY_SECONDS = 86_400
-LATENCY_LIMITS = (
-    ("fsync", 0.01, "Writing the log to disk", "Give it a faster, dedicated disk."),
-    ("commit", 0.025, "Committing to the database", "Give it a faster disk."),
-    (
-        "network",
-        0.1,
+SLOW_SECONDS = {"fsync": 0.032, "commit": 0.064, "network": 0.1024}
+"""The 99th percentile above which a lasting latency is slow. The charts and the Prometheus rules
+have the same limits. Each is the bound of a histogram bucket, because a percentile between two
+bounds is only interpolated."""
+SLOW_TEXTS = {
+    "fsync": ("Writing the log to disk", "Give it a faster, dedicated disk."),
+    "commit": ("Committing to the database", "Give it a faster disk."),
+    "network": (
         "A message to another member",
         "Check the network, or raise --heartbeat-interval and --election-timeout on all members.",
     ),
-)
+}
 ALARM_TEXT = re.compile(r"(?:memberID:\s*(\d+)\s+)?alarm:\s*(\w+)")
 """etcd omits the ID 0, which means that it can't tell which member differs."""
 COMPACT_COMMAND = "kvctl compaction --physical --command-timeout=1h"
@@ -667,6 +669,9 @@ def _check_raft(
         if status and not row.has_caught_up:
             summary = f"{name} is {row.raft_lag + status.applied_lag} entries behind."
             advice = "Compare its disk and CPU load with those of the other members."
+            if row.is_stuck:
+                summary += " Its log has stopped."
+                advice = "Unless it is receiving a snapshot, check whether its disk hangs."
             title = f"{name} is behind"
             yield Finding("member-behind", Severity.WARN, title, summary, advice, "kvctl top")
         if status and (errors := _other_errors(status)):
@@ -703,7 +708,9 @@ def _check_latencies(members: Sequence[Member]) -> list[Finding]:
     """Report slow disks and networks, beginning with the member that is furthest over a limit."""
 
     def excess(member: Member) -> float:
-        return max(member.p99_seconds.get(name, 0.0) / limit for name, limit, *_ in LATENCY_LIMITS)
+        return max(
+            member.p99_seconds.get(name, 0.0) / limit for name, limit in SLOW_SECONDS.items()
+        )
 
     return [
         Finding(
@@ -715,8 +722,8 @@ def _check_latencies(members: Sequence[Member]) -> list[Finding]:
             member_id=member.id,
         )
         for member in sorted(members, key=excess, reverse=True)
-        for name, limit, action, advice in LATENCY_LIMITS
-        if (seconds := member.p99_seconds.get(name, 0.0)) > limit
+        for name, (action, advice) in SLOW_TEXTS.items()
+        if (seconds := member.p99_seconds.get(name, 0.0)) > SLOW_SECONDS[name]
     ]
 
 

@@ -18,7 +18,7 @@ from kvserver.admin.health.activity import (
     sustained_p99_seconds,
     with_metrics,
 )
-from kvserver.admin.health.diagnosis import LATENCY_LIMITS, Finding, Health, Severity, diagnose
+from kvserver.admin.health.diagnosis import SLOW_SECONDS, Finding, Health, Severity, diagnose
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import (
     CERTIFICATE_END,
@@ -30,7 +30,7 @@ from kvserver.admin.health.metrics import (
     Metrics,
     read_metrics,
 )
-from kvserver.admin.health.observer import Observer, certificate_end
+from kvserver.admin.health.observer import REPEAT_SECONDS, Observer, certificate_end
 from kvserver.admin.health.unfinished_work import (
     FORCED,
     PEER_URL,
@@ -42,7 +42,6 @@ from kvserver.admin.health.unfinished_work import (
 from kvserver.client import CallFailed, Client, Endpoint
 from kvserver.platform.clock import SystemClock
 
-RETRY_SECONDS = 0.5
 PEER_PORT_SECONDS = 1.0
 """The timeout for a peer port, which a firewall often hides from clients."""
 INTERVAL_SECONDS = 1.0
@@ -67,12 +66,12 @@ METRICS = (
 
 def examine(client: Client, seconds: float) -> Health:
     """Diagnose a cluster with its metrics, certificates and settings. This waits for an election to
-    end, and watches the disks for a few seconds. `seconds` is the timeout of each request."""
+    end, and watches the logs and disks for some seconds. `seconds` is each request's timeout."""
     observer = Observer(client, guard=EndpointGuard(client))
-    observation = observer.observe(seconds)
+    observation = observer.observe_progress(seconds)
     while diagnose(observation).has_finding("election"):
-        threading.Event().wait(RETRY_SECONDS)
-        observation = observer.observe(seconds)
+        threading.Event().wait(REPEAT_SECONDS)
+        observation = observer.observe_progress(seconds)
     samplers = [_Sampler(client, member, seconds) for member in observation.members]
     if observation.has_quorum:
         _watch_disks(samplers)
@@ -157,10 +156,9 @@ class _Sampler:
 def is_network_usually_slow(metrics: Metrics) -> bool:
     """Members probe each other only a few times a minute, so all probes since the start count. Most
     of them must be slow, or one past incident would be reported for days."""
-    [limit_seconds] = (limit for name, limit, *_ in LATENCY_LIMITS if name == "network")
     median_seconds = metrics.quantile(LATENCIES["network"], 0.5) or 0.0
     count = metrics.total(f"{LATENCIES['network']}_count")
-    return count >= ROUND_TRIPS_MIN and median_seconds > limit_seconds
+    return count >= ROUND_TRIPS_MIN and median_seconds > SLOW_SECONDS["network"]
 
 
 def _watch_disks(samplers: Sequence[_Sampler]) -> None:
@@ -175,6 +173,8 @@ def _watch_disks(samplers: Sequence[_Sampler]) -> None:
 
 
 def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Finding]:
+    if any(row.is_stalled for row in health.rows):
+        return  # a hung disk completes no sync, however many writes there are
     counts = {one.member.label: one.sample_count() for one in samplers if one.readings}
     if idle := [name for name, count in counts.items() if count < SUSTAINED_INTERVALS]:
         summary = f"There were too few writes just now to judge the disks ({', '.join(idle)})."

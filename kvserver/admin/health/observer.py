@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import ssl
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -20,6 +21,7 @@ from cryptography import x509
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.fan_out import EndpointResult, Timer
 from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation
+from kvserver.admin.health.log_progress import LogProgress
 from kvserver.admin.health.metrics import read_metrics
 from kvserver.client.client import Client
 from kvserver.client.config import ClientConfig, Endpoint
@@ -43,6 +45,8 @@ UNRESPONSIVE_SECONDS = 0.3
 full timeout, so that a late response is noticed."""
 NEXT_READ_SECONDS = 0.1
 """How long the test for a quorum waits for one member before it also asks the next."""
+REPEAT_SECONDS = 0.5
+"""The pause before a poll is repeated, because its result was inconclusive."""
 LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1", "::1", "0.0.0.0", "::"})
 
 NO_TOKEN = UserEmpty.message
@@ -59,7 +63,8 @@ NOT_CONNECTED = re.compile("timed out|timeout|refused|route|unreachable|not foun
 
 class Observer:
     """Polls the members of one cluster; thread-safe. Between polls it remembers the member list,
-    which endpoints timed out, and how long the quorum has been unconfirmed."""
+    which endpoints timed out, which logs are behind, and how long the quorum has been
+    unconfirmed."""
 
     def __init__(
         self,
@@ -86,6 +91,7 @@ class Observer:
         """Whether the cluster is known to run on this machine."""
         self._unresponsive: set[Endpoint] = set()
         self._unconfirmed_since: float | None = None
+        self._log_progress = LogProgress()
 
     def observe(self, seconds: float) -> Observation:
         """Query all members and return an observation. `seconds` is the timeout of each request."""
@@ -102,7 +108,22 @@ class Observer:
         elif self._unconfirmed_since is None:
             self._unconfirmed_since = monotonic()
         since = self._unconfirmed_since
-        return replace(observation, unconfirmed_seconds=monotonic() - since if since else 0.0)
+        return replace(
+            observation,
+            unconfirmed_seconds=monotonic() - since if since else 0.0,
+            stuck_ids=self._log_progress.stuck_ids(members, monotonic()),
+        )
+
+    def observe_progress(self, seconds: float) -> Observation:
+        """Like `observe`, for a caller that doesn't poll regularly. It waits until each voter that
+        is behind has advanced or counts as stuck, which takes up to `STUCK_SECONDS`."""
+        observation = self.observe(seconds)
+        unmoved = self._log_progress.behind
+        while any(member_id not in observation.stuck_ids for member_id, _ in unmoved):
+            threading.Event().wait(REPEAT_SECONDS)
+            observation = self.observe(seconds)
+            unmoved &= self._log_progress.behind
+        return observation
 
     def _observe(self, endpoints: Sequence[Endpoint], seconds: float) -> Observation:
         results = self._request_statuses(endpoints, seconds)

@@ -27,8 +27,8 @@ def test_activity_across_a_restart_is_unknown() -> None:
 
 @pytest.mark.parametrize(
     ("observed", "sustained"),
-    [([9, 9], None), ([0.001, 9, 9], None), ([1, 8, None, 9, 9], 8), ([9, 9, 9, 0.016], None)],
+    [([9, 9], None), ([0.001, 9, 9], 0.001), ([1, 8, None, 9, 9], 8), ([9, 9, 9, 0.016], 0.016)],
 )
-def test_latency_counts_after_three_observations_in_a_row(observed, sustained) -> None:
+def test_sustained_latency_is_the_lowest_of_the_last_three(observed, sustained) -> None:
     intervals = [Activity(0, 0, 0, 0, 0, {"fsync": each} if each else {}) for each in observed]
     assert sustained_p99_seconds(intervals).get("fsync") == sustained

@@ -16,6 +16,11 @@ class LogProgress:
         self._behind_since: dict[tuple[int, int], float] = {}
         """By member ID and commit index. Each poll replaces the dictionary."""
 
+    @property
+    def behind(self) -> set[tuple[int, int]]:
+        """The ID and the commit index of each voter that was behind in the last poll."""
+        return set(self._behind_since)
+
     def stuck_ids(self, members: Iterable[Member], now_seconds: float) -> frozenset[int]:
         """Record a poll. Return the voters that report a leader, but have stayed at one commit
         index while another member was ahead."""
