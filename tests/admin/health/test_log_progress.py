@@ -30,7 +30,7 @@ def test_log_is_stuck_only_if_it_stays_behind_with_a_leader(before, after, leade
     assert progress.stuck_ids(second, STUCK_SECONDS) == stuck
 
 
-@pytest.mark.system
+@pytest.mark.system("on-call")
 def test_doctor_finds_an_etcd_follower_whose_disk_hangs(tmp_path, monkeypatch) -> None:
     require_root("attaching strace")
     monkeypatch.setattr(log_progress, "STUCK_SECONDS", 2)
