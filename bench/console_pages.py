@@ -1,7 +1,8 @@
 """`python -m bench.console_pages`: how long another client's puts wait while a page is open.
 
 It gives a member a large folder and a long history, and opens every page and tab that links lead to
-in Chromium. The exit status is 1 if a page adds more than the limit to the slowest put.
+in Chromium. The pages that read the history are opened again after large transactions, and after
+large values. The exit status is 1 if a page adds more than the limit to the slowest put.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from playwright.sync_api import Page
 
 from bench.clients import KEY, connect, fill, repeating
 from bench.clusters import running_cluster
-from kvserver.client import Client
+from kvserver.client import Client, Put
 from tests.console.support import shapes
 from tests.console.support.browser import running_chromium, visit
 from tests.console.support.serving import ServeProcess, console_for
@@ -51,6 +52,13 @@ FIRST_PAGES = (
     "/watch?rev=2",
 )
 """Where following the links begins. These addresses name large or old data."""
+HISTORY_PAGES = (
+    "/history?prefix=/service/",
+    "/history",
+    "/history?show=deleted",
+    "/key/history?key=/missing",
+    "/watch",
+)
 ACTIONS = re.compile(r"/(export|raw|download|restore-previous|keys/delete)\b")
 """Links that start a download or a job."""
 
@@ -75,6 +83,13 @@ def write_data(client: Client, keys: int, revisions: int) -> None:
         list(pool.map(write, range(WRITERS)))
 
 
+def rewrite(client: Client, *, keys: int, value_bytes: int, times: int) -> None:
+    """Write the same keys in each of `times` transactions, so that their number stays the same."""
+    puts = [Put(f"/state/node-{number}", b"x" * value_bytes) for number in range(keys)]
+    for _ in range(times):
+        client.txn(then=puts)
+
+
 def _tab_of(url: str) -> str:
     """Identify a page or tab, whichever key, member or revision it shows."""
     parts = urlsplit(url)
@@ -93,11 +108,12 @@ def _slowest_put_ms(client: Client, page: Page, url: str, seconds: float) -> flo
 
 
 def measure(
-    client: Client, console: ServeProcess, seconds: float
+    client: Client, console: ServeProcess, options: argparse.Namespace
 ) -> Iterator[tuple[str, float, float]]:
     """Yield each page with the milliseconds of the slowest put while it is closed and open."""
     base = console.base + CLUSTER
-    waiting = deque(base + path for path in FIRST_PAGES)
+    seconds = options.seconds
+    waiting = deque(base + path for path in FIRST_PAGES if not options.history_only)
     seen = set(map(_tab_of, waiting))
     with running_chromium() as browser, visit(browser, console.base) as tab:
         page = tab.page
@@ -116,12 +132,26 @@ def measure(
                 if is_page and not ACTIONS.search(link) and _tab_of(link) not in seen:
                     seen.add(_tab_of(link))
                     waiting.append(link)
+        for label, keys, value_bytes, times in (
+            ("large transactions", 100, 500, options.transactions),
+            ("large values", 1, 1_000_000, options.values),
+        ):
+            page.goto("about:blank")
+            rewrite(client, keys=keys, value_bytes=value_bytes, times=times)
+            for path in HISTORY_PAGES:
+                # Open first: the puts of a measurement make the large revisions less recent.
+                open_ms = _slowest_put_ms(client, page, base + path, seconds)
+                closed_ms = _slowest_put_ms(client, page, "about:blank", seconds)
+                yield f"{CLUSTER}{path} after {label}", closed_ms, open_ms
 
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.console_pages", description=__doc__)
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--revisions", type=int, default=500_000)
+    parser.add_argument("--transactions", type=int, default=3000, help="of 100 keys each")
+    parser.add_argument("--values", type=int, default=200, help="of 1 MB each")
+    parser.add_argument("--history-only", action="store_true", help="skip the other pages")
     parser.add_argument("--seconds", type=float, default=6, help="how long a page stays open")
     parser.add_argument("--only", choices=(ETCD, KEYDECK))
     options = parser.parse_args(argv)
@@ -135,7 +165,7 @@ def main(argv: list[str]) -> int:
             write_data(client, options.keys, options.revisions)
             print(f"\n| slowest put, {kind} | page closed | page open |\n|---|---:|---:|")
             with console_for(cluster.members, Path(name)) as console:
-                for path, closed_ms, open_ms in measure(client, console, options.seconds):
+                for path, closed_ms, open_ms in measure(client, console, options):
                     print(f"| {path} | {closed_ms:.0f} ms | {open_ms:.0f} ms |", flush=True)
                     worst_ms = max(worst_ms, open_ms - closed_ms)
     print(f"\nA page added at most {worst_ms:.0f} ms; the limit is {LIMIT_MS} ms.")

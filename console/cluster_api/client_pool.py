@@ -15,6 +15,7 @@ from console.encryption import decrypt
 from console.models import Cluster, PersonalCredentials
 from kvserver.admin.endpoint_guard import EndpointGuard
 from kvserver.admin.health.observer import Observer
+from kvserver.admin.history.replay_limit import ReplayLimit
 from kvserver.client import Client, ClientConfig, Endpoint
 
 CHECK_SECONDS = 2.0
@@ -27,6 +28,7 @@ class Connection:
     client: Client
     guard: EndpointGuard
     observer: Observer
+    replay_limit: ReplayLimit
     used_at: float = 0.0
 
     def checked(self) -> Client:
@@ -67,7 +69,7 @@ class ClientPool:
         """Create a connection outside the pool."""
         client = Client(client_config(cluster))
         guard = EndpointGuard(client, self._id_of(cluster))
-        return Connection(client, guard, Observer(client, guard=guard))
+        return Connection(client, guard, Observer(client, guard=guard), ReplayLimit())
 
     def store_id(self, cluster: Cluster) -> None:
         """Store the ID that the cluster has reported, if the connection has none yet. This is a

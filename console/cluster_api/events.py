@@ -11,8 +11,8 @@ from console.cluster_api.errors import cluster_errors
 from console.cluster_api.read_slots import read_slot
 from console.domain.history.versions import KeyVersions
 from console.domain.records import Event, History
+from kvserver.admin.history.key_history import KeyHistory
 from kvserver.admin.history.replay import Replay
-from kvserver.admin.history.windows import KeyHistory
 from kvserver.client import Client
 from kvserver.client.key_ranges import KeyRange
 

@@ -31,7 +31,8 @@ from kvserver.admin.health.diagnosis import Finding, Health, diagnose
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import QUOTA, read_metrics
 from kvserver.admin.health.revision_check import check_revisions
-from kvserver.admin.history.windows import compact_revision, recent_start
+from kvserver.admin.history.replay import compact_revision
+from kvserver.admin.history.replay_limit import replay_delays_writes
 from kvserver.admin.locks import HeldLock, find_locks
 from kvserver.client import Client, ClientConfig, Endpoint
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, one_key
@@ -225,7 +226,11 @@ class Reader:
 
     def recent_start(self, newest: int, compacted: int) -> int:
         """The oldest revision that may be scanned or watched without the user's request."""
-        return self._read(lambda client: recent_start(client, newest, compacted))
+        limit = clients.connection(self.cluster).replay_limit
+        return self._read(lambda client: limit.recent_start(client, newest, compacted))
+
+    def replay_delays_writes(self) -> bool:
+        return self._read(replay_delays_writes)
 
     def scan(self, keys: KeyRange, *, start: int, until: int, seconds: float | None = None) -> Scan:
         """Return an iterable that streams the past events of `keys` from revision `start` to

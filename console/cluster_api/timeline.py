@@ -1,42 +1,20 @@
-"""Reads the timeline of a range from the newest revision backwards.
-
-A watch only replays forwards, so the history is read in windows. They grow quickly, because a quiet
-range in a busy cluster has few events in many revisions.
-"""
+"""Reads the timeline of a range backwards, with limits on time and memory."""
 
 from __future__ import annotations
 
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 
 from console.cluster_api import Reader
-from console.cluster_api.events import BYTES_MAX, Scan
+from console.cluster_api.events import BYTES_MAX
 from console.domain.history.timeline import TimelineEntry, entries_of
 from console.domain.records import Event
+from kvserver.admin.history.changes import Window, WindowTooLarge, replay_backwards
 from kvserver.client.key_ranges import KeyRange
 
-FIRST_WINDOW_REVISIONS = 100
-GROWTH_MAX = 16
-WINDOW_EVENTS = 5000
-"""The number of events that a window should have, judged by the previous window."""
 SEARCH_SECONDS = 2.0
 """The time limit for starting to read another window."""
-
-
-@dataclass(frozen=True, slots=True)
-class Window:
-    """All entries from revision `start` up to the previous window, newest first. `next_size` is
-    the number of revisions to read next."""
-
-    start: int
-    entries: list[TimelineEntry]
-    next_size: int
-
-
-class _TooManyEvents(Exception):
-    """A large window has reached a busy part of the history."""
 
 
 def windows(
@@ -47,38 +25,22 @@ def windows(
     last: int,
     size: int,
     shows: Callable[[bytes], bool],
-) -> Iterator[Window]:
+) -> Iterator[Window[TimelineEntry]]:
     """Yield windows from revision `last` back to `first`, or until the time is up. They have only
     the keys that `shows` accepts. `size` is the `next_size` of an earlier search, or 0."""
     deadline = time.monotonic() + SEARCH_SECONDS
-    events = 0
 
-    def shown(scan: Scan) -> Iterator[Event]:
-        nonlocal events
-        events = 0
-        for event in scan:
-            events += 1
-            if events > 2 * WINDOW_EVENTS and size > FIRST_WINDOW_REVISIONS:
-                raise _TooManyEvents
-            if shows(event.key):
-                yield event
+    def replay(start: int, until: int) -> Iterator[Event]:
+        scan = reader.scan(keys, start=start, until=until).without_prev()
+        yield from scan
+        if not scan.covered().is_complete:
+            raise WindowTooLarge
 
-    while last >= first:
-        size = min(max(size, FIRST_WINDOW_REVISIONS), last - first + 1)
-        start = last - size + 1
-        scan = reader.scan(keys, start=start, until=last).without_prev()
-        try:
-            start, entries = _newest_entries(start, shown(scan))
-        except _TooManyEvents:
-            entries = []
-        if not scan.covered().is_complete:  # the newest entries of this window are missing
-            if size <= FIRST_WINDOW_REVISIONS:
-                return
-            size //= GROWTH_MAX
-            continue
-        size = min(size * GROWTH_MAX, size * WINDOW_EVENTS // max(1, events))
-        yield Window(start, entries, size)
-        last = start - 1
+    def collect(start: int, events: Iterator[Event]) -> tuple[int, list[TimelineEntry]]:
+        return _newest_entries(start, (event for event in events if shows(event.key)))
+
+    for window in replay_backwards(replay, collect, first=first, last=last, size=size):
+        yield window
         if time.monotonic() > deadline:
             return
 

@@ -38,6 +38,15 @@ def test_bystander_benchmark_times_puts_and_events(capsys: pytest.CaptureFixture
 def test_console_benchmark_follows_links_to_pages_and_tabs(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    console_pages.main(["--only=etcd", "--keys=10", "--revisions=100", "--seconds=0"])
+    console_pages.main(
+        [
+            "--only=etcd",
+            "--keys=10",
+            "--revisions=100",
+            "--transactions=2",
+            "--values=1",
+            "--seconds=0",
+        ]
+    )
     table = capsys.readouterr().out
     assert "/leases |" in table and "show=deleted |" in table

@@ -26,14 +26,16 @@ from tests.console.support.serving import ServeProcess
 from tests.console.support.store import CALL_SECONDS_MAX, Store
 from tests.console.support.timeouts import TIMEOUTS
 from tests.support.members.clusters import running_cluster
-from tests.support.members.servers import KEYDECK, ServerProcess, kinds, program
+from tests.support.members.servers import ETCD, KEYDECK, ServerProcess, kinds, program
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run tests against Keydeck, and those with the marker `also_on_etcd` against etcd too."""
+    """Run tests against Keydeck, unless they have the marker `also_on_etcd` or `only_on_etcd`."""
     if "server" in metafunc.fixturenames:
         both = kinds(etcd=pytest.mark.system("console"))
         wanted = both if metafunc.definition.get_closest_marker("also_on_etcd") else [KEYDECK]
+        if metafunc.definition.get_closest_marker("only_on_etcd"):
+            wanted = [pytest.param(ETCD, marks=pytest.mark.system("console"))]
         metafunc.parametrize("server", wanted, indirect=True, scope="session")
 
 

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import IntFlag
-from heapq import merge
-from itertools import groupby
 
 from console.domain.records import Key
 from console.domain.transfer.prefixes import neighbour
@@ -117,13 +115,6 @@ def leaving(
         return moved
     origin = replace(left.change, base=moved.origin.base)
     return Difference(moved.change, moved.cautions | left.cautions, origin)
-
-
-def paired(old: Iterator[Key], now: Iterator[Key]) -> Iterator[tuple[bytes, bool]]:
-    """Merge two sorted listings. Yields each name, and whether both list the same version."""
-    for name, found in groupby(merge(old, now, key=lambda kv: kv.key), lambda kv: kv.key):
-        first, *second = found
-        yield name, bool(second) and first.mod_revision == second[0].mod_revision
 
 
 def effect(counts: Mapping[str, int], *, is_past: bool = False) -> str:

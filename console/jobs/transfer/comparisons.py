@@ -27,9 +27,9 @@ from console.domain.transfer.differences import (
     difference,
     leaving,
     move,
-    paired,
 )
 from console.jobs.transfer.plan import Expired, Plan, open_plan
+from kvserver.admin.history.changes import paired
 from kvserver.admin.values.key_files import KeyFileEntry, key_digest, read_entries
 from kvserver.client.key_ranges import KeyRange, after, prefix_range
 
@@ -153,7 +153,11 @@ def to_revision(
     revisions = (revision, reader.newest_revision(keys))
     listings = (walk(reader, keys, at, has_values=False) for at in revisions)
     for block in blocks(paired(*listings)):
-        names = [key for key, is_same in block if not is_same]
+        names = [
+            key
+            for key, before, after in block
+            if not (before and after and before.mod_revision == after.mod_revision)
+        ]
         yield from [None] * (len(block) - len(names))
         old, now = (_versions(reader, names, at) for at in revisions)
         for key in names:

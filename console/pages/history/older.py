@@ -1,9 +1,9 @@
 """Decides how far back a page replays the history, and offers to search the rest.
 
-Replaying old revisions delays etcd's writes (kvserver/admin/history/windows.py), so it needs the
-parameter
-`older`, which the button in history/_older.html adds. Each request searches for a few seconds. The
-browser sends the next one until something is found, so leaving the page ends the search."""
+Replaying old revisions delays etcd's writes (kvserver/admin/history/replay_limit.py), so there it
+needs the parameter `older`, which the button in history/_older.html adds. Each request searches for
+a few seconds. The browser sends the next one until something is found, so leaving the page ends the
+search. On Keydeck, a first page that has found nothing starts that search by itself."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ class OlderSearch:
     fields: Pairs
     cancel_url: str
     is_running: bool
+    delays_writes: bool
 
 
 def is_asked(request: ConsoleRequest) -> bool:
@@ -52,11 +53,14 @@ def older_search(
     """Describe the next step, which begins by reading `size` revisions up to `unread`."""
     fields = [*address_of(request, "at", "older", "a", "b"), ("at", str(unread))]
     has_advanced = request.GET.get("at") != str(unread)
-    is_running = is_asked(request) and has_advanced and not has_found
+    delays_writes = request.reader.replay_delays_writes()
+    starts_unasked = not delays_writes and "at" not in request.GET and unread < newest
+    is_running = (is_asked(request) or starts_unasked) and has_advanced and not has_found
     return OlderSearch(
         unread=unread,
         percent=100 * (newest - unread) // max(1, newest - compacted),
         fields=[*fields, ("older", str(size))],
         cancel_url=pairs_url(request.path, fields if is_running else address_of(request, "older")),
         is_running=is_running,
+        delays_writes=delays_writes,
     )

@@ -24,7 +24,7 @@ from console.web.access import ConsoleRequest
 from console.web.change_filter import ChangeFilter
 from console.web.key_urls import BadAddress, number_of, page_url, pairs_url, query_url
 from console.web.revision_field import time_of
-from kvserver.admin.history.windows import RECENT_REVISIONS
+from kvserver.admin.history.replay_limit import RECENT_REVISIONS, UNMEASURED_REVISIONS
 from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
@@ -154,10 +154,11 @@ class Search:
             "newest_url": pairs_url(request.path, address) if self._position else "",
             "command": etcdctl_for(request.cluster).watch(self._keys, min(self.unread + 1, newest)),
         }
-        if has_more and self.unread >= self._recent:
+        searches_on = not has_found and not request.reader.replay_delays_writes()
+        if has_more and self.unread >= self._recent and not searches_on:
             context["earlier_url"] = pairs_url(request.path, [*address, ("at", str(self.unread))])
         elif has_more:
-            is_shortened = self._recent > newest - RECENT_REVISIONS + 1
+            is_shortened = newest - self._recent + 1 not in (RECENT_REVISIONS, UNMEASURED_REVISIONS)
             context["stops_at_large_change"] = is_shortened and self.unread == self._recent - 1
             context["older"] = older_search(
                 request, self.unread, newest, compacted, has_found=has_found, size=self._size

@@ -45,7 +45,7 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     compacted = request.reader.compacted(one_key(name), newest)
     position = number_of(request.GET.get("at", ""))
     until = min(position or newest, newest)
-    start = replay_from(request, newest, compacted)
+    start = max(replay_from(request, newest, compacted), newest - SEARCH_REVISIONS_MIN)
     if is_asked(request):
         start = until - max(SEARCH_REVISIONS_MIN, newest - until)
     page = request.reader.versions(name, until=until, compacted=compacted, replay_from=start)

@@ -16,13 +16,14 @@ as proof."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
 from kvserver.client.client import Client
 from kvserver.client.config import Endpoint
-from kvserver.client.errors import CallFailed
+from kvserver.client.errors import CallFailed, Compacted
 from kvserver.client.key_ranges import FROM_NUL
 from kvserver.client.watch_stream import (
     BATCH_REVISIONS,
@@ -153,6 +154,20 @@ class Replay:
     def _complete(self) -> None:
         self.last_revision = max(self.last_revision, self._until)
         self.is_complete = True
+
+
+def compact_revision(client: Client, key: bytes, newest: int, seconds: float) -> int:
+    """Return the revision of the last compaction, or 0. `key` must be readable."""
+    try:
+        client.range(key, revision=1, count_only=True)
+    except Compacted:
+        # The server cancels this watch without reading anything, and names the revision.
+        replay = Replay(
+            client, key, b"", start=1, until=newest, seconds=seconds, stops_at_compaction=True
+        )
+        deque(replay.batches(), maxlen=0)
+        return replay.compact_revision
+    return 0
 
 
 class _Watchers:

@@ -10,6 +10,7 @@ from functools import cache, partial
 import click
 
 from kvserver.admin.batches import Leased
+from kvserver.admin.history.changes import paired
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
@@ -156,26 +157,10 @@ def diff(
 
     old, from_rev = read(at, from_rev, backup_url)
     new, later = read("", to_rev, backup_url if to_rev else "")
-    for before, after in changed_pairs(old, new):
+    for _, before, after in paired(old, new):
+        if before and after and before.value == after.value:
+            continue
         write_lines(difference(before, after, from_rev, later, is_raw=raw))
-
-
-def changed_pairs(
-    old: Iterator[kv_pb2.KeyValue], new: Iterator[kv_pb2.KeyValue]
-) -> Iterator[tuple[kv_pb2.KeyValue | None, kv_pb2.KeyValue | None]]:
-    """Yield (old, new) for every key whose value differs. Both inputs must be sorted by key."""
-    before, after = next(old, None), next(new, None)
-    while before is not None or after is not None:
-        if after is None or (before is not None and before.key < after.key):
-            yield before, None
-            before = next(old, None)
-        elif before is None or after.key < before.key:
-            yield None, after
-            after = next(new, None)
-        else:
-            if before.value != after.value:
-                yield before, after
-            before, after = next(old, None), next(new, None)
 
 
 def difference(

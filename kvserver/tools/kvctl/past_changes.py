@@ -5,19 +5,20 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 
-from kvserver.admin.history.replay import Replay
-from kvserver.admin.history.windows import KeyHistory, compact_revision, recent_start
+from kvserver.admin.history.changes import replay_backwards
+from kvserver.admin.history.key_history import KeyHistory
+from kvserver.admin.history.replay import Replay, compact_revision
+from kvserver.admin.history.replay_limit import ReplayLimit
 from kvserver.client import Client
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import CommandFailed, Switch
 
 REPLAY_SECONDS = 600.0
-FIRST_WINDOW_REVISIONS = 1000
-GROWTH = 4
 ALL = Switch.option(
-    "--all", "is_all", help="also search old revisions, which can delay the writes of etcd"
+    "--all", "is_all", help="on etcd, also search old revisions, which can delay writes"
 )
 
 
@@ -30,7 +31,9 @@ class PastChanges:
         self._newest = client.revision(key, range_end)
         self.compacted = compact_revision(client, key, self._newest, REPLAY_SECONDS)
         self._is_asked = replay_from > 0
-        self._start = replay_from or recent_start(client, self._newest, self.compacted)
+        self._start = replay_from or ReplayLimit().recent_start(
+            client, self._newest, self.compacted
+        )
         self.unread = 0
         """The newest revision that `read` didn't search because it is too old, or 0."""
 
@@ -65,38 +68,44 @@ class PastChanges:
             self.unread = history.unread
 
     def _replayed(self, limit: int, *, deletions_only: bool) -> Iterator[kv_pb2.Event]:
-        """Replay growing windows backwards, so that a limit spares the older revisions."""
+        def collect(start: int, events: Iterator[kv_pb2.Event]) -> tuple[int, list[kv_pb2.Event]]:
+            wanted = (one for one in events if one.type == one.DELETE or not deletions_only)
+            return start, list(reversed(deque(wanted, maxlen=limit or None)))
+
+        replay = partial(self._replay, has_prev=deletions_only)
         oldest = max(self.compacted + 1, 2)
-        first, last = max(self._start, oldest), self._newest
-        size = FIRST_WINDOW_REVISIONS if limit else self._newest
-        while last >= first:
-            start = max(first, last - size + 1)
-            replay = Replay(
-                self._client,
-                self._key,
-                self._range_end,
-                start=start,
-                until=last,
-                seconds=REPLAY_SECONDS,
-                has_prev=deletions_only,
-            )
-            events: deque[kv_pb2.Event] = deque(maxlen=limit or None)
-            self._show_progress(self._newest - last)
-            for batch in replay.batches():
-                events.extend(one for one in batch if one.type == one.DELETE or not deletions_only)
-                self._show_progress(self._newest - last + min(replay.last_revision, last) - start)
-            if not replay.is_complete or replay.compact_revision:
-                raise CommandFailed("reading the history timed out, or it was compacted meanwhile")
-            yield from reversed(events)
-            last, size = start - 1, size * GROWTH
+        first = max(self._start, oldest)
+        if limit:
+            for window in replay_backwards(replay, collect, first=first, last=self._newest):
+                yield from window.entries
+        else:  # windows would only read the newer revisions repeatedly
+            _, events = collect(first, replay(first, self._newest))
+            yield from events
         if first > oldest and not self._is_asked:
             self.unread = first - 1
+
+    def _replay(self, start: int, until: int, *, has_prev: bool) -> Iterator[kv_pb2.Event]:
+        replay = Replay(
+            self._client,
+            self._key,
+            self._range_end,
+            start=start,
+            until=until,
+            seconds=REPLAY_SECONDS,
+            has_prev=has_prev,
+        )
+        self._show_progress(self._newest - until)
+        for batch in replay.batches():
+            yield from batch
+            self._show_progress(self._newest - until + min(replay.last_revision, until) - start)
+        if not replay.is_complete or replay.compact_revision:
+            raise CommandFailed("reading the history timed out, or it was compacted meanwhile")
 
     def _show_progress(self, revisions_read: int) -> None:
         percent = min(100, 100 * revisions_read // max(1, self._newest - self.compacted))
         self._show_status(f"Reading the history: {percent} %. Ctrl-C cancels.")
 
     def _show_status(self, text: str) -> None:
-        if self._is_asked and sys.stderr.isatty():
+        if sys.stderr.isatty():
             # sys.stderr would escape the carriage return.
             print(f"{text:50}", end="\r", file=sys.__stderr__, flush=True)

@@ -1,4 +1,4 @@
-"""The cost of kvctl's history commands, and the comparison by fields."""
+"""How kvctl's history commands compare values."""
 
 from __future__ import annotations
 
@@ -6,35 +6,12 @@ import json
 
 import pytest
 
-from kvserver.admin.history import windows
 from kvserver.admin.kubernetes_objects.objects import encode
-from kvserver.client.watch_stream import WatchStream
 from tests.console.support import shapes
 
 
 def put(done, key: str, value: bytes) -> int:
     return json.loads(done("put", key, "-w", "json", stdin=value))["header"]["revision"]
-
-
-@pytest.mark.parametrize(
-    "command", ["history", "history --prefix", "blame", "log --prefix", "undelete"]
-)
-def test_old_revisions_are_replayed_only_with_all(kvctl, done, monkeypatch, command) -> None:
-    def create(stream, request):
-        starts.append(request.start_revision)
-        original(stream, request)
-
-    starts, original = [], WatchStream.create
-    monkeypatch.setattr(WatchStream, "create", create)
-    monkeypatch.setattr(windows, "RECENT_REVISIONS", 1)
-    monkeypatch.setattr("kvserver.tools.kvctl.past_changes.FIRST_WINDOW_REVISIONS", 1)
-    put(done, "gone", b"v")
-    done("del", "gone")
-    newest = put(done, "other", b"v")
-    result = kvctl(*command.split(), "gone")
-    assert "--all" in result.err and "gone" not in result.out
-    assert min(starts) == newest
-    assert "gone" in done(*command.split(), "gone", "--all")
 
 
 @pytest.mark.parametrize(

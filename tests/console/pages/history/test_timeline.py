@@ -8,6 +8,7 @@ from console.cluster_api import events, timeline
 from console.domain.byte_text import show
 from console.jobs import runner
 from console.models import AuditRow
+from kvserver.admin.history import changes
 from kvserver.admin.history.replay import WatchStream
 from kvserver.client.key_ranges import prefix_end
 from kvserver.client.txn import Delete, Put, Txn, txn_request
@@ -66,10 +67,14 @@ def test_timeline_has_one_row_for_each_request(as_viewer, store, prefix) -> None
 
 
 @pytest.mark.parametrize(
-    "limit", ["pages.history.timeline.ROWS_MAX", "cluster_api.timeline.FIRST_WINDOW_REVISIONS"]
+    "limit",
+    [
+        "console.pages.history.timeline.ROWS_MAX",
+        "kvserver.admin.history.changes.FIRST_WINDOW_REVISIONS",
+    ],
 )
 def test_pages_list_every_revision_once(as_viewer, store, prefix, monkeypatch, limit) -> None:
-    monkeypatch.setattr(f"console.{limit}", 3)
+    monkeypatch.setattr(limit, 3)
     written = [store.put(prefix + b"%d" % number, b"v") for number in range(7)]
     page = history(as_viewer, prefix, since=written[0])
     seen = revisions(page)
@@ -82,8 +87,8 @@ def test_pages_list_every_revision_once(as_viewer, store, prefix, monkeypatch, l
 def test_window_with_too_many_events_is_read_again_in_parts(
     as_viewer, store, prefix, monkeypatch
 ) -> None:
-    monkeypatch.setattr(timeline, "FIRST_WINDOW_REVISIONS", 2)
-    monkeypatch.setattr(timeline, "WINDOW_EVENTS", 2)
+    monkeypatch.setattr(changes, "FIRST_WINDOW_REVISIONS", 2)
+    monkeypatch.setattr(changes, "WINDOW_EVENTS", 2)
     written = [store.put_all({prefix + b"a": b"", prefix + b"b": b""}) for _ in range(5)]
     for _ in range(2):
         store.put(b"/elsewhere", b"")
@@ -115,10 +120,11 @@ def test_changed_settings_are_on_the_first_page_despite_heartbeats(
     assert texts(as_viewer.get(show_again), "[data-fact=times]") == ["last of 59"]
 
 
+@pytest.mark.only_on_etcd
 def test_search_that_runs_out_of_time_says_so(as_viewer, store, prefix, monkeypatch) -> None:
     old = store.put(prefix, b"v")
     store.put(b"/elsewhere", b"v")
-    monkeypatch.setattr(timeline, "FIRST_WINDOW_REVISIONS", 1)
+    monkeypatch.setattr(changes, "FIRST_WINDOW_REVISIONS", 1)
     monkeypatch.setattr(timeline, "SEARCH_SECONDS", -1)
     page = history(as_viewer, prefix)
     assert {"no-changes", "cut-short"} <= set(states(page))

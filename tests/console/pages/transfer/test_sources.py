@@ -10,10 +10,11 @@ from hypothesis import strategies as st
 from console.cluster_api import Reader
 from console.domain.byte_text import show
 from console.domain.records import Key
-from console.domain.transfer.differences import Caution, paired
+from console.domain.transfer.differences import Caution
 from console.jobs.transfer import write_job
 from console.models import AuditRow, Cluster, Snapshot
 from kvserver.admin import batches
+from kvserver.admin.history.changes import paired
 from tests.console.support.pages import counts, errors, select, states
 from tests.console.support.previews import (
     apply,
@@ -288,5 +289,6 @@ LISTINGS = st.dictionaries(st.binary(min_size=1, max_size=1), st.integers(1, 2),
 @given(LISTINGS, LISTINGS)
 def test_paired_listings_name_every_key_once(old, now) -> None:
     listings = (iter([Key(k, None, 1, one[k], 1, 0) for k in sorted(one)]) for one in (old, now))
-    expected = [(key, old.get(key) == now.get(key)) for key in sorted(old | now)]
-    assert list(paired(*listings)) == expected
+    expected = [(key, old.get(key), now.get(key)) for key in sorted(old | now)]
+    found = [(key, a and a.mod_revision, b and b.mod_revision) for key, a, b in paired(*listings)]
+    assert found == expected

@@ -400,10 +400,11 @@ async def test_burst_is_shown_whole_with_exact_times(server, store, prefix) -> N
     await watch.close()
 
 
+@pytest.mark.only_on_etcd
 async def test_reconnect_after_a_long_time_skips_old_revisions(
     server, store, prefix, monkeypatch
 ) -> None:
-    monkeypatch.setattr("kvserver.admin.history.windows.RECENT_REVISIONS", 1)
+    monkeypatch.setattr("kvserver.admin.history.replay_limit.RECENT_REVISIONS", 1)
     session, start = await viewer(server), await start_of(store)
     written = [await sync_to_async(store.put)(prefix, b"v") for _ in range(3)]
     watch = await WatchClient(session, prefix).open(start)

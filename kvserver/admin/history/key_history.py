@@ -1,58 +1,14 @@
-"""Reads history without delaying the cluster's writes.
-
-etcd serves a watch from a past revision by reading all later revisions, of all keys, while writes
-wait: about a second for 400,000 versions. So only recent revisions are replayed unless the user
-asks for more, and the versions of a key are read with Range. All functions raise `CallFailed`."""
+"""Reads the changes of one key. Range is used where possible, because a replay delays etcd's
+writes (replay_limit.py). Reading raises `CallFailed`."""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator
 from itertools import chain
 
 from kvserver.admin.history.replay import Replay
-from kvserver.client import CallFailed, Client, Compacted
-from kvserver.client.key_ranges import FROM_NUL
-from kvserver.errors import Code
+from kvserver.client import Client
 from kvserver.proto import kv_pb2
-
-RECENT_REVISIONS = 5_000
-RECENT_KEYS_MAX = 20_000
-"""How many keys the recent revisions may have added or removed."""
-
-
-def compact_revision(client: Client, key: bytes, newest: int, seconds: float) -> int:
-    """Return the revision of the last compaction, or 0. `key` must be readable."""
-    try:
-        client.range(key, revision=1, count_only=True)
-    except Compacted:
-        # The server cancels this watch without reading anything, and names the revision.
-        replay = Replay(
-            client, key, b"", start=1, until=newest, seconds=seconds, stops_at_compaction=True
-        )
-        deque(replay.batches(), maxlen=0)
-        return replay.compact_revision
-    return 0
-
-
-def recent_start(client: Client, newest: int, compacted: int) -> int:
-    """Return the oldest revision from which a watch is cheap; 1 if all retained ones are.
-
-    The revisions of an import or a large deletion have many keys each, so fewer count as recent."""
-
-    def keys_at(revision: int) -> int:
-        return client.range(FROM_NUL, FROM_NUL, revision=revision, count_only=True).count
-
-    retained = newest - max(compacted, 1)
-    span = min(RECENT_REVISIONS, retained)
-    try:
-        keys_now = keys_at(newest)
-        while span > 0 and abs(keys_now - keys_at(newest - span)) > RECENT_KEYS_MAX:
-            span //= 2
-    except CallFailed as error:
-        if error.code not in (Code.PERMISSION_DENIED, Code.OUT_OF_RANGE):
-            raise
-    return 1 if span == retained else newest - span + 1
 
 
 class KeyHistory:

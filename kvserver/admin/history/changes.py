@@ -1,0 +1,101 @@
+"""Finds the changes in a key range: one by one, newest first, or between two revisions.
+
+A watch only replays forwards, so the history is read backwards in windows. They grow quickly,
+because a quiet range in a busy cluster has few events in many revisions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Generic, Protocol, TypeVar
+
+FIRST_WINDOW_REVISIONS = 100
+GROWTH_MAX = 16
+LARGE_WINDOW_REVISIONS = 100_000
+"""Beyond this size, a window is at most twice the previous one, because it takes seconds."""
+WINDOW_EVENTS = 5000
+"""The number of events that a window should have, judged by the previous window."""
+
+
+class _HasKey(Protocol):
+    @property
+    def key(self) -> bytes: ...
+
+
+Event = TypeVar("Event")
+Entry = TypeVar("Entry")
+Version = TypeVar("Version", bound=_HasKey)
+
+
+@dataclass(frozen=True, slots=True)
+class Window(Generic[Entry]):
+    """All entries from revision `start` up to the previous window, newest first. `next_size` is
+    the number of revisions to read next."""
+
+    start: int
+    entries: list[Entry]
+    next_size: int
+
+
+class WindowTooLarge(Exception):
+    """A window has too many events, or took too long to read."""
+
+
+def replay_backwards(
+    replay: Callable[[int, int], Iterable[Event]],
+    collect: Callable[[int, Iterator[Event]], tuple[int, list[Entry]]],
+    *,
+    first: int,
+    last: int,
+    size: int = 0,
+) -> Iterator[Window[Entry]]:
+    """Yield windows from revision `last` back to `first`. `size` is the `next_size` of an earlier
+    search.
+
+    `replay(start, until)` yields events, oldest first. If it raises `WindowTooLarge`, a smaller
+    window is tried; after the smallest, the search ends early. `collect(start, events)` returns the
+    window's start and entries. It may drop the oldest ones, and then returns a later start."""
+    count = 0
+
+    def counted(events: Iterable[Event]) -> Iterator[Event]:
+        nonlocal count
+        count = 0
+        for event in events:
+            count += 1
+            if count > 2 * WINDOW_EVENTS and size > FIRST_WINDOW_REVISIONS:
+                raise WindowTooLarge
+            yield event
+
+    while last >= first:
+        size = min(max(size, FIRST_WINDOW_REVISIONS), last - first + 1)
+        start = last - size + 1
+        try:
+            start, entries = collect(start, counted(replay(start, last)))
+        except WindowTooLarge:
+            if size <= FIRST_WINDOW_REVISIONS:
+                return
+            size //= GROWTH_MAX
+            continue
+        grown = min(size * GROWTH_MAX, max(2 * size, LARGE_WINDOW_REVISIONS))
+        size = min(grown, size * WINDOW_EVENTS // max(1, count))
+        yield Window(start, entries, size)
+        last = start - 1
+
+
+def paired(
+    old: Iterator[Version], new: Iterator[Version]
+) -> Iterator[tuple[bytes, Version | None, Version | None]]:
+    """Merge two listings that are sorted by key. Yield each key with its old and its new version;
+    None where a listing lacks it."""
+    before = next(old, None)
+    after = next(new, None)
+    while heads := [version.key for version in (before, after) if version is not None]:
+        key = min(heads)
+        old_version = new_version = None
+        if before is not None and before.key == key:
+            old_version = before
+            before = next(old, None)
+        if after is not None and after.key == key:
+            new_version = after
+            after = next(new, None)
+        yield key, old_version, new_version

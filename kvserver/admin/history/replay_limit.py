@@ -1,0 +1,129 @@
+"""Decides how far back the history can be replayed without delaying the cluster's writes.
+
+etcd serves a watch from a past revision by reading all later revisions, of all keys, while writes
+wait: about a second for 400,000 versions. So only recent revisions are replayed unless the user
+asks for more. Keydeck reads old revisions in slices, and has no limit.
+
+etcd doesn't report the size of a revision. It is measured with watches of all keys, which start
+further back step by step. The last step can exceed the limit, so sizes are remembered."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import closing, suppress
+
+from kvserver.client import CallFailed, Client
+from kvserver.client.key_ranges import FROM_NUL
+from kvserver.client.watch_stream import WatchStream
+from kvserver.errors import Code
+from kvserver.proto import changes_pb2, rpc_pb2
+
+RECENT_REVISIONS = 5_000
+RECENT_BYTES_MAX = 16 * 1024 * 1024
+EVENT_BYTES = 500
+"""Added to the size of each event, because many small events are slow to read too."""
+SMALL_DATABASE_BYTES = 2 * 1024 * 1024
+"""A database up to this size needs no measuring."""
+FIRST_STEP_REVISIONS = 8
+STEP_REVISIONS_MAX = 250
+STEP_SECONDS = 20.0
+UNMEASURED_REVISIONS = 500
+"""How many revisions are recent for a user who may not read all keys, and so can't measure."""
+
+
+def replay_delays_writes(client: Client) -> bool:
+    """Whether the client's current member may be etcd, which lacks Keydeck's Changes service."""
+    try:
+        client.read(lambda stubs: stubs.changes.Authors, changes_pb2.AuthorsRequest())
+    except CallFailed as error:
+        return error.code is not Code.PERMISSION_DENIED
+    return False
+
+
+class ReplayLimit:
+    """The measured sizes of one cluster's recent revisions. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._sizes: dict[int, int] = {}
+
+    def recent_start(self, client: Client, newest: int, compacted: int) -> int:
+        """Return the oldest revision from which a watch is cheap; 1 if all retained ones are.
+        `compacted` is the compact revision. Raises `CallFailed`."""
+        if not replay_delays_writes(client):
+            return 1
+        oldest = max(compacted, 1) + 1
+        start = max(oldest, newest - RECENT_REVISIONS + 1)
+        if not _is_small(client):
+            try:
+                start = _after_large_changes(client, start, newest)
+            except CallFailed as error:
+                if error.code not in (Code.PERMISSION_DENIED, Code.OUT_OF_RANGE):
+                    raise
+                start = max(start, newest - UNMEASURED_REVISIONS + 1)
+            else:
+                with self._lock:
+                    start = self._measured_start(client, start, newest)
+        return 1 if start == oldest else start
+
+    def _measured_start(self, client: Client, first: int, newest: int) -> int:
+        """The oldest revision, from `first` on, that fits the limit along with all later ones."""
+        sizes = {at: size for at, size in self._sizes.items() if first <= at <= newest}
+        self._sizes = sizes
+        left_bytes = RECENT_BYTES_MAX
+        for revision in range(newest, first - 1, -1):
+            if revision not in sizes:
+                fitting = left_bytes // max(sizes.get(revision + 1, 0), EVENT_BYTES)
+                doubled = newest - revision + FIRST_STEP_REVISIONS
+                step = min(fitting + 1, doubled, STEP_REVISIONS_MAX)
+                known = max((at for at in sizes if at < revision), default=first - 1)
+                sizes.update(_measure(client, max(known, revision - step) + 1, revision))
+            if revision not in sizes or sizes[revision] > left_bytes:
+                return revision + 1
+            left_bytes -= sizes[revision]
+        return first
+
+
+def _is_small(client: Client) -> bool:
+    with suppress(CallFailed):  # some releases give the status only to root
+        return client.status().dbSizeInUse <= SMALL_DATABASE_BYTES
+    return False
+
+
+def _after_large_changes(client: Client, start: int, newest: int) -> int:
+    """Move `start` past imports and large deletions. One revision can delete a million keys, so
+    these are found by counting keys, without a watch."""
+
+    def keys_at(revision: int) -> int:
+        return client.range(FROM_NUL, FROM_NUL, revision=revision, count_only=True).count
+
+    keys_now = keys_at(newest)
+    span = newest - start + 1
+    while span > 0 and abs(keys_now - keys_at(newest - span)) * EVENT_BYTES > RECENT_BYTES_MAX:
+        span //= 2
+    return newest - span + 1
+
+
+def _measure(client: Client, first: int, last: int) -> dict[int, int]:
+    """Return the size in bytes of each revision from `first` to `last`, or nothing if they were
+    compacted meanwhile. If they don't fit in a response, each counts as too large."""
+    sizes = dict.fromkeys(range(first, last + 1), 0)
+    request = rpc_pb2.WatchCreateRequest(key=FROM_NUL, range_end=FROM_NUL, start_revision=first)
+    transport = client.transport
+    try:
+        with closing(WatchStream(transport, transport.reachable(), seconds=STEP_SECONDS)) as stream:
+            stream.create(request)
+            for response in stream:
+                if response.canceled:
+                    break
+                for event in response.events:
+                    if event.kv.mod_revision > last:
+                        return sizes
+                    sizes[event.kv.mod_revision] += EVENT_BYTES + event.ByteSize()
+                if sizes[last]:
+                    return sizes
+    except CallFailed as error:
+        if error.code is not Code.RESOURCE_EXHAUSTED:
+            raise
+        return dict.fromkeys(sizes, RECENT_BYTES_MAX + 1)
+    return {}
