@@ -40,7 +40,7 @@ from console.web.icons import PATHS
 from kvserver import guides
 from kvserver.admin.health.diagnosis import Health
 from kvserver.admin.health.facts import Server
-from kvserver.admin.values.value_diff import Difference
+from kvserver.admin.values.value_diff import HIDDEN_CHANGE, Difference
 from kvserver.client.key_ranges import KeyRange
 
 register = template.Library()
@@ -125,7 +125,9 @@ def difference_html(difference: Difference, characters_max: int) -> SafeString:
         return value_html(visible(text.replace("\r", "␍").replace("\n", "↵")))
 
     old, new = shown(difference.old), shown(difference.new)
-    if old and new:
+    if difference.is_hidden:
+        change = format_html('<span class="remark">{}</span>', HIDDEN_CHANGE)
+    elif old and new:
         change = format_html("<del>{}</del> → <ins>{}</ins>", old, new)
     elif new:
         change = format_html('<ins class="alone">{}</ins>', new)

@@ -6,7 +6,6 @@ decoder that fits the value and links to the others.
 
 from __future__ import annotations
 
-import base64
 import codecs
 import json
 import re
@@ -15,22 +14,22 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from html import escape
-from typing import Any
 
 import yaml
 from pygments import highlight
 from pygments.formatters import HtmlFormatter
 from pygments.lexers import JsonLexer
 
-from console.domain.values import message_pack
-from console.domain.values.encodings import GZIP_MAGIC, INFLATED_BYTES_MAX, from_base64, from_gzip
 from console.domain.values.masking import masked
 from console.domain.values.protobuf_text import is_message, message_text
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC
 from kvserver.admin.kubernetes_objects.objects import decode as decode_object
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
-from kvserver.admin.values.value_check import YamlReader, is_json
+from kvserver.admin.values import message_pack
+from kvserver.admin.values.change_summary import readable_object
+from kvserver.admin.values.encodings import GZIP_MAGIC, INFLATED_BYTES_MAX, from_base64, from_gzip
+from kvserver.admin.values.value_check import YamlReader, is_json, is_text
 
 HIGHLIGHT_BYTES_MAX = 256 * 1024
 SHOWN_BYTES_MAX = 512 * 1024
@@ -38,7 +37,15 @@ HEX_BYTES_MAX = 64 * 1024
 YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
 
-CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+MANAGED_FIELDS = (
+    re.compile(r'^(  <span class="nt">managedFields</span>:\n)((?:  [- ] .*\n)+)', re.MULTILINE),
+    re.compile(
+        r'^(<span class="w"> {4}</span><span class="nt">(?:"|&quot;)managedFields\b.*\n)'
+        r'((?:<span class="w"> {6}.*\n)+)',
+        re.MULTILINE,
+    ),
+)
+"""The first line and the content of `metadata.managedFields`, in highlighted YAML and JSON."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,14 +110,6 @@ def why_not_editable(value: bytes) -> str:
     return "it contains a lone carriage return, which a web form would rewrite"
 
 
-def is_text(value: bytes) -> bool:
-    try:
-        text = value.decode()
-    except UnicodeDecodeError:
-        return False
-    return CONTROL.search(text) is None
-
-
 def visible(text: str) -> str:
     r"""Escape control characters and bidirectional overrides (as `\u202e`), so that a value can't
     change how the page is displayed. CRLF is kept; pages mark it (invisible.py)."""
@@ -147,7 +146,14 @@ def decode_json(value: bytes) -> Decoded:
     if len(text) > HIGHLIGHT_BYTES_MAX:
         return _cut_text(text, len(value))
     html = highlight(text, JsonLexer(), HtmlFormatter(nowrap=True))
-    return Decoded(text, len(value), len(value), html)
+    return Decoded(text, len(value), len(value), _collapsed(html))
+
+
+def _collapsed(html: str) -> str:
+    """Collapse Kubernetes' `managedFields`, which can fill the screen. They are still copied."""
+    for pattern in MANAGED_FIELDS:
+        html = pattern.sub(r"<details><summary>\1</summary>\2</details>", html)
+    return html
 
 
 class _Digits(str):
@@ -239,7 +245,7 @@ def _highlighted_yaml(text: str, size: int) -> Decoded:
     """Highlight YAML text. `size` is the size of the original value."""
     text = visible(text)
     try:
-        html = "".join(_yaml_html(text))
+        html = _collapsed("".join(_yaml_html(text)))
     except yaml.YAMLError:
         html = None
     return Decoded(text, size, size, html)
@@ -280,18 +286,7 @@ def is_kubernetes(value: bytes) -> bool:
 def decode_kubernetes(value: bytes) -> Decoded:
     """Show a Kubernetes object like `kubectl get -o yaml`. The text values of a Secret are shown
     under `stringData`; its binary values stay in base64."""
-    content = decode_object(value)
-    if content.get("kind") == "Secret":
-        for name, encoded in list((content.get("data") or {}).items()):
-            data = base64.b64decode(encoded)
-            if is_text(data):
-                content.setdefault("stringData", {})[name] = data.decode()
-                del content["data"][name]
-    return _object_text(content, value)
-
-
-def _object_text(content: dict[str, Any], value: bytes) -> Decoded:
-    text = to_yaml(content)
+    text = to_yaml(readable_object(value))
     if len(text) > YAML_BYTES_MAX:
         return _cut_text(text, len(value))
     return _highlighted_yaml(text, len(value))

@@ -7,20 +7,17 @@ from dataclasses import dataclass, replace
 from difflib import SequenceMatcher
 from itertools import accumulate, groupby, pairwise
 
-from console.domain.values import message_pack
 from console.domain.values.decoders import (
     decode_hex,
     decode_json,
     decode_kubernetes,
     is_kubernetes,
-    is_text,
     visible,
 )
-from console.domain.values.encodings import INFLATED_BYTES_MAX, from_gzip
 from console.domain.values.masking import masked_pair
+from kvserver.admin.values.change_summary import summarize, unpacked_pair
 from kvserver.admin.values.line_diff import changes, hunks
-from kvserver.admin.values.secret_masks import SecretValue
-from kvserver.admin.values.value_check import is_json
+from kvserver.admin.values.value_check import is_json, is_text
 from kvserver.admin.values.value_diff import Difference, differences
 
 KINDS = {" ": "same", "+": "add", "-": "del"}
@@ -61,6 +58,10 @@ class Diff:
     is_too_long: bool = False
     differences: tuple[Difference, ...] = ()
     is_formatting: bool = False
+
+    @property
+    def has_hidden_change(self) -> bool:
+        return any(difference.is_hidden for difference in self.differences)
 
     @property
     def is_empty(self) -> bool:
@@ -135,36 +136,28 @@ def _common_length(old: list[str], new: list[str]) -> int:
 def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
     """Compare two values: as text if both are text or Kubernetes objects, otherwise as
     hex dumps. None counts as empty. Secrets are masked, and gzip and MessagePack are decoded."""
-    contents = _contents(before or b"", after or b"")
-    sides = masked_pair(*contents)
+    before = before or b""
+    after = after or b""
+    sides = masked_pair(*unpacked_pair(before, after))
     if not all(map(_is_readable, sides)):
         return _compare_lines(*(decode_hex(value).text + "\n" if value else "" for value in sides))
-    if sides[0] == sides[1] and contents[0] != contents[1]:  # a secret's quotes or spacing
-        return Diff((), 0, 0, is_formatting=True)
-    return compare(*map(_readable, sides))
+    if any(value and not _is_readable(value) for value in (before, after)):
+        diff = _compare_lines(*map(_indented, sides))
+    else:
+        diff = _compare_lines(*map(_readable, sides))
+    summary = summarize(before, after, masked_pair)
+    return replace(diff, differences=summary.differences, is_formatting=summary.is_formatting)
 
 
 def _is_readable(value: bytes) -> bool:
     return is_text(value) or is_kubernetes(value)
 
 
-def _contents(before: bytes, after: bytes) -> tuple[bytes, bytes]:
-    """Decode both values, unless that would hide a difference or the name of a secret."""
-    if isinstance(before, SecretValue) or isinstance(after, SecretValue):
-        return before, after
-    for decode in (from_gzip, _message_pack_text):
-        old, new = (decode(value) if value else b"" for value in (before, after))
-        if old is None or new is None or max(len(old), len(new)) > INFLATED_BYTES_MAX:
-            continue
-        if old != new:
-            before, after = old, new
-    return before, after
-
-
-def _message_pack_text(value: bytes) -> bytes | None:
-    content = message_pack.to_json(value)
-    decoded = decode_json(content) if content and is_json(content) else None
-    return None if decoded is None or decoded.is_cut else decoded.text.encode()
+def _indented(content: bytes) -> str:
+    """The content of gzip or MessagePack as text. JSON gets a line for each field."""
+    if is_json(content) and not (decoded := decode_json(content)).is_cut:
+        return decoded.text
+    return _readable(content)
 
 
 def _readable(value: bytes) -> str:

@@ -3,8 +3,8 @@
 JSON and YAML are parsed first, so a secret is found and compared however it is written. Patterns
 find the secrets in their strings and comments, and in all other text.
 
-This prevents accidental exposure in the console and in `kvctl diff`. Permissions decide who may
-read a key."""
+This prevents accidental exposure in the console and in kvctl's summaries, but doesn't find every
+secret. Permissions decide who may read a key."""
 
 from __future__ import annotations
 

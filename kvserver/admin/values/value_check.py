@@ -19,6 +19,7 @@ LONG_TOML_NAME = re.compile(
 )
 """Matches a dotted name with more than 20 parts. A text with such a name isn't checked, because the
 parser's memory grows with the square of the number of parts."""
+CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 JSON_TOKEN = re.compile(r'("(?:[^"\\]++|\\.)*+")(\s*:)?|[{}]|NaN|Infinity')
 
 
@@ -55,6 +56,14 @@ def format_of(key: bytes, before: bytes | None) -> str:
     if ending in CHECKS:
         return "yaml" if ending == b"yml" else ending.decode()
     return "json" if before is not None and is_json(before) else ""
+
+
+def is_text(value: bytes) -> bool:
+    try:
+        text = value.decode()
+    except UnicodeDecodeError:
+        return False
+    return CONTROL.search(text) is None
 
 
 def is_json(value: bytes) -> bool:

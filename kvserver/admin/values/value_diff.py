@@ -9,7 +9,6 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import zip_longest
 from typing import TypeAlias
 
 from kvserver.admin.values.line_diff import Edit, changes
@@ -21,16 +20,22 @@ WHOLE_CHARACTERS_MAX = 60
 CONTEXT_CHARACTERS = 24
 JOINED_WORDS_MAX = 2
 """Changes with at most so many words or spaces between them are reported as one."""
+LABEL_CHARACTERS_MAX = 100
 PATH_CHARACTERS_MAX = 300
 BOOKKEEPING = (
     "metadata.managedFields",
     'metadata.annotations["kubectl.kubernetes.io/last-applied-configuration"]',
 )
 """Fields in which Kubernetes repeats other changes. They are listed only if there are no others."""
+IDENTIFYING_NAMES = ("name", "id", "key", "host", "address", "type", "port", "containerPort")
+"""Fields that usually identify an item of a list, the most reliable first."""
+HIDDEN_CHANGE = "hidden text changed"
 
+NUMBERED_MASK = re.compile(r"•#\d+")
 WORD = re.compile(r"•+#\d+|[\w.-]+|\s+|.")
 """A numbered mask (secret_masks.py) is one word."""
 PLAIN_NAME = re.compile(r"[\w-]+")
+PLAIN_LABEL = re.compile(r"(?!\d+\Z)[\w./:@-]+")
 COMMENT = re.compile(r"(?<!•)#.*")
 
 
@@ -45,16 +50,23 @@ Tree: TypeAlias = "dict[str, Tree] | list[Tree] | str"
 class Difference:
     """One changed place. `path` names a field, such as `spec.replicas`, and is empty in plain text.
     `old` is empty for an addition, and `new` for a removal. If only some words have changed, `lead`
-    and `trail` are the text around them."""
+    and `trail` are the text around them, and `position` is the number of words before them.
+
+    With `is_hidden`, masked text has changed, and `old` and `new` are empty. The change may not be
+    in the secret: the mask of `PASSWORD=x run-backup` also covers the command."""
 
     path: str
     old: str
     new: str
     lead: str = ""
     trail: str = ""
+    position: int = 0
+    is_hidden: bool = False
 
     def __str__(self) -> str:
-        if self.old and self.new:
+        if self.is_hidden:
+            change = HIDDEN_CHANGE
+        elif self.old and self.new:
             change = f"{self.old} → {self.new}"
         else:
             change = f"added {self.new}" if self.new else f"removed {self.old}"
@@ -117,48 +129,124 @@ def _changed_fields(path: str, old: Tree | None, new: Tree | None) -> Iterator[D
             yield from _changed_fields(inner, old.get(name), new.get(name))
     elif isinstance(old, list) and isinstance(new, list):
         yield from _changed_items(path, old, new)
-    elif type(old) is str and type(new) is str and len(old) > WHOLE_CHARACTERS_MAX:
+    elif type(old) is str and type(new) is str and _is_compared_by_words(old, new):
         yield from _changed_words(path, old, new)
     elif _text(old) != _text(new):
         yield Difference(path, _text(old), _text(new))
 
 
+def _is_compared_by_words(old: str, new: str) -> bool:
+    return len(old) > WHOLE_CHARACTERS_MAX or _is_hidden_change(old, new)
+
+
+def _is_hidden_change(old: str, new: str) -> bool:
+    """Whether both texts have masks, and these stand for different text."""
+    old_masks = NUMBERED_MASK.findall(old)
+    new_masks = NUMBERED_MASK.findall(new)
+    return bool(old_masks and new_masks) and old_masks != new_masks
+
+
 def _changed_items(path: str, old: list[Tree], new: list[Tree]) -> Iterator[Difference]:
-    """Align two lists first, so that an insertion doesn't change all later items."""
-    pairs: list[tuple[int | None, int | None]] = []
-    old_at = new_at = 0
-    for edit in changes(list(map(_identity, old)), list(map(_identity, new))):
-        pairs += zip(range(old_at, edit.old_from), range(new_at, edit.new_from), strict=True)
-        pairs += zip_longest(range(edit.old_from, edit.old_to), range(edit.new_from, edit.new_to))
-        old_at, new_at = edit.old_to, edit.new_to
-    pairs += zip(range(old_at, len(old)), range(new_at, len(new)), strict=True)
-    for old_index, new_index in pairs:
-        before = None if old_index is None else old[old_index]
-        after = None if new_index is None else new[new_index]
-        if _text(before) != _text(after):
-            index = old_index if new_index is None else new_index
-            yield from _changed_fields(f"{path}[{index}]", before, after)
+    """Compare two lists. Items are matched and named by an identifying field, if there is one."""
+    name = _identifying_name(old, new)
+    if name is None:
+        yield from _changed_positions(path, old, new)
+        return
+    before = _by_label(old, name)
+    after = _by_label(new, name)
+    for label in before | after:
+        yield from _changed_fields(f"{path}[{label}]", before.get(label), after.get(label))
+    old_order = ", ".join(label for label in before if label in after)
+    new_order = ", ".join(label for label in after if label in before)
+    if old_order != new_order:
+        yield Difference(f"{path} (order)".lstrip(), old_order, new_order)
 
 
-def _identity(item: Tree) -> str:
-    """Return the text by which an item is aligned: its name, as in Kubernetes, or all of it."""
-    return _text(item.get("name", item) if isinstance(item, dict) else item)
+def _identifying_name(old: list[Tree], new: list[Tree]) -> str | None:
+    """Choose a field whose value is unique in each list: a well-known one, or else the string that
+    matches the most items. Other numbers don't qualify, because they are often settings."""
+    first = next(iter(old + new), None)
+    if not isinstance(first, dict):
+        return None
+    matches: dict[str, int] = {}
+    for name in first:
+        before = _by_label(old, name)
+        after = _by_label(new, name)
+        if len(before) == len(old) and len(after) == len(new):
+            matches[name] = len(before.keys() & after.keys())
+    for name in IDENTIFYING_NAMES:
+        if name in matches:
+            return name
+    if len(old) == len(new) == 1:  # every field is unique
+        return None
+    strings = [name for name in matches if matches[name] and type(first[name]) is str]
+    return max(strings, key=lambda name: matches[name], default=None)
+
+
+def _by_label(items: list[Tree], name: str) -> dict[str, Tree]:
+    """Index items by their field `name`, as `LOG_LEVEL` or `port=80`. The result is empty unless
+    the field is a short, unmasked scalar in all items."""
+    found: dict[str, Tree] = {}
+    for item in items:
+        value = item.get(name) if isinstance(item, dict) else None
+        if not isinstance(value, str) or len(value) > LABEL_CHARACTERS_MAX or "•" in value:
+            return {}
+        label = value if PLAIN_LABEL.fullmatch(value) else f"{name}={_text(value)}"
+        found[label] = item
+    return found
+
+
+def _changed_positions(path: str, old: list[Tree], new: list[Tree]) -> Iterator[Difference]:
+    """Align equal items, so that an insertion doesn't change all later ones. Where the number of
+    the other items differs, it is unknown which became which, so they are removed and added."""
+    for edit in changes(list(map(_sorted_text, old)), list(map(_sorted_text, new))):
+        removed = range(edit.old_from, edit.old_to)
+        added = range(edit.new_from, edit.new_to)
+        if len(removed) == len(added):
+            for old_index, index in zip(removed, added, strict=True):
+                yield from _changed_fields(f"{path}[{index}]", old[old_index], new[index])
+            continue
+        for index in removed:
+            yield Difference(f"{path}[{index}]", _text(old[index]), "")
+        for index in added:
+            yield Difference(f"{path}[{index}]", "", _text(new[index]))
+
+
+def _sorted_text(tree: Tree) -> str:
+    """A text that is equal for equal trees, whatever the order of their fields."""
+    if isinstance(tree, dict):
+        return "{" + ",".join(_text(name) + _sorted_text(tree[name]) for name in sorted(tree)) + "}"
+    if isinstance(tree, list):
+        return "[" + ",".join(map(_sorted_text, tree)) + "]"
+    return _text(tree)
 
 
 def _changed_words(path: str, before: str, after: str) -> Iterator[Difference]:
     if before == after:
         return
-    old, new = WORD.findall(before), WORD.findall(after)
+    old = WORD.findall(before)
+    new = WORD.findall(after)
+
+    def texts(edit: Edit) -> tuple[str, str]:
+        return "".join(old[edit.old_from : edit.old_to]), "".join(new[edit.new_from : edit.new_to])
+
     edits: list[Edit] = []
+    has_hidden_change = False
+    can_join = False
     for edit in changes(old, new):
-        if edits and edit.old_from - edits[-1].old_to <= JOINED_WORDS_MAX:
+        if _is_hidden_change(*texts(edit)):
+            has_hidden_change = True
+            can_join = False
+        elif can_join and edit.old_from - edits[-1].old_to <= JOINED_WORDS_MAX:
             edits[-1] = edits[-1]._replace(old_to=edit.old_to, new_to=edit.new_to)
         else:
             edits.append(edit)
+            can_join = True
+    if has_hidden_change:
+        yield Difference(path, "", "", is_hidden=True)
     for edit in edits:
-        removed = "".join(old[edit.old_from : edit.old_to])
-        added = "".join(new[edit.new_from : edit.new_to])
-        yield Difference(path, removed, added, *_surroundings(new, edit.new_from, edit.new_to))
+        lead, trail = _surroundings(new, edit.new_from, edit.new_to)
+        yield Difference(path, *texts(edit), lead, trail, edit.new_from)
 
 
 def _surroundings(words: list[str], start: int, end: int) -> tuple[str, str]:

@@ -14,9 +14,10 @@ from kvserver.admin.history.changes import paired
 from kvserver.admin.kubernetes_objects.errors import ObjectError
 from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
 from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
+from kvserver.admin.values.change_summary import summarize, unpacked_pair
 from kvserver.admin.values.line_diff import hunks
-from kvserver.admin.values.secret_masks import labelled, masked_pair
-from kvserver.admin.values.value_diff import Difference, differences
+from kvserver.admin.values.secret_masks import labelled, masked, masked_pair
+from kvserver.admin.values.value_diff import Difference
 from kvserver.client.key_ranges import prefix_range
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
@@ -82,7 +83,8 @@ def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
         kv = event.kv
         what = "deleted"
         if event.type != DELETE:
-            what = f"version {kv.version}, {_change_summary(previous.get(kv.key, b''), kv.value)}"
+            summary = _change_summary(kv.key, previous.get(kv.key, b""), kv.value)
+            what = f"version {kv.version}, {summary}"
         lines.append(f"{kv.mod_revision:{width}}  {one_line(kv.key)}  {what}")
         previous[kv.key] = kv.value
     yield from reversed(lines)
@@ -90,14 +92,12 @@ def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
         yield f"{compacted:{width}}  compacted; older changes are gone"
 
 
-def _change_summary(before: bytes, after: bytes) -> str:
-    """Describe a version by its first difference, if it is too long to be shown whole."""
-    found = []
-    if before and len(after) > SHOWN_CHARACTERS:
-        with suppress(UnicodeDecodeError):
-            found = differences(_readable(before).decode(), _readable(after).decode())
-    if not found:
-        return _summary(after)
+def _change_summary(key: bytes, before: bytes, after: bytes) -> str:
+    """Describe a version by its first difference. Short plain text is shown whole instead."""
+    found = summarize(labelled(key, before), labelled(key, after)).differences
+    is_plain = not any(difference.path or difference.is_hidden for difference in found)
+    if not found or (is_plain and len(after) <= SHOWN_CHARACTERS):
+        return _summary(key, after)
     text = _change_line(found[0])
     if len(text) > 2 * SHOWN_CHARACTERS:
         text = text[: 2 * SHOWN_CHARACTERS] + "…"
@@ -110,10 +110,11 @@ def _change_line(change: Difference) -> str:
     return str(change).replace("\n", "\\n").encode(errors="backslashreplace").decode()
 
 
-def _summary(value: bytes) -> str:
-    """Describe a value by its size and its quoted first characters."""
-    shown = quoted(value[: SHOWN_CHARACTERS * 4])[1:-1]
-    if len(shown) > SHOWN_CHARACTERS or len(value) > SHOWN_CHARACTERS * 4:
+def _summary(key: bytes, value: bytes) -> str:
+    """Describe a value by its size and its quoted first characters. Secrets are masked."""
+    content = masked(labelled(key, value))
+    shown = quoted(content[: SHOWN_CHARACTERS * 4])[1:-1]
+    if len(shown) > SHOWN_CHARACTERS or len(content) > SHOWN_CHARACTERS * 4:
         shown = shown[:SHOWN_CHARACTERS] + "…"
     return f'{human_size(len(value))}: "{shown}"'
 
@@ -177,7 +178,8 @@ def difference(
     assert present is not None
     name = quoted(present.key)[1:-1]
     stored = [labelled(kv.key, kv.value) if kv else b"" for kv in (before, after)]
-    values = [_readable(value) for value in masked_pair(*stored)]
+    values = [_readable(value) for value in masked_pair(*unpacked_pair(*stored))]
+    summary = summarize(stored[0], stored[1])
     try:
         old, new = ([line.decode() for line in value.splitlines()] for value in values)
     except UnicodeDecodeError:
@@ -188,12 +190,14 @@ def difference(
     yield f"+++ {name}\trevision {to_rev}" if after is not None else "+++ /dev/null"
     if before and after and old == new and values[0] != values[1]:
         yield "\\ Only the line endings differ"
-    elif is_raw or not all(values):
+    elif is_raw or not (summary.differences or summary.is_formatting):
         for hunk in hunks(old, new):
             yield hunk.header
             yield from (sign + line for sign, line in hunk.lines)
-    elif found := differences(values[0].decode(), values[1].decode()):
-        yield from map(_change_line, found)
+        if any(found.is_hidden for found in summary.differences):
+            yield "\\ Hidden text changed; a mask can also cover the text after a secret"
+    elif summary.differences:
+        yield from map(_change_line, summary.differences)
     else:
         yield "\\ Only the formatting changed"
 
@@ -253,7 +257,7 @@ def undelete(
     if not changes:
         raise CommandFailed("nothing was restored, because the deleted keys had leases")
     for change in changes:
-        print(f"{one_line(change.key)}  {_summary(change.value or b'')}")
+        print(f"{one_line(change.key)}  {_summary(change.key, change.value or b'')}")
     if prefix and not yes and not click.confirm(f"Restore {len(changes)} keys?", default=True):
         return
     restored = write_guarded(connection, changes)

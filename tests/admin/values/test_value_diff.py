@@ -24,6 +24,15 @@ LONG = "word " * 20
         ("[1,2]", '[true,"2"]', ["[0]: 1 → true", '[1]: 2 → "2"']),
         ("[0.10000000000000001]", "[0.1]", ["[0]: 0.10000000000000001 → 0.1"]),
         ("metadata: {}", "metadata: {managedFields: 1}", ["metadata.managedFields: added 1"]),
+        ("e: [{name: A, v: 1}]", "e: [{name: A, v: 2}]", ["e[A].v: 1 → 2"]),
+        ("e: [{port: 80, v: 1}]", "e: [{port: 80, v: 2}]", ["e[port=80].v: 1 → 2"]),
+        ("e: [{type: A}, {type: B}]", "e: [{type: B}, {type: A}]", ["e (order): A, B → B, A"]),
+        (
+            "e: [{w: 1, node: a}, {w: 2, node: b}]",
+            "e: [{w: 1, node: b}]",
+            ['e[a]: removed {"w": 1, "node": "a"}', "e[b].w: 2 → 1"],
+        ),
+        ("[[1],[2]]", "[[3]]", ["[0]: removed [1]", "[1]: removed [2]", "[0]: added [3]"]),
         ("a: 3", "a: '3'", ['a: 3 → "3"']),
         ('{"a":1,"b":"#"}', '{\n "b": "#",\n "a": 1\n}\n', []),
         ("a: [x]", "a:\n- 'x'\n", []),
@@ -54,7 +63,7 @@ def test_deeply_nested_value_is_compared_as_text() -> None:
 
 TREES = st.recursive(
     st.sampled_from([None, True, 1, "1", ""]),
-    lambda inner: st.lists(inner) | st.dictionaries(st.sampled_from("ab"), inner),
+    lambda inner: st.lists(inner) | st.dictionaries(st.sampled_from(["a", "name"]), inner),
     max_leaves=4,
 )
 

@@ -41,3 +41,14 @@ def test_history_names_the_changed_field_of_a_long_value(done) -> None:
     for location in (7, 9):
         put(done, "long", shapes.patroni_member(location))
     assert done("history", "long").splitlines()[0].endswith("xlog_location: 7 → 9")
+
+
+@pytest.mark.parametrize(("key", "shape"), [("db", b'{"pwd":"%b"}'), ("db/password", b"%b")])
+def test_diff_history_and_undelete_mask_the_same_secrets(done, key, shape) -> None:
+    revision = put(done, key, shape % b"hunter1")
+    put(done, key, shape % b"hunter2")
+    for output in (done("diff", f"--from-rev={revision}", key), done("history", key)):
+        assert "hidden text changed" in output
+        assert "hunter" not in output
+    done("del", key)
+    assert "hunter" not in done("undelete", key)

@@ -71,7 +71,7 @@ def test_values_that_differ_only_in_compression_are_different() -> None:
 
 def test_changed_secret_is_named_but_masked() -> None:
     diff = compare_bytes(b'{"password":"old","a":1}', b'{"password":"new","a":1}')
-    assert list(map(str, diff.differences)) == ['password: "••••••••#1" → "••••••••#2"']
+    assert list(map(str, diff.differences)) == ["password: hidden text changed"]
 
 
 def test_change_behind_masks_is_not_called_formatting() -> None:
@@ -149,7 +149,7 @@ def test_spacing_in_a_list_of_secrets_is_formatting() -> None:
             [],
         ),
         (f"{PEM}n: 1", f"{PEM}n: 2", ["n"]),
-        ("- {name: a, n: 1}", "- {name: b, n: 9}\n- {name: a, n: 5}", ["[0]", "[1].n"]),
+        ("- {name: a, n: 1}", "- {name: b, n: 9}\n- {name: a, n: 5}", ["[a].n", "[b]"]),
         ("token: hunter$", 'token: "hunter$"', []),
         ("token: hunter # a", "token: hunter    # a", []),
         ("api_key: |\n  hunter\nn: 1", "api_key: |\n    hunter\nn: 2", ["n"]),
@@ -161,7 +161,11 @@ def test_spacing_in_a_list_of_secrets_is_formatting() -> None:
         ("é😀: 1\r\npwd: hunter1\r\n", "\ufeffé😀: 1\r\npwd: hunter1 # pwd=hunter\r\n", None),
         ("é😀: 1\r\npwd: hunter1\r\nn: 1", "é😀: 1\r\npwd: hunter1\r\nn: 2", ["n"]),
         ('{"url": "a://u:x@h"}', '{"url": "a:\\/\\/u:hunter@h"}', ["url"]),
-        ('[{"value": "a", "name": "PWD"}]', '[{"value": "hunter", "name": "PWD"}]', ["[0].value"]),
+        (
+            '[{"value": "a", "name": "PWD"}]',
+            '[{"value": "hunter", "name": "PWD"}]',
+            ["[PWD].value"],
+        ),
     ],
 )
 def test_secrets_are_found_and_compared_as_parsed_fields(before: str, after: str, paths) -> None:
