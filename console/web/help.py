@@ -180,13 +180,8 @@ PAGES: dict[str, tuple[str, ...]] = {
     "permissions": (
         "Checks whether a request would be allowed. The result names the permission that allows "
         "each part of the range, or the part that no permission covers.",
-    ),
-    "permissions_who": (
-        "All users who may read or write a range or a part of it, with the role that allows it.",
-    ),
-    "findings": (
-        "Permissions and names that probably don't do what was intended, with a recommendation "
-        "for each.",
+        "Leave the user empty to see all users who may read or write the range. Issues are "
+        "permissions and names that probably don't do what was intended.",
     ),
     "own_access": (
         "The permissions of the etcd user of this connection. Users can always see their own; "

@@ -78,7 +78,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         common |= write_limits(request.reader, span, whole=False)
     if prefix and request.role >= Role.OPERATOR:
         common["access_url"] = page_url(
-            request.cluster, "permissions_who", shape="prefix", key=show(prefix)
+            request.cluster, "permissions", shape="prefix", key=show(prefix)
         )
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     try:

@@ -30,30 +30,26 @@ from console.web.layout import page_context
 NAME_BYTES_MAX = 200
 PASSWORD_BYTES_MAX = 72  # bcrypt takes no more (spec/auth.md §1)
 NEW_PASSWORD = forms.PasswordInput({"autocomplete": "new-password"})
-TABS = {"users": "Users", "roles": "Roles", "permissions": "Check access"}
-"""The tabs of the Access page, by URL name."""
-CHECKS = {
-    "permissions": "Test permissions",
-    "permissions_who": "Who has access",
-    "findings": "Issues",
+TABS = {
+    "users": "Users",
+    "roles": "Roles",
+    "permissions": "Check access",
     "own_access": "My access",
 }
-"""The questions that the tab "Check access" answers, by URL name."""
+"""The tabs of the Access page, by URL name."""
 
 
 def users_context(
     request: ConsoleRequest, tab: str, title: str = "", *crumbs: str
 ) -> dict[str, Any]:
-    """Return `page_context` for one of `TABS` or `CHECKS`, or with a `title` for a page below it,
+    """Return `page_context` for one of `TABS`, or with a `title` for a page below it,
     plus the account's rights to list and change users and roles."""
     cluster = request.cluster
     is_admin = request.role >= Role.ADMIN
     reason = "The connection is read-only" if cluster.is_read_only else "Requires the admin role"
     return {
-        **page_context("access", title or (TABS | CHECKS)[tab], *crumbs),
-        "tab": "permissions" if tab in CHECKS else tab,
-        "access_check": tab,
-        "access_checks": CHECKS,
+        **page_context("access", title or TABS[tab], *crumbs),
+        "tab": tab,
         "tabs": TABS,
         "may_change": is_admin and not cluster.is_read_only,
         "may_list_users": request.role >= Role.OPERATOR,

@@ -1,8 +1,9 @@
-"""Views that test whether a user may send a request, show who can access a key range, and list
+"""The page Check access. It tests a user's request, shows who can access a key range, and lists
 likely mistakes in users and roles."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from django import forms
@@ -44,8 +45,12 @@ PASSWORDS_TRIED_MAX = 50
 
 
 class TesterForm(RangeForm):
-    user = NameField(widget=CodeInput({"list": "users"}))
-    verb = forms.ChoiceField(label="May", choices={name: verb.text for name, verb in VERBS.items()})
+    user = NameField(
+        required=False, widget=CodeInput({"list": "users", "placeholder": "All users"})
+    )
+    verb = forms.ChoiceField(
+        label="May", required=False, choices={name: verb.text for name, verb in VERBS.items()}
+    )
     prev = forms.BooleanField(label="and get the previous value (prev_kv)", required=False)
     lease = LeaseField(
         required=False, help_text="In hexadecimal. Its attached keys are also checked."
@@ -54,30 +59,49 @@ class TesterForm(RangeForm):
 
 @allow(Role.OPERATOR)
 @with_error_pages
-def tester(request: ConsoleRequest) -> HttpResponse:
+def check_access(request: ConsoleRequest) -> HttpResponse:
+    """Show the form with its answer, or with the likely mistakes until it has been submitted."""
     form = TesterForm.previewed(request)
+    context = _page_context(request, form)
+    if not form.is_bound:
+        with suppress(Denied):  # without the root role, users can still test their own access
+            context |= _findings(request)
+    elif form.is_valid() and form.cleaned_data["user"]:
+        context |= _test_request(request, form)
+    elif form.is_valid():
+        context |= touching(request, form.span)
+    return render(request, "users/check.html", context)
+
+
+def _page_context(request: ConsoleRequest, form: TesterForm) -> dict[str, Any]:
     try:
         names = auth.user_names(request.reader)
     except Denied:
-        names = [name for name in [connection_user(request.cluster)] if name]
-    who = form.cleaned_data["user"] if form.is_valid() else ""
-    context = users_context(request, "permissions") | {
+        own_name = connection_user(request.cluster)
+        names = [own_name] if own_name else []
+    return users_context(request, "permissions") | {
         "form": form,
         "names": names,
-        "who": who,
-        "command": ctl(request).line("user get", who or "USER", detail=True),
+        "command": ctl(request).line("user list"),
     }
-    if who:
-        verb, sees, lease = (form.cleaned_data[name] for name in ("verb", "prev", "lease"))
-        is_attached = verb == "attach" and lease
-        keys = request.reader.lease_time(lease, has_keys=True).keys if is_attached else ()
-        requirements = requirements_of(verb, form.span, sees_previous=sees, lease_keys=keys)
-        context |= _answer(request, who, requirements) | {
-            "span": form.span,
-            "verb_words": VERBS[verb].text,
-            "watch_hole": _versions_with_watch_bug(request, verb, form.span),
-        }
-    return render(request, "users/tester.html", context)
+
+
+def _test_request(request: ConsoleRequest, form: TesterForm) -> dict[str, Any]:
+    """Return the context that says whether the form's user may send the form's request."""
+    values = form.cleaned_data
+    user = values["user"]
+    verb = values["verb"] or "read"
+    lease = values["lease"]
+    is_attached = verb == "attach" and lease
+    keys = request.reader.lease_time(lease, has_keys=True).keys if is_attached else ()
+    requirements = requirements_of(verb, form.span, sees_previous=values["prev"], lease_keys=keys)
+    return _answer(request, user, requirements) | {
+        "who": user,
+        "span": form.span,
+        "verb_words": VERBS[verb].text,
+        "watch_hole": _versions_with_watch_bug(request, verb, form.span),
+        "command": ctl(request).line("user get", user, detail=True),
+    }
 
 
 def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
@@ -126,28 +150,11 @@ def _roles_that_would_allow(
     return list(sufficient_roles(user_roles, others, requirements))
 
 
-@allow(Role.OPERATOR)
-@with_error_pages
-def who_tester(request: ConsoleRequest) -> HttpResponse:
-    form = RangeForm.previewed(request)
-    context = users_context(request, "permissions_who")
-    context |= {"form": form, "command": ctl(request).line("user list")}
-    if form.is_valid():
-        context |= touching(request, form.span)
-    return render(request, "users/who.html", context)
-
-
-@allow(Role.OPERATOR)
-@with_error_pages
-def findings(request: ConsoleRequest) -> HttpResponse:
-    return render(request, "users/findings.html", _findings(request))
-
-
 def _findings(request: ConsoleRequest) -> dict[str, Any]:
     directory = directory_of(request)
     is_enabled = auth.is_enabled(request.reader)
     found = lint(directory, is_enabled=is_enabled)
-    return users_context(request, "findings") | {
+    return {
         "findings": found,
         "counts": [(level, sum(finding.level == level for finding in found)) for level in LEVELS],
         "directory": directory,
@@ -164,7 +171,7 @@ def try_passwords(request: WriteRequest) -> HttpResponse:
 
     This is a POST, because a successful attempt creates a token.
     """
-    context = _findings(request)
+    context = _page_context(request, TesterForm(request)) | _findings(request)
     users: tuple[EtcdUser, ...] = context["directory"].users[:PASSWORDS_TRIED_MAX]
     command = ctl(request).line("endpoint health", Unquoted("# with --user=NAME: for each of them"))
     with recorded(request, "try empty passwords", f"{len(users)} users", command=command) as row:
@@ -175,4 +182,4 @@ def try_passwords(request: WriteRequest) -> HttpResponse:
         }
         row.detail = f"open: {', '.join(found['open']) or 'none'}"
     context |= {"open": found["open"], "certificate_only": found["none"], "tried": users}
-    return render(request, "users/findings.html", context)
+    return render(request, "users/check.html", context)

@@ -415,7 +415,7 @@ def test_users_roles_and_authentication_are_managed_by_keyboard(
     keys.field("Key", "/app/x", exact=True)
     keys.submit()
     expect_state(page, "allowed")
-    keys.link("Issues")
+    access_tab(keys, "Check access")
     expect_state(page, "auth-off")
     keys.go("s", "Access")
     keys.link("amy", exact=True, within=page.locator(".matrix tbody"))

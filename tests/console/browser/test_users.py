@@ -139,7 +139,7 @@ def test_role_created_in_the_browser_can_be_tested_and_is_enforced(
         page.get_by_label("May", exact=True).select_option("put")
         page.get_by_label("Range").select_option("key")
         page.get_by_label("Key", exact=True).fill(key)
-        page.get_by_role("button", name="Test permission").click()
+        page.get_by_role("button", name="Check access").click()
         expect_state(page, verdict)
     expect_state(page, "nearest-missing")
 
@@ -229,8 +229,8 @@ PAGES = [
     "/auth/enable",
     "/role/delete?name=app",
     "/permissions?user=amy&verb=put&shape=prefix&key=/app/&prev=on",
-    "/permissions/who?shape=prefix&key=/app/",
-    "/permissions/findings",
+    "/permissions?shape=prefix&key=/app/",
+    "/permissions",
 ]
 
 

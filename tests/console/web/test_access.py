@@ -136,8 +136,6 @@ RULES: dict[str, tuple[Who | Role, bool]] = {
     "revoke_permission": (Role.ADMIN, True),
     "permissions": (Role.OPERATOR, False),
     "access": (Role.VIEWER, False),
-    "permissions_who": (Role.OPERATOR, False),
-    "findings": (Role.OPERATOR, False),
     "try_passwords": (Role.ADMIN, True),
     "own_access": (Role.VIEWER, False),
     "key_access": (Role.VIEWER, False),

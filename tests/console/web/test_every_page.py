@@ -46,8 +46,8 @@ MORE = {
     **dict.fromkeys(
         ("users", "roles", "etcd_role", "delete_role", "revoke_permission"), DIRECTORY_CALLS_MAX
     ),
-    **dict.fromkeys(("findings", "key_access", "enable_auth", "team_access"), DIRECTORY_CALLS_MAX),
-    **dict.fromkeys(("permissions", "permissions_who", "grant_permission"), DIRECTORY_CALLS_MAX),
+    **dict.fromkeys(("key_access", "enable_auth", "team_access"), DIRECTORY_CALLS_MAX),
+    **dict.fromkeys(("permissions", "grant_permission"), DIRECTORY_CALLS_MAX),
 }
 SKIPPED_PLACEHOLDERS = {"{job}", "{key_job}", "{preview}", "{file}", "{upload}"}
 """Placeholders for jobs and snapshot files. Their pages make no calls to the cluster."""

@@ -262,8 +262,6 @@ OPERATIONS_PAGES = (
     "users",
     "roles",
     "permissions",
-    "permissions_who",
-    "findings",
     "own_access",
     "key_access",
     "enable_auth",
@@ -273,7 +271,6 @@ QUERY_BY_PAGE |= {
     "hashes": "?start=1",
     "compare_key": "?key=/app/a",
     "key_access": "?key=/app/a",
-    "permissions_who": "?shape=all",
 }
 WITH_ROWS = {"maintenance", "maintenance_live", "overview_live"}
 
@@ -355,7 +352,7 @@ def test_missing_leader_is_reported_at_once(as_admin, monkeypatch) -> None:
         return replace(found, health=health_of([responding(1, leader_id=0)]))
 
     monkeypatch.setattr(sampling.Sampler, "_take", leaderless)
-    for name in ("users", "roles", "findings", "own_access"):
+    for name in ("users", "roles", "permissions", "own_access"):
         response = operations_page(as_admin, name, "one")
         assert response.status_code == 503, name
         assert "The cluster has no leader" in response.text

@@ -179,8 +179,8 @@ def as_rita(admin: Browser, auth_admin: AuthAdmin, cluster: Cluster) -> Browser:
 
 
 def test_user_and_role_pages_explain_that_the_root_role_is_required(as_rita: Browser) -> None:
-    for page in ("users", "roles", "permissions_who", "findings", "enable_auth"):
-        query = {"shape": "key", "key": "a"} if page == "permissions_who" else {}
+    for page in ("users", "roles", "permissions", "enable_auth"):
+        query = {"shape": "key", "key": "a"} if page == "permissions" else {}
         response = as_rita.get(url(page, **query), follow=True)
         assert response.status_code == 403, page
         text = plain(response.text)

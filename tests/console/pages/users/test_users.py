@@ -137,11 +137,11 @@ def test_long_user_list_is_loaded_in_parts_and_shows_its_progress(
     last = admin.get(url("roles"), HTTP_HX_REQUEST="true", HTTP_HX_TARGET="part").text
     assert "all-read" in states(last)
     assert counts(last) == {"users-total": 11, "roles-total": 1}
-    findings = admin.get(url("findings")).text
+    findings = admin.get(url("permissions")).text
     assert "partly-read" not in states(findings)
     assert (fact(findings, "users-checked"), fact(findings, "roles-checked")) == ("11", "1")
     auth_admin.user("u99", "app")  # a change invalidates the cache
-    again = admin.get(url("findings"))
+    again = admin.get(url("permissions"))
     assert (fact(again, "users-read"), fact(again, "users-total")) == ("4", "12")
 
 
@@ -415,9 +415,7 @@ def test_permission_tester_includes_the_keys_of_a_lease(admin, auth_admin) -> No
     assert errors(bad) == {"lease"}
 
 
-def test_permission_tester_rejects_a_missing_or_unknown_user(admin, auth_admin) -> None:
-    result = admin.get(url("permissions", user="", shape="key", key="a", verb="read"))
-    assert errors(result) == {"user"}
+def test_permission_tester_rejects_an_unknown_user(admin, auth_admin) -> None:
     result = admin.get(url("permissions", user="ghost", shape="key", key="a", verb="read"))
     assert result.status_code == 404
 
@@ -429,7 +427,7 @@ def test_users_with_access_to_a_range_are_listed(admin, auth_admin) -> None:
     auth_admin.user("bob", "one-key")
     auth_admin.user("eve")
     auth_admin.user("root", "root")
-    result = admin.get(url("permissions_who", shape="prefix", key="/app/"))
+    result = admin.get(url("permissions", shape="prefix", key="/app/"))
     assert access_of(result, "user") == {
         "amy": ["allowed", "denied"],
         "bob": ["partly-allowed", "partly-allowed"],
@@ -437,14 +435,14 @@ def test_users_with_access_to_a_range_are_listed(admin, auth_admin) -> None:
     }
     assert texts(result, "tr[data-kind=user] .grant a") == ["reader", "one-key"]
     assert access_of(result, "role")["reader"] == ["allowed", "denied"]
-    only_root = admin.get(url("permissions_who", shape="key", key="zzz"))
+    only_root = admin.get(url("permissions", shape="key", key="zzz"))
     assert access_of(only_root, "user") == {"root": ["allowed", "allowed"]}
 
 
 def test_findings_page_lists_problems_of_users_and_roles(admin, auth_admin) -> None:
     auth_admin.role("app", (0, b"/app", b"/apq"))
     auth_admin.user("guest")
-    result = admin.get(url("findings"))
+    result = admin.get(url("permissions"))
     assert counts(result) == {"warn": 3, "note": 3, "users-checked": 1, "roles-checked": 1}
     assert set(states(result)) == {
         "no-separator",
