@@ -114,6 +114,18 @@
     return true;
   }
 
+  // When Chromium replaces highlighted text, it adds inline styles, which the
+  // Content-Security-Policy forbids. So the editor replaces the selection itself.
+  function replaceSelection(event, view) {
+    if (event.inputType !== "insertText" || !event.data || view.state.selection.main.empty)
+      return false;
+    view.dispatch(view.state.replaceSelection(event.data), {
+      userEvent: "input.type",
+      scrollIntoView: true,
+    });
+    return true;
+  }
+
   const language = LANGUAGES[format()] ?? (/^\s*[[{]/.test(field.value) ? json : null);
   const host = document.createElement("div");
   host.className = "code";
@@ -140,6 +152,7 @@
         bracketMatching(),
         search({ top: true }),
         EditorView.lineWrapping,
+        EditorView.domEventHandlers({ beforeinput: replaceSelection }),
         theme,
         syntaxHighlighting(colours),
         linter(problems, { delay: 500 }),

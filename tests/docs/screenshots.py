@@ -217,6 +217,7 @@ def _save(page: Page, path: Path, **size: int) -> None:
     page.set_viewport_size(VIEWPORT | size)
     page.mouse.move(0, 0)
     page.wait_for_load_state()
+    expect(page.locator("#tree [aria-busy], #tree .skeleton")).to_have_count(0)
     page.screenshot(path=path, animations="disabled")
 
 

@@ -27,8 +27,8 @@ from console.web.access import ConsoleRequest, WriteRequest, allow
 from console.web.errors import attempt, cluster_error, form_again, plain
 from console.web.key_urls import bytes_of, key_of, key_url, list_url, number_of
 from console.web.layout import is_dialog, page_context
-from kvserver.admin.values.secret_masks import has_secrets
-from kvserver.admin.values.value_check import check, format_of, problem_of
+from kvserver.admin.values.secret_masks import MASK, has_secrets
+from kvserver.admin.values.value_check import Problem, check, format_of, problem_of
 from kvserver.client.txn import Put
 
 FORM = "keys/form.html"
@@ -45,9 +45,19 @@ def new_key(request: WriteRequest) -> HttpResponse:
     if not is_valid:
         return render(request, FORM, page, status=form.status)
     draft = form.draft()
-    if not form.cleaned_data["anyway"] and (problem := problem_of(name, None, draft.text)):
+    if not form.cleaned_data["anyway"] and (problem := _problem(draft, None)):
         return render(request, FORM, page | {"problem": problem}, status=422)
     return _put(request, draft, page)
+
+
+def _problem(draft: Draft, current: Key | None) -> Problem | None:
+    """Return a pasted mask or a syntax error in the draft, which the user must confirm."""
+    old_value = current.value if current else None
+    if MASK not in draft.value or MASK in (old_value or b""):
+        return problem_of(draft.key, old_value, draft.text)
+    lines = draft.text.partition(MASK.decode())[0].split("\n")
+    message = "These dots stand for hidden text. Reveal the original value, and copy it again"
+    return Problem("value", message, line=len(lines), column=len(lines[-1]) + 1)
 
 
 @allow(Role.EDITOR, "POST")
@@ -110,7 +120,7 @@ def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> Http
         "draft": draft,
         "found": current,
         "diff": compare(_text(current), visible(draft.text)),
-        "problem": problem_of(draft.key, current.value if current else None, draft.text),
+        "problem": _problem(draft, current),
     }
     return render(request, "keys/review.html", context)
 

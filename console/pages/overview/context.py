@@ -12,6 +12,7 @@ from console.models import Account, Alert, Cluster
 from console.monitoring.sampler import Poll
 from console.monitoring.summary import verdict_of
 from kvserver.admin.health.diagnosis import Finding, MemberHealth, State
+from kvserver.admin.health.facts import Server
 
 INCIDENTS_SHOWN = 5
 
@@ -84,6 +85,7 @@ def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, An
         "rows": rows,
         "largest": max(known, key=lambda status: status.db_size_bytes, default=None),
         "taken_at": poll.taken_at,
+        "can_list_clients": Server.KEYDECK in poll.servers(),
         "is_tunnel": poll.is_tunnel,
         "endpoints_to_add": poll.endpoints_to_add,
     }

@@ -20,6 +20,7 @@ class Page:
     suffix: str = ""
     role: Role | None = None
     leads_to_write: bool = False
+    needs_keydeck: bool = False
 
 
 KEYWORDS = {
@@ -67,8 +68,8 @@ PAGES = (
     Page("overview", "sample_data", "Sample data", "load remove demo example"),
     Page("overview", "add_member", "Add a member", "new node learner"),
     Page("overview", "replace_member", "Replace a member", "node"),
-    Page("overview", "clients", "Clients", "connections connected"),
-    Page("overview", "busiest_keys", "Busiest keys", "hot top"),
+    Page("overview", "clients", "Clients", "connections connected", needs_keydeck=True),
+    Page("overview", "busiest_keys", "Busiest keys", "hot top", needs_keydeck=True),
     Page("overview", "recovery", "Recovery", "quorum disaster restore"),
     Page("snapshots", "snapshots", "Save a snapshot", "take create download"),
     Page("snapshots", "snapshots", "Schedule backups", "snapshots", "#schedule-title"),

@@ -12,11 +12,13 @@ from django.urls import resolve, reverse
 from console.domain.records import INT64_MAX
 from console.domain.roles import Role
 from console.models import Account, Cluster
+from console.monitoring.sampler import sampler
 from console.pages.palette.catalog import KEYWORDS, PAGES
 from console.web.access import Who
 from console.web.key_urls import bytes_of, key_url, list_url
 from console.web.layout import SECTIONS, sidebar
 from console.web.visits import visited_keys
+from kvserver.admin.health.facts import Server
 
 REVISION = re.compile(r"(?:r|rev|revision)?\s*(\d{1,19})")
 LEASE = re.compile(r"(?:(lease)\s+)?(?:0x)?([0-9a-f]{1,16})", re.IGNORECASE)
@@ -82,7 +84,11 @@ def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list
         for entry in group.entries
     }
     targets = list(entries.values())
+    poll = sampler.latest(cluster) if cluster else None
+    is_etcd = poll is not None and Server.KEYDECK not in poll.servers()
     for page in PAGES:
+        if page.needs_keydeck and is_etcd:
+            continue
         group, note = SECTIONS[page.section]
         is_about_cluster = group != "Console"
         if is_about_cluster and page.section not in entries:

@@ -59,3 +59,12 @@ def test_new_key_after_back_button_has_the_displayed_value(tab: Visit, served_st
     page.get_by_role("button", name="Create key").click()
     expect_success(page, "/again/second")
     assert served_store.get(b"/again/second").value == b""
+
+
+def test_typing_over_highlighted_text_causes_no_error(tab: Visit, served_store: Store) -> None:
+    served_store.put(b"/typed/a.yaml", b"host: 'db'\nport: 1\n")
+    tab.open("/c/local/key/edit?key=/typed/a.yaml")
+    tab.page.locator(".cm-content").click()
+    tab.press("Control+a", "x", "y")
+    expect(tab.page.locator(".cm-content")).to_have_text("xy")
+    tab.assert_no_errors()

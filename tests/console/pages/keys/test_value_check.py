@@ -71,15 +71,17 @@ def test_edit_that_breaks_json_shows_a_warning_before_saving(
     assert "syntax-error" not in states(post_to(as_editor, key, "edit_key", fields))
 
 
-@pytest.mark.parametrize("name", [b"new.json", b"new.yaml"])
-def test_new_key_with_a_syntax_error_is_saved_only_after_confirmation(
-    as_editor, store: Store, prefix, name: bytes
+@pytest.mark.parametrize(
+    ("name", "value"), [(b"new.json", "{"), (b"new.yaml", "{"), (b"new", "password=••••••••")]
+)
+def test_new_key_with_a_syntax_error_or_mask_is_saved_only_after_confirmation(
+    as_editor, store: Store, prefix, name: bytes, value: str
 ) -> None:
     key = prefix + name
     url = page_of(as_editor, key).request["PATH_INFO"].removesuffix("/key") + "/keys/new"
-    fields = {"key": key.decode(), "value": "{"}
+    fields = {"key": key.decode(), "value": value}
     response = as_editor.post(url, fields)
     assert (response.status_code, "Save anyway" in response.text) == (422, True)
     assert store.get(key) is None
     assert as_editor.post(url, fields | {"anyway": "yes"}).status_code == 302
-    assert store.get(key).value == b"{"
+    assert store.get(key).value == value.encode()

@@ -7,11 +7,16 @@ import threading
 from urllib.parse import unquote
 
 import pytest
+from django.template.loader import render_to_string
 from django.urls import reverse
 
+from console.domain.roles import Role
 from console.models import AuditRow
+from console.monitoring.sampler import sampler
+from console.pages.overview.context import live_context
 from kvserver.client.resumable_watch import Progress, ResumableWatch
 from kvserver.proto import rpc_pb2
+from tests.console.support.accounts import make_account
 from tests.console.support.pages import states
 from tests.console.support.store import Store
 from tests.support.members.servers import ServerProcess
@@ -19,6 +24,11 @@ from tests.support.members.servers import ServerProcess
 pytestmark = [pytest.mark.django_db, pytest.mark.also_on_etcd]
 PAGE = reverse("clients", args=["one"])
 KEYS = reverse("busiest_keys", args=["one"])
+
+
+def test_clients_page_is_offered_only_for_keydeck(cluster, server: ServerProcess) -> None:
+    live = live_context(cluster, make_account("ada", cluster, Role.OPERATOR), sampler.poll(cluster))
+    assert (PAGE in render_to_string("overview/_live.html", live)) == server.is_keydeck
 
 
 def test_clients_and_watches_are_listed_and_a_watch_can_be_cancelled(
