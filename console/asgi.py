@@ -1,26 +1,38 @@
 """The console for `daphne console.asgi:application` and `manage.py runserver`.
 
 Importing this module prepares the database and starts the background tasks, as `keydeck serve`
-does. daphne doesn't send ASGI's lifespan events, and backups must not wait for a first request."""
+does. daphne doesn't send ASGI's lifespan events, and backups must not wait for a first request.
+
+Unlike `keydeck serve`, daphne doesn't limit the size of a request, so put a proxy that does in
+front of it."""
 
 import atexit
 import os
+from concurrent.futures import ThreadPoolExecutor
 
 import django
 from django.conf import settings
+from django.db import connections
 
-os.environ.setdefault("DJANGO_SETTINGS_MODULE", "console.settings")
+os.environ["DJANGO_SETTINGS_MODULE"] = "console.settings"
 django.setup(set_prefix=False)
 
 from console.serving.application import create_application  # noqa: E402
 from console.serving.console import BackgroundTasks, prepare  # noqa: E402
 from console.serving.data_directory import create_files  # noqa: E402
 
-os.umask(0o077)
-create_files(settings.DATA_DIR, settings.CONSOLE_DIR)
-prepare()
-application = create_application()
 
-tasks = BackgroundTasks()
-tasks.start()
-atexit.register(tasks.stop)
+def _start() -> None:
+    os.umask(0o077)
+    create_files(settings.DATA_DIR, settings.CONSOLE_DIR)
+    prepare()
+    tasks = BackgroundTasks()
+    tasks.start()
+    atexit.register(tasks.stop)
+    connections.close_all()
+
+
+# `uvicorn --reload` imports this module in its event loop, where Django allows no queries.
+with ThreadPoolExecutor(max_workers=1) as executor:
+    executor.submit(_start).result()
+application = create_application()

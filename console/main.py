@@ -63,6 +63,8 @@ def manage() -> None:
     if sys.argv[1:2] and sys.argv[1] in COMMANDS:
         main()
         return
+    if sys.argv[1:2] == ["test"]:
+        sys.exit("Keydeck's tests use pytest. Run: make test")
     from django.conf import settings
     from django.core.management import CommandError, execute_from_command_line
 
@@ -83,8 +85,9 @@ def _load_settings() -> None:
             os.environ["KEYDECK_DATA_DIR"] = sys.argv[position + 1]
         elif word.startswith("--data-dir="):
             os.environ["KEYDECK_DATA_DIR"] = word.partition("=")[2]
+    os.environ["DJANGO_SETTINGS_MODULE"] = "console.settings"  # it may name another project's
     try:
-        import_module(os.environ.setdefault("DJANGO_SETTINGS_MODULE", "console.settings"))
+        import_module("console.settings")
     except ValueError as error:
         sys.exit(f"Error: {error}")
     except OSError as error:

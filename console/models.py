@@ -9,9 +9,11 @@ from typing import Any, ClassVar
 from django.conf import settings
 from django.contrib.auth.base_user import AbstractBaseUser, BaseUserManager
 from django.contrib.sessions.models import Session
-from django.db import models
+from django.core.exceptions import ValidationError
+from django.db import models, transaction
 from django.utils.timezone import now
 
+from console.domain.byte_text import is_plain
 from console.domain.roles import Role
 
 
@@ -24,6 +26,7 @@ class AccountManager(BaseUserManager["Account"]):
 
     def create_superuser(self, username: str, password: str | None = None) -> Account:
         """Create a console admin, for `manage.py createsuperuser`."""
+        self.model().check_name(username)
         return self.create(username, password, is_admin=True)
 
 
@@ -52,6 +55,16 @@ class Account(AbstractBaseUser):
     @property
     def subject(self) -> str:
         return self.identity.partition("|")[2]
+
+    def check_name(self, name: str) -> None:
+        """Raise `ValidationError` unless this account may get the name. It must be visible text,
+        and differ from the other accounts' names by more than its case."""
+        self._meta.get_field("username").clean(name, self)
+        if not is_plain(name.replace("\\", "/").encode()):  # DOMAIN\name is a usual name
+            raise ValidationError(f"The name {name!r} has invisible characters.")
+        other = Account.objects.filter(username__iexact=name).exclude(pk=self.pk).first()
+        if other:
+            raise ValidationError(f"An account named {other.username!r} already exists.")
 
     def reset_password(self) -> str:
         """Save and return a temporary password."""
@@ -691,3 +704,12 @@ class AuditRow(models.Model):
 
     class Meta:
         ordering: ClassVar = ["-id"]
+
+    def save(self, **options: Any) -> None:  # type: ignore[override]
+        """Save the row, even if its account or connection was deleted during the action."""
+        with transaction.atomic():
+            if not Account.objects.filter(pk=self.account_id or 0).exists():
+                self.account = None
+            if not Cluster.objects.filter(pk=self.cluster_id or 0).exists():
+                self.cluster = None
+            super().save(**options)

@@ -4,6 +4,7 @@ Importing this module writes nothing and starts nothing. Secrets are in files ne
 database, never in it; `serving/data_directory.py` creates them.
 """
 
+import hashlib
 from pathlib import Path
 
 from console.config import (
@@ -131,12 +132,14 @@ OIDC_GROUPS_CLAIM = text("KEYDECK_OIDC_GROUPS_CLAIM")
 OIDC_NAME = text("KEYDECK_OIDC_NAME")
 OIDC_ROLES = parse_roles(text("KEYDECK_OIDC_ROLES"))
 
+# Browsers share cookies between the ports of a host, so each console needs its own names.
+COOKIE_SUFFIX = hashlib.sha256(f"cookie names {SECRET_KEY}".encode()).hexdigest()[:8]
 # A session ends this long after sign-in.
 SESSION_COOKIE_AGE = int(positive_number("KEYDECK_SESSION_HOURS") * 3600)
-SESSION_COOKIE_NAME = "keydeck_session"
+SESSION_COOKIE_NAME = f"keydeck_session_{COOKIE_SUFFIX}"
 SESSION_COOKIE_SAMESITE = "Lax"
 SESSION_COOKIE_SECURE = HTTPS
-CSRF_COOKIE_NAME = "keydeck_csrf"
+CSRF_COOKIE_NAME = f"keydeck_csrf_{COOKIE_SUFFIX}"
 CSRF_COOKIE_HTTPONLY = True
 CSRF_COOKIE_SAMESITE = "Lax"
 CSRF_COOKIE_SECURE = HTTPS

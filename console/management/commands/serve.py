@@ -173,9 +173,10 @@ class Command(BaseCommand):
             ]
         for flag, host, port in wanted:
             if taken(host, port):
+                option = f'ARGS="{flag} PORT"' if "MAKELEVEL" in os.environ else flag
                 raise CommandError(
                     f"{host}:{port} is in use by another program. Stop it, or choose another"
-                    f" port with {flag}"
+                    f" port with {option}"
                 )
 
     def _announce(self, options: dict[str, Any], endpoints: list[str]) -> None:

@@ -66,9 +66,7 @@ class PasswordForm(Form):
 
 
 class NameForm(Form):
-    username = forms.CharField(
-        label="Name", widget=CodeInput, validators=Account._meta.get_field("username").validators
-    )
+    username = forms.CharField(label="Name", widget=CodeInput)
 
     def __init__(self, *args: Any, account: Account, **options: Any) -> None:
         super().__init__(*args, initial={"username": account.username}, **options)
@@ -76,8 +74,8 @@ class NameForm(Form):
 
     def clean_username(self) -> str:
         username: str = self.cleaned_data["username"]
-        if Account.objects.filter(username__iexact=username).exclude(pk=self.account.pk).exists():
-            raise forms.ValidationError("An account with this name already exists.")
+        if username != self.account.username:
+            self.account.check_name(username)
         return username
 
 

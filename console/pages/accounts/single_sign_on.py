@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any
 
 from django.conf import settings
-from django.core.exceptions import BadRequest
+from django.core.exceptions import BadRequest, ValidationError
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
@@ -19,7 +19,6 @@ from django.urls import reverse
 
 from console.audit_log import Outcome, note
 from console.domain.accounts.group_roles import Access, access_of
-from console.domain.byte_text import is_plain
 from console.models import Account, Cluster, ClusterGrant, LinkRequest
 from console.pages.accounts.forms import SignInForm, identity_of
 from console.pages.accounts.views import start_session
@@ -126,16 +125,19 @@ def account_of(claims: Mapping[str, Any]) -> Account:
 
 def _check_new_name(name: str, identity: str, email: str) -> None:
     """Raise NotAllowed if a new account can't have this name. If it is taken, ask the admins."""
-    if not is_plain(name.replace("\\", "/").encode()):
-        raise NotAllowed(f"The name {name!r} has invisible characters. Ask an admin.")
-    if existing := Account.objects.filter(username__iexact=name).first():
+    try:
+        Account().check_name(name)
+    except ValidationError as error:
+        existing = Account.objects.filter(username__iexact=name).first()
+        if existing is None:
+            raise NotAllowed(f"{error.messages[0]} Ask an admin.") from None
         LinkRequest.objects.update_or_create(
             identity=identity, defaults={"account": existing, "email": email[:254]}
         )
         raise NotAllowed(
             f"An account named {name!r} already exists. Ask a console admin to link it to you"
             " under Accounts, then sign in again."
-        )
+        ) from None
 
 
 @transaction.atomic

@@ -134,4 +134,5 @@ def _remember_browser(response: HttpResponse, username: str) -> None:
 
 
 def _browser_cookie(username: str) -> str:
-    return f"keydeck_known_{hashlib.sha256(username.encode()).hexdigest()[:16]}"
+    digest = hashlib.sha256(username.encode()).hexdigest()[:16]
+    return f"keydeck_known_{digest}_{settings.COOKIE_SUFFIX}"

@@ -12,6 +12,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from django import forms
+from django.conf import settings
 from django.core.exceptions import PermissionDenied
 from django.http import HttpResponse
 from django.shortcuts import render
@@ -63,6 +64,14 @@ class NamesField(NameField):
         return tuple(dict.fromkeys(map(NameField().parse, words)))
 
 
+def _manages_accounts(request: ConsoleRequest) -> bool:
+    """Whether the form also gives people console accounts and roles.
+
+    Without personal etcd users, an account would get all the connection's access. With single
+    sign-on, the provider's groups set the roles again at each sign-in."""
+    return bool(request.cluster.asks_sign_in and request.user.is_admin and not settings.OIDC_ISSUER)
+
+
 class TeamForm(Form):
     name = NameField(label="Team", help_text="The name of the team's role.")
     kind = forms.ChoiceField(label="Access", choices=ACCESS)
@@ -75,8 +84,7 @@ class TeamForm(Form):
 
     @property
     def offers_accounts(self) -> bool:
-        """Without personal etcd users, an account would get all the connection's access."""
-        return bool(self.request.cluster.asks_sign_in and self.request.user.is_admin)
+        return _manages_accounts(self.request)
 
     def clean_name(self) -> str:
         name: str = self.cleaned_data["name"].strip()
@@ -87,9 +95,14 @@ class TeamForm(Form):
     def clean_people(self) -> tuple[str, ...]:
         people: tuple[str, ...] = self.cleaned_data["people"]
         if people and not self.offers_accounts:
-            raise PermissionDenied("Accounts require a console admin and personal etcd users.")
+            raise PermissionDenied(
+                "Accounts require a console admin, personal etcd users, and no single sign-on."
+            )
         for name in people:
-            Account._meta.get_field("username").clean(name, None)
+            if not Account.objects.filter(username=name).exists():
+                Account().check_name(name)
+        if len({name.lower() for name in people}) < len(people):
+            raise forms.ValidationError("Two of these names differ only in case.")
         return people
 
     def team(self) -> Team:
@@ -110,6 +123,7 @@ def team_access(request: WriteRequest) -> HttpResponse:
     form, shown = TeamForm.previewed(request), DigestForm.posted(request)
     context = users_context(request, "roles", "Give a team access") | {
         "form": form,
+        "has_single_sign_on": bool(settings.OIDC_ISSUER),
         "is_enabled": auth.is_enabled(request.reader),
         "user_names": auth.user_names(request.reader)[:USERS_MAX],
     }
@@ -163,7 +177,7 @@ def _accounts_below(
 ) -> list[Account]:
     """The team's existing accounts that lack `role`: those of `people`, and those that an earlier
     use of this form gave to the `holders` of the team's etcd role."""
-    if not (request.cluster.asks_sign_in and request.user.is_admin):
+    if not _manages_accounts(request):
         return []
     grants = request.cluster.grants
     earlier = grants.filter(needs_own_user=True, account__username__in=holders)

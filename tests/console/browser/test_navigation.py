@@ -239,7 +239,7 @@ def test_sign_in_after_an_expired_session_returns_to_the_previous_page(
         page.get_by_role("button", name="Sign in").click()
         expect(page.locator("nav.sidebar")).to_be_visible()
         tab.open("/c/local/keys")
-        page.context.clear_cookies(name="keydeck_session")
+        page.context.clear_cookies(name=re.compile("keydeck_session"))
         page.get_by_role("searchbox").fill("/app/")
         expect(page.get_by_role("button", name="Sign in")).to_be_visible()
         page.get_by_label("Name").fill("admin")

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 
+from console.main import manage
 from console.serving.ports import accepts
 from tests.console.support.admin_session import AdminSession
 from tests.console.support.serving import SECONDS_MAX, ServeProcess
@@ -64,3 +65,26 @@ def test_command_starts_pages_websockets_and_background_tasks(
         process.terminate()
         process.wait(SECONDS_MAX)
     assert count("console_backgroundlease") == 0, "the next process can take over at once"
+
+
+def test_consoles_have_separate_cookies_and_can_be_imported_in_an_event_loop(
+    settings, tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setenv("KEYDECK_DATA_DIR", str(tmp_path))
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "another_project.settings")
+    script = """if True:
+        import asyncio
+        async def load():
+            from console.asgi import settings
+            print(settings.SESSION_COOKIE_NAME, settings.CSRF_COOKIE_NAME)
+        asyncio.run(load())
+    """
+    output = subprocess.check_output([sys.executable, "-c", script], cwd=REPOSITORY, text=True)
+    assert "keydeck_session" in output
+    assert settings.SESSION_COOKIE_NAME not in output and settings.CSRF_COOKIE_NAME not in output
+
+
+def test_djangos_test_command_names_make_test(monkeypatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["manage.py", "test"])
+    with pytest.raises(SystemExit, match="make test"):
+        manage()

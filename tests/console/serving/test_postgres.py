@@ -16,6 +16,7 @@ import psycopg
 import pytest
 import requests
 
+from tests.console.support.admin_session import csrf_token
 from tests.console.support.pages import states
 from tests.console.support.postgres import Postgres, running_postgres
 from tests.console.support.previews import effect, fields_of
@@ -38,7 +39,7 @@ class Admin(requests.Session):
     def submit(
         self, console: ServeProcess, path: str, files: Any = None, **form: str
     ) -> requests.Response:
-        form["csrfmiddlewaretoken"] = self.cookies["keydeck_csrf"] or ""
+        form["csrfmiddlewaretoken"] = csrf_token(self)
         return self.post(console.base + path, form, files=files, timeout=SECONDS_MAX)
 
 

@@ -14,6 +14,11 @@ from websockets.sync.client import ClientConnection, connect
 from tests.console.support.serving import SECONDS_MAX, ServeProcess
 
 
+def csrf_token(session: requests.Session) -> str:
+    (token,) = (value for name, value in session.cookies.items() if "csrf" in name)
+    return str(token)
+
+
 class AdminSession(requests.Session):
     """Signs in to a console that was started for the first time."""
 
@@ -23,7 +28,7 @@ class AdminSession(requests.Session):
         self._base = console.base
         self.get(f"{self._base}/login", timeout=SECONDS_MAX)
         form = {"username": "admin", "password": console.password}
-        form["csrfmiddlewaretoken"] = self.cookies["keydeck_csrf"]
+        form["csrfmiddlewaretoken"] = csrf_token(self)
         self.post(f"{self._base}/login", form, timeout=SECONDS_MAX)
 
     def page(self, path: str) -> str:
@@ -43,7 +48,7 @@ class AdminSession(requests.Session):
         )
         with connect(
             self._base.replace("http", "ws") + path,
-            additional_headers={"Cookie": f"keydeck_session={self.cookies['keydeck_session']}"},
+            additional_headers={"Cookie": "; ".join(map("=".join, self.cookies.items()))},
             origin=self._base,
             proxy=None,
             open_timeout=SECONDS_MAX,

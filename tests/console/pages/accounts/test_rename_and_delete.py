@@ -55,3 +55,12 @@ def test_deleted_account_is_signed_out_and_stays_in_the_audit_log(
 def test_admin_cannot_delete_their_own_account(as_admin) -> None:
     assert "own-account" in states(as_admin.post(url_of("delete_account", "root")))
     assert Account.objects.exists()
+
+
+def test_action_is_audited_although_its_account_is_deleted_meanwhile(db) -> None:
+    row = AuditRow.objects.create(
+        account=Account.objects.create("leaving", None), account_name="leaving"
+    )
+    Account.objects.filter(username="leaving").delete()
+    row.save()
+    assert AuditRow.objects.get(account_name="leaving").account_id is None

@@ -198,6 +198,17 @@ def test_team_that_gets_write_access_has_its_accounts_made_editors(
         assert Account.objects.get(username="carl").role_on(cluster) == role
 
 
+@pytest.mark.parametrize("people", ["ROOT", "carl, Carl", "ca\u200brl"])
+def test_team_form_refuses_account_names_that_look_like_others(console_admin, people: str) -> None:
+    assert errors(console_admin.get(url("team_access", **TEAM, people=people))) == {"people"}
+
+
+def test_team_form_leaves_accounts_to_single_sign_on(console_admin: Browser, settings) -> None:
+    settings.OIDC_ISSUER = "https://provider.example"
+    assert not select(console_admin.get(url("team_access")), "[name=people]")
+    assert console_admin.get(url("team_access", **TEAM, people="carl")).status_code == 403
+
+
 def test_palette_reads_no_keys_before_the_etcd_sign_in(member, cluster: Cluster) -> None:
     """Without a user the call has the access of the connection's certificate, or as here, all."""
     with closing(member.client()) as client:
