@@ -337,6 +337,10 @@
     if (event.target.closest("[data-close-peek]")) closePeek();
   });
 
+  document.addEventListener("input", (event) => {
+    if (event.target.id === "search-copy") searchBox().value = event.target.value;
+  });
+
   // --- after a part of the page was replaced -----------------------------------------------------
   let restored = tree();
   document.addEventListener("htmx:afterSettle", (event) => {

@@ -4,16 +4,16 @@ The scan runs in steps. Each step reads a limited number of keys, all at the sam
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+import re
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
-from console.domain.keys.view_options import bytes_of
+from console.domain.keys.view_options import BadAddress, bytes_of
 from console.domain.records import Key, ReadPart
+from console.domain.values.decoders import searched_texts
 from console.domain.values.masking import masked
-from kvserver.admin.kubernetes_objects.errors import ObjectError
-from kvserver.admin.kubernetes_objects.objects import MAGIC, decode
-from kvserver.admin.kubernetes_objects.yaml_text import to_yaml
 from kvserver.admin.values.secret_masks import MASK
 from kvserver.client.key_ranges import KeyRange, after
 
@@ -37,34 +37,64 @@ EXCERPT_BYTES = 48
 HIT_BYTES_MAX = 256
 """The number of bytes shown from the start of a match, which a wildcard can make very long."""
 
+PUNCTUATION = tuple(bytes([mark]) for mark in b"{}[]:,")
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True)
 class Needle:
-    """The bytes to search for, and the search options. `ignores_case` only affects ASCII
-    letters."""
+    """The bytes to search for, and the search options."""
 
     data: bytes
     ignores_case: bool = False
     in_values: bool = False
     following: tuple[bytes, ...] = ()
     """The parts after each wildcard. They must follow `data` in this order."""
+    as_typed: Needle | None = None
+    """The same search with literal backslashes, which is how a value's page shows them."""
 
     @classmethod
     def parse(cls, text: str, ignores_case: bool = False, in_values: bool = False) -> Needle:
         """Parse byte text in which `*` stands for any bytes. Raises BadAddress."""
-        first, *following = [bytes_of(part) for part in text.split("*") if part] or [b""]
-        return cls(first, ignores_case, in_values, tuple(following))
+        parts = [part for part in text.split("*") if part] or [""]
+        as_typed = None
+        if in_values and "\\" in text:
+            first, *following = (part.encode() for part in parts)
+            as_typed = cls(first, ignores_case, in_values, tuple(following))
+        try:
+            first, *following = map(bytes_of, parts)
+        except BadAddress:
+            if as_typed is None:
+                raise
+            return as_typed
+        return cls(first, ignores_case, in_values, tuple(following), as_typed)
 
-    def find(self, key: Key) -> Excerpt | None:
-        """Return the first match. A Kubernetes object is searched as YAML, and then as stored."""
+    def find(
+        self, key: Key, mask: Callable[[bytes], bytes] = lambda value: value
+    ) -> Excerpt | None:
+        """Return the first match. A value is searched as stored and as shown, after `mask`."""
         if not self.in_values:
             return self._excerpt(key.key)
-        value = key.value or b""
-        if value.startswith(MAGIC):
-            with suppress(ObjectError):
-                if excerpt := self._excerpt(to_yaml(decode(value)).encode()):
+        texts = []
+        for text in searched_texts(key.value or b"", mask):
+            if excerpt := self._excerpt(text):
+                return excerpt
+            texts.append(text)
+        if unspaced := self._unspaced:
+            for text in texts:
+                if excerpt := unspaced._excerpt(_unspaced(text)):
                     return excerpt
-        return self._excerpt(value)
+        return self.as_typed.find(key, mask) if self.as_typed else None
+
+    @cached_property
+    def _unspaced(self) -> Needle | None:
+        """The search for texts after `_unspaced`; None if spacing can't matter to it."""
+        parts = (self.data, *self.following)
+        if not any(mark in part for part in parts for mark in (b" ", b"\t", *PUNCTUATION)):
+            return None
+        first, *following = map(_unspaced, parts)
+        if not first.strip():
+            return None  # a search for the spaces themselves
+        return replace(self, data=first, following=tuple(following))
 
     def _excerpt(self, haystack: bytes) -> Excerpt | None:
         span = self._span(haystack)
@@ -83,17 +113,54 @@ class Needle:
         )
 
     def _span(self, haystack: bytes) -> tuple[int, int] | None:
-        """The start and end of the first match. Unlike a regular expression, it never
-        backtracks."""
-        if self.ignores_case:
-            haystack = haystack.lower()
-        start, end = None, 0
-        for part in (self.data, *self.following):
-            at = haystack.find(part.lower() if self.ignores_case else part, end)
-            if at == -1:
-                return None
-            start, end = at if start is None else start, at + len(part)
-        return start or 0, end
+        """The start and end of the first match."""
+        parts = (self.data, *self.following)
+        if not self.ignores_case:
+            return _first_match(haystack, parts)
+        span = _first_match(haystack.lower(), [part.lower() for part in parts])
+        if span or all(map(bytes.isascii, (haystack, *parts))):
+            return span
+        text = _text(haystack)
+        span = _first_match(_folded(text), [_folded(_text(part)) for part in parts])
+        if span is None:
+            return None
+        start, end = (_unfolded_offset(text, offset) for offset in span)
+        return start, end
+
+
+def _first_match(haystack: bytes, parts: Sequence[bytes]) -> tuple[int, int] | None:
+    """Find the parts in their order. Unlike a regular expression, this never backtracks."""
+    start = end = haystack.find(parts[0])
+    if start == -1:
+        return None
+    for part in parts:
+        at = haystack.find(part, end)
+        if at == -1:
+            return None
+        end = at + len(part)
+    return start, end
+
+
+def _text(data: bytes) -> str:
+    return data.decode(errors="surrogateescape")
+
+
+def _folded(text: str) -> bytes:
+    return text.casefold().encode(errors="surrogateescape")
+
+
+def _unfolded_offset(text: str, offset: int) -> int:
+    """Convert a byte offset in `_folded(text)` to one in the text. Folding can change lengths."""
+    characters = bisect_left(range(len(text)), offset, key=lambda end: len(_folded(text[:end])))
+    return len(text[:characters].encode(errors="surrogateescape"))
+
+
+def _unspaced(text: bytes) -> bytes:
+    """Reduce white space to one space between words, and to none next to JSON's punctuation."""
+    text = re.sub(rb"\s+", b" ", text)
+    for mark in PUNCTUATION:
+        text = text.replace(b" " + mark, mark).replace(mark + b" ", mark)
+    return text
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,11 +204,9 @@ class SearchStep:
         return self.progress.scanned >= self.total
 
 
-def _without_secrets(excerpt: Excerpt, needle: Needle, key: Key) -> Excerpt:
+def _without_secrets(needle: Needle, key: Key) -> Excerpt:
     """Return the excerpt of the masked value, or just the mask if the match is inside a secret."""
-    if not needle.in_values or not key.value or (shown := masked(key.value)) == key.value:
-        return excerpt
-    return needle.find(replace(key, value=shown)) or Excerpt(b"", MASK, b"")
+    return needle.find(key, masked) or Excerpt(b"", MASK, b"")
 
 
 def scan(
@@ -166,17 +231,16 @@ def scan(
         revision = revision or part.newest
         total = scanned + part.count
         for key in part.keys:
-            is_slow = (key.value or b"").startswith(MAGIC)  # decoding takes milliseconds
-            if is_slow and scanned > before.scanned and is_out_of_time():
+            # Decoding a value can take milliseconds.
+            if needle.in_values and scanned > before.scanned and is_out_of_time():
                 break
             scanned += 1
             read_bytes += key.size_bytes or 0
             last_key = key.key
-            excerpt = needle.find(key)
-            if excerpt is None:
+            if needle.find(key) is None:
                 continue
             if found in shown:
-                matches.append(Match(key, _without_secrets(excerpt, needle, key)))
+                matches.append(Match(key, _without_secrets(needle, key)))
                 matched_bytes += key.size_bytes or 0
             found += 1
             if matched_bytes >= MATCHED_BYTES_PER_STEP:

@@ -136,11 +136,16 @@ def _escape_char(char: str) -> str:
     return f"\\u{ord(char):04x}" if ord(char) < 0x10000 else f"\\U{ord(char):08x}"
 
 
-def decode_json(value: bytes) -> Decoded:
+def json_text(value: bytes) -> str:
+    """Format valid JSON as pages show it, up to about SHOWN_BYTES_MAX. Raises RecursionError."""
     # Numbers keep their digits: parsed as text and written back, never through a float.
     tree = json.loads(value, parse_float=_Digits, parse_int=_Digits, object_pairs_hook=_Pairs)
+    return visible(_first(_pretty(tree, "")))
+
+
+def decode_json(value: bytes) -> Decoded:
     try:
-        text = visible(_first(_pretty(tree, "")))
+        text = json_text(value)
     except RecursionError:
         return decode_text(value)
     if len(text) > HIGHLIGHT_BYTES_MAX:
@@ -343,6 +348,30 @@ DECODERS = (
     Decoder("protobuf", "Protobuf guess", is_message, decode_protobuf),
     Decoder("hex", "Hex", lambda value: True, decode_hex),
 )
+
+
+def searched_texts(value: bytes, mask: Callable[[bytes], bytes]) -> Iterator[bytes]:
+    """Yield a value as stored and as its page decodes it, without the slow highlighting. `mask` is
+    applied to the value, and to the content of an encoded one."""
+    value = mask(value)
+    if is_text(value):
+        yield value
+        with suppress(RecursionError):
+            text = json_text(value) if is_json(value) else visible(value.decode())
+            if text.encode() != value:
+                yield text.encode()
+        return
+    if value.startswith(MAGIC):
+        with suppress(ObjectError):
+            yield to_yaml(decode_object(value)).encode()
+    elif content := from_gzip(value) or message_pack.to_json(value):
+        if not content.startswith(GZIP_MAGIC):
+            yield from searched_texts(content, mask)
+        if mask(content) != content:
+            return  # the stored bytes may have the secret in plain text
+    elif is_message(value):
+        yield visible(message_text(value)).encode()
+    yield value
 
 
 def fitting(value: bytes) -> list[Decoder]:

@@ -233,6 +233,9 @@ def test_keys_and_values_are_searched_by_keyboard(keys: Keyboard, served_store: 
     keys.choose("In", "val")
     keys.button("Search")
     expect(page.locator("mark")).to_have_text("haystack")
+    keys.field("Text", "a hay")
+    keys.button("Search")
+    expect(page.locator("mark")).to_have_text("a hay")
     keys.link("/hand/needle", exact=True)
     expect(page.locator("h1")).to_have_text("/hand/needle")
 
