@@ -7,15 +7,19 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 
 from console.cluster_api.client_pool import clients
 from console.models import Cluster
 from kvserver.admin.fan_out import fan_out
-from kvserver.admin.history.changes_service import best_authors
+from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.history.changes_service import Around, best_authors, find_revision
+from kvserver.client import CallFailed, Endpoint
 from kvserver.errors import Code
 from kvserver.proto import changes_pb2
 
 CALL_SECONDS = 1.0
+SEARCH_CALL_SECONDS = 6.0
 OTHERS_SECONDS = 0.1
 """When asking all members who wrote a revision: how long to wait after the first response."""
 REVISIONS_MAX = 1000
@@ -37,6 +41,25 @@ class RecordedAuthor:
 _refused_until: dict[tuple[int, datetime, str], float] = {}
 """The time of the next request, by the connection's ID, last change and user."""
 _lock = threading.Lock()
+
+
+def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> Around | None:
+    """Ask the members that responded in `health` for the revision at a time. Returns None if they
+    have no records, or don't show them to this user."""
+    endpoints = [Endpoint.parse(row.member.reached_at) for row in health.rows if row.member.status]
+    if not endpoints or not health.leader:
+        return None
+    ask = partial(
+        fan_out,
+        clients.of(cluster),
+        endpoints,
+        lambda stubs: stubs.changes.Authors,
+        seconds=SEARCH_CALL_SECONDS,
+    )
+    try:
+        return find_revision(ask, at, health.revision)
+    except CallFailed:
+        return None
 
 
 def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, RecordedAuthor]:

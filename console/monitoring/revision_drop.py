@@ -1,11 +1,9 @@
-"""Detects that a cluster's revision has gone back.
-
-IDs are derived from the flags, so a cluster that is wiped or restored keeps them, and looks healthy
-in any single poll."""
+"""Warns that a cluster's revision has gone back. It looks healthy in any single poll."""
 
 from __future__ import annotations
 
 from kvserver.admin.health.diagnosis import Finding, Health, Severity
+from kvserver.admin.history.restores import was_restored
 
 SHOWN_SECONDS = 3600
 
@@ -22,7 +20,7 @@ class RevisionDrop:
     def check(self, health: Health, now: float) -> Finding | None:
         """Add a poll, and return the finding if the revision has gone back recently."""
         leader = health.leader.status if health.leader else None
-        if health.revision >= self._revision:
+        if not was_restored(health.revision - self._revision):
             self._revision, self._lower_in_term = health.revision, 0
         elif health.has_quorum and leader and not leader.applied_lag:
             # One poll isn't enough: a new leader may not know yet which entries are committed.

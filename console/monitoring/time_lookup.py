@@ -1,5 +1,6 @@
 """Converts times to revisions and back.
 
+Keydeck's members record the time of each revision. Without such records, samples are used.
 Each sample of the console contains the revision that the cluster had reached
 (monitoring/recorder.py). Between two samples nothing is known, so results are intervals.
 Samples without a leader are ignored: the members that the console can't reach may have been ahead.
@@ -18,8 +19,11 @@ from math import inf
 from django.db.models import Count, F, Max, Min, Q
 from django.utils.timezone import localtime
 
+from console.cluster_api.authors import recorded_revision
 from console.models import Cluster, Sample
 from console.monitoring.thinning import COARSE_SECONDS, FINE_SECONDS
+from kvserver.admin.health.diagnosis import Health
+from kvserver.admin.history.restores import was_restored
 
 SAMPLE_AGE_SECONDS_MAX = 3
 """Maximum age of the members' responses in a sample (monitoring/sampler.py)."""
@@ -39,8 +43,7 @@ class SampledRevisions:
         self._members: set[str] = set()
         self._applied_index = 0
         self._surplus_min = -inf
-        """A lower bound for the Raft index minus the revision. Each revision takes a log entry, so
-        this difference never falls. A restore keeps the revision and starts a new log."""
+        """A lower bound for the Raft index minus the revision. Only a restore lowers that."""
         self._read_until = 0
 
     def update(self, cluster: Cluster) -> None:
@@ -77,7 +80,8 @@ class SampledRevisions:
         """Whether a cluster in this state can have the history of the samples."""
         newest = max(self._revisions[-1:], default=0)
         surplus_min = max(self._surplus_min, self._applied_index - revision)
-        return revision >= newest and raft_index - revision >= surplus_min
+        index_min = newest + surplus_min
+        return not was_restored(revision - newest, entries=raft_index - index_min)
 
     def _add(self, second: int, grain: int, revision: int) -> None:
         if not self._revisions or self._revisions[-1] < revision:
@@ -121,11 +125,21 @@ def sampled_revisions(cluster: Cluster) -> SampledRevisions:
     return sampled
 
 
-def revision_bounds(cluster: Cluster, at: datetime, newest: int) -> tuple[int, int]:
+def revision_bounds(cluster: Cluster, health: Health, at: datetime, newest: int) -> tuple[int, int]:
     """Return the lowest and the highest revision that may have been current at a time. The lowest
-    is 0 if the records don't go back that far. `newest` is the current revision, or 0."""
-    lowest, highest = sampled_revisions(cluster).bounds(at)
-    highest = min(filter(None, (highest, newest)), default=0)
+    is 0 if the records don't go back that far. `newest` is the current revision, or 0. `health`
+    must be new, because the last sample may be older than a restore."""
+    recorded = recorded_revision(cluster, health, at)
+    if recorded and recorded.revision:
+        return recorded.revision, recorded.latest
+    latest = recorded.latest if recorded else newest
+    sampled = sampled_revisions(cluster)
+    statuses = [row.member.status for row in health.rows]
+    states = [(status.revision, status.raft_index) for status in statuses if status]
+    if health.leader and states and not sampled.continues(*max(states)):
+        return 0, latest
+    lowest, highest = sampled.bounds(at)
+    highest = min(filter(None, (highest, latest)), default=0)
     if highest == 1:  # the empty store
         return 1, 1
     return (0 if 0 < highest < lowest else lowest), highest
@@ -152,16 +166,22 @@ class RevisionAtTime:
     def description(self) -> str:
         at = time_text(self.requested)
         if self.is_exact:
-            return f"The console saw revision {self.revision} both before and after {at}."
-        following = f", and {self.latest} after it" if self.latest else ""
+            return f"Revision {self.revision} was current at {at}."
+        upper = f"at most {self.latest}" if self.latest else "maybe higher"
         return (
-            f"The exact revision at {at} isn't known: the console saw {self.revision} before that "
-            f"time{following}. Using {self.revision}."
+            f"The exact revision at {at} isn't known: it was at least {self.revision} and {upper}. "
+            f"Using {self.revision}."
         )
 
 
 def revision_at_time(
-    cluster: Cluster, requested: datetime, now: datetime, *, newest: int, compacted: int
+    cluster: Cluster,
+    health: Health,
+    requested: datetime,
+    now: datetime,
+    *,
+    newest: int,
+    compacted: int,
 ) -> RevisionAtTime:
     """Find the revision that was current at a time. `newest` and `compacted` are the current and
     the compact revision. Raises NoRevisionAtTime."""
@@ -170,10 +190,10 @@ def revision_at_time(
         raise NoRevisionAtTime(f"{at} is in the future.")
     if requested == now and newest:
         return RevisionAtTime(requested, newest, newest)
-    lowest, highest = revision_bounds(cluster, requested, newest)
+    lowest, highest = revision_bounds(cluster, health, requested, newest)
     if not lowest:
         raise NoRevisionAtTime(
-            f"The console has no record of the revision at {at}. Enter a later time or a revision."
+            f"There is no record of the revision at {at}. Enter a revision or a later time."
         )
     if lowest < compacted:
         raise NoRevisionAtTime(

@@ -17,9 +17,9 @@ AREAS: dict[str, tuple[str, ...]] = {
         "they are compacted.",
         "Each row is one request, or the last of a key's repeated changes. Restore previous undoes "
         "it after a preview, and leaves keys alone that have changed again.",
-        "Every revision field also takes a time, such as yesterday 18:20 or 10 min ago. The "
-        "console notes the revision about every ten seconds while it runs, and says if it can't "
-        "tell the exact one.",
+        "Every revision field also takes a time, such as yesterday 18:20 or 10 min ago. Keydeck "
+        "records the time of each revision. For etcd, the console notes the revision about every "
+        "ten seconds while it runs, and says if it can't tell the exact one.",
     ),
     "watch": (
         "Changes as they happen, newest first, in the ranges listed at the top. Open one to "

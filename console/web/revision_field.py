@@ -19,7 +19,6 @@ from console.monitoring.time_lookup import (
     NoRevisionAtTime,
     RevisionAtTime,
     revision_at_time,
-    sampled_revisions,
 )
 from console.web.errors import plain
 from console.web.key_urls import BadAddress
@@ -29,7 +28,6 @@ PARAMETERS = {
     **dict.fromkeys(("keys", "key", "key_raw", "key_search", "export_keys", "watch"), "rev"),
 }
 """The query parameter for a revision, by route."""
-RESTORED = "The cluster's history isn't the one that the console recorded. Enter a revision."
 
 
 def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
@@ -76,13 +74,11 @@ def look_up(reader: Reader, text: str) -> RevisionAtTime | None:
     requested = time_of(text, asked)
     if requested is None:
         return None
-    sampled = sampled_revisions(reader.cluster)
-    health = reader.health()  # the last sample may be older than a restore
-    states = [(s.revision, s.raft_index) for row in health.rows if (s := row.member.status)]
-    if health.leader and not sampled.continues(*max(states)):
-        raise NoRevisionAtTime(RESTORED)
+    health = reader.health()
     try:
         newest, compacted = reader.retained(EVERYTHING)
     except ClusterError:
         newest = compacted = 0  # the page itself reports what it can't read
-    return revision_at_time(reader.cluster, requested, asked, newest=newest, compacted=compacted)
+    return revision_at_time(
+        reader.cluster, health, requested, asked, newest=newest, compacted=compacted
+    )

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from statistics import linear_regression
 
 from kvserver.admin.health.diagnosis import Finding, Severity
-from kvserver.limits import REVISIONS_PER_SECOND
+from kvserver.admin.history.restores import was_restored
 
 Point = tuple[int, float | None]
 
@@ -24,10 +24,6 @@ LEADER_CHANGES_SECONDS = 15 * 60
 """The period over which leader changes are counted to detect an unstable leader."""
 GROWTH_WINDOW_SECONDS = 4 * 3600
 """The database size forecast looks this far into the past, and equally far into the future."""
-BUMP_REVISIONS_MIN = 500_000_000
-"""A step of this size comes from a restore; etcd's guide adds a billion."""
-WRITES_PER_SECOND_MAX = REVISIONS_PER_SECOND // 2
-"""A higher rate comes from a restore too. Its step is small if it closely follows another."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,8 +141,7 @@ def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
 
 def write_rate(revisions: float, seconds: int) -> float | None:
     """Return the writes per second for a change of the revision, or None if a restore caused it."""
-    revisions_max = min(BUMP_REVISIONS_MIN, seconds * WRITES_PER_SECOND_MAX)
-    return revisions / seconds if 0 <= revisions < revisions_max else None
+    return None if was_restored(revisions, seconds=seconds) else revisions / seconds
 
 
 def rate(line: Line, slot_seconds: int) -> Line:

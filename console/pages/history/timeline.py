@@ -194,5 +194,7 @@ def _bounds(request: ConsoleRequest, name: str, newest: int) -> Bounds | None:
             return Bounds(number_of(text), number_of(text))
     except BadAddress as error:
         raise BadFilter(name, str(error)) from None
-    lowest, highest = revision_bounds(request.cluster, at, newest) if at < now() else (newest,) * 2
+    if at >= now():
+        return Bounds(newest + 1, newest)
+    lowest, highest = revision_bounds(request.cluster, request.reader.health(), at, newest)
     return Bounds(lowest + 1, highest, lowest == highest)

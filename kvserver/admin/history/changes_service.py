@@ -1,12 +1,22 @@
-"""Merges and searches the records of the Changes service, which etcd lacks."""
+"""Reads when and by whom revisions were written, and finds the revision at a time.
+
+The records come from the Changes service, which etcd lacks. Only the member that received a write
+has its time and the client's address, so all members should be asked."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
+from functools import partial
 from typing import NamedTuple
 
+from kvserver.admin.fan_out import EndpointResult
+from kvserver.errors import Code
 from kvserver.proto import changes_pb2
 
+REVISIONS_PER_CALL = 5000
+EMPTY_REVISION = 1
+"""The revision of a cluster before its first change."""
 SAMPLES = 500
 """Into how many parts one step of a search divides a range of revisions."""
 
@@ -18,6 +28,44 @@ class Around(NamedTuple):
     unknown: range
     """The revisions between the two, for which no time was found."""
     after: changes_pb2.Author | None
+
+    @property
+    def revision(self) -> int:
+        """The newest revision known to be from before that time; 0 if the records begin later."""
+        if self.before:
+            return self.before.revision
+        return 0 if self.unknown else EMPTY_REVISION
+
+    @property
+    def latest(self) -> int:
+        """The highest revision that may have been current at that time."""
+        return self.unknown.stop - 1
+
+
+AskMembers = Callable[[changes_pb2.AuthorsRequest], Iterable[EndpointResult]]
+"""Sends a request to each member."""
+
+
+def read_authors(ask: AskMembers, revisions: Iterable[int]) -> dict[int, changes_pb2.Author]:
+    """Return the known authors by revision. Raises `CallFailed` if no member returns its records;
+    from etcd, the code is UNIMPLEMENTED."""
+    wanted = sorted(set(revisions))
+    results: list[EndpointResult] = []
+    for start in range(0, len(wanted), REVISIONS_PER_CALL):
+        part = wanted[start : start + REVISIONS_PER_CALL]
+        results += ask(changes_pb2.AuthorsRequest(revisions=part))
+    responses = [result.response for result in results if result.response is not None]
+    failures = [result.failure for result in results if result.failure is not None]
+    if responses or not failures:
+        return best_authors(responses)
+    by_code = {failure.code: failure for failure in failures}
+    raise by_code.get(Code.PERMISSION_DENIED) or by_code.get(Code.UNIMPLEMENTED) or failures[0]
+
+
+def find_revision(ask: AskMembers, at: datetime, newest: int) -> Around:
+    """Find the revision that was current at a time. Raises like `read_authors`."""
+    changes = range(EMPTY_REVISION + 1, newest + 1)
+    return changes_around(at.timestamp(), changes, partial(read_authors, ask))
 
 
 def best_authors(responses: Iterable[changes_pb2.AuthorsResponse]) -> dict[int, changes_pb2.Author]:

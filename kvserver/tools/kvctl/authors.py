@@ -1,17 +1,15 @@
-"""Reads who wrote a revision and when, for `kvctl blame`, `log` and `--at`.
-
-Keydeck records this; etcd doesn't. Only the member that received a write has its time and the
-client's address, so all members are queried.
-"""
+"""Reads who wrote a revision and when, for `kvctl blame`, `log` and `--at`."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
 
-from kvserver.admin.history.changes_service import Around, best_authors, changes_around
+from kvserver.admin.history.changes_service import Around, AskMembers, find_revision, read_authors
+from kvserver.client import CallFailed
 from kvserver.errors import Code
 from kvserver.platform.clock import utc
 from kvserver.platform.times import BadTime, format_time, parse_time
@@ -19,9 +17,6 @@ from kvserver.proto import changes_pb2
 from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_all_members
 
-REVISIONS_PER_CALL = 5000
-EMPTY_REVISION = 1
-"""The revision of a cluster before its first change."""
 NOT_RECORDED = (
     "these endpoints don't say when and by whom keys are changed: only Keydeck members do, not "
     "etcd or its gRPC proxy"
@@ -31,23 +26,18 @@ NOT_RECORDED = (
 def authors_of(members: Connection, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
     """Return the known authors by revision. `members` is from `connect_to_all_members`. Raises
     `CommandFailed` if none of them records authors, or `CallFailed`."""
-    wanted = sorted(set(revisions))
-    responses, failures = [], []
-    for start in range(0, len(wanted), REVISIONS_PER_CALL):
-        request = changes_pb2.AuthorsRequest(revisions=wanted[start : start + REVISIONS_PER_CALL])
-        for result in members.fan_out(lambda stubs: stubs.changes.Authors, request):
-            if result.response is not None:
-                responses.append(result.response)
-            elif result.failure is not None:
-                failures.append(result.failure)
-    if responses or not failures:
-        return best_authors(responses)
-    for failure in failures:
-        if failure.code is Code.PERMISSION_DENIED:
-            raise failure
-    if any(failure.code is Code.UNIMPLEMENTED for failure in failures):
-        raise CommandFailed(NOT_RECORDED)
-    raise failures[0]
+    with _asking(members) as ask:
+        return read_authors(ask, revisions)
+
+
+@contextmanager
+def _asking(members: Connection) -> Iterator[AskMembers]:
+    try:
+        yield partial(members.fan_out, lambda stubs: stubs.changes.Authors)
+    except CallFailed as error:
+        if error.code is Code.UNIMPLEMENTED:
+            raise CommandFailed(NOT_RECORDED) from None
+        raise
 
 
 def revision_at(settings: CtlSettings, at: str, revision: int) -> int:
@@ -63,10 +53,10 @@ def revision_at(settings: CtlSettings, at: str, revision: int) -> int:
         _note(f"Reading {_described(found.before)}")
         if found.unknown:
             _note(f"Warning: {_without_time(found.unknown)}, so the state may have been newer")
-        return found.before.revision
-    if not found.unknown:
-        _note(f"Reading revision {EMPTY_REVISION}, from before the first change")
-        return EMPTY_REVISION
+        return found.revision
+    if found.revision:
+        _note(f"Reading revision {found.revision}, from before the first change")
+        return found.revision
     oldest = f"; the oldest is {_described(found.after)}" if found.after else ""
     raise CommandFailed(
         f"the members have no record of a change before {format_time(moment, None)}{oldest}. "
@@ -96,8 +86,8 @@ def parse_moment(text: str, *, is_since: bool = False) -> datetime:
 
 
 def _search(members: Connection, moment: datetime) -> Around:
-    changes = range(EMPTY_REVISION + 1, members.client.revision() + 1)
-    return changes_around(moment.timestamp(), changes, partial(authors_of, members))
+    with _asking(members) as ask:
+        return find_revision(ask, moment, members.client.revision())
 
 
 def _described(change: changes_pb2.Author) -> str:

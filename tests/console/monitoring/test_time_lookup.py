@@ -21,6 +21,7 @@ from console.monitoring.time_lookup import (
 from console.web.revision_field import PARAMETERS
 from tests.console.support.pages import fact, numbers, select, toast
 from tests.console.support.store import Store
+from tests.support.members.observations import health_of, silent
 
 START = int(datetime(2026, 11, 29, 12, tzinfo=UTC).timestamp())
 
@@ -52,7 +53,10 @@ def at(second: float) -> datetime:
 
 
 def moment(cluster: Cluster, second: float, *, newest: int = 900, compacted: int = 0):
-    return revision_at_time(cluster, at(second), at(100_000), newest=newest, compacted=compacted)
+    health = health_of([silent(1)])
+    return revision_at_time(
+        cluster, health, at(second), at(100_000), newest=newest, compacted=compacted
+    )
 
 
 def test_time_between_two_samples_maps_to_a_range_of_revisions(sampled: Cluster) -> None:
@@ -134,6 +138,7 @@ def test_restore_is_noticed_although_the_revision_has_caught_up(sampled, is_thin
     assert moment(sampled, 950).is_exact
 
 
+@pytest.mark.only_on_etcd
 def test_restore_since_the_last_sample_is_noticed(as_viewer, cluster, store: Store, prefix) -> None:
     revision = store.put(prefix, b"v")
     sample(cluster, int(time()) - START - 60, revision, index=10**9)
@@ -180,6 +185,7 @@ def test_every_revision_field_takes_a_time(as_admin, cluster, store: Store, pref
         )
 
 
+@pytest.mark.only_on_etcd
 def test_time_is_read_in_the_chosen_zone(as_viewer, cluster, store: Store, prefix) -> None:
     old = store.put(prefix, b"before")
     between = int(time()) - 100

@@ -2,6 +2,7 @@
 
 TIMEOUTS = (
     "cluster_api.authors.CALL_SECONDS",
+    "cluster_api.authors.SEARCH_CALL_SECONDS",
     "cluster_api.events.HISTORY_SECONDS",
     "cluster_api.maintenance.COMPARISON_SECONDS_MAX",
     "cluster_api.member_metrics.WAIT_SECONDS",

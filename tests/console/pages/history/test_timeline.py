@@ -145,6 +145,7 @@ def test_timeline_is_filtered_by_author_and_time(as_editor, store, prefix) -> No
     assert errors(as_editor.get("/c/one/history", {"until": "soon"})) == {"until"}
 
 
+@pytest.mark.only_on_etcd
 def test_period_without_records_is_marked_as_approximate(as_viewer, store, prefix) -> None:
     store.put(prefix, b"v")
     assert "approximate-period" in states(history(as_viewer, prefix, until="1 day ago"))
