@@ -35,7 +35,7 @@ from kvserver.admin.history.replay import compact_revision
 from kvserver.admin.history.replay_limit import replay_delays_writes
 from kvserver.admin.locks import HeldLock, find_locks
 from kvserver.client import Client, ClientConfig, Endpoint
-from kvserver.client.key_ranges import FROM_NUL, KeyRange, after, one_key
+from kvserver.client.key_ranges import KeyRange, after, one_key
 from kvserver.proto import rpc_pb2
 
 READ_SECONDS = 6.0
@@ -132,20 +132,6 @@ class Reader:
             keys.start, keys.end, limit=limit, keys_only=True, sort_by="mod", descending=True
         )
         return [conversion.key(kv, has_value=False) for kv in answer.kvs]
-
-    def version_numbers(self, revision: int, keys_max: int) -> tuple[dict[bytes, int], int]:
-        """The version of each of about the first `keys_max` keys, and the number of all keys."""
-        versions: dict[bytes, int] = {}
-        start = FROM_NUL
-        while True:
-            answer = self._range(
-                start, FROM_NUL, limit=NAMES_PER_CALL, revision=revision, keys_only=True
-            )
-            total = len(versions) + answer.count
-            versions.update((kv.key, kv.version) for kv in answer.kvs)
-            if not answer.more or len(versions) >= keys_max:
-                return versions, total
-            start = after(answer.kvs[-1].key)
 
     def count(self, keys: KeyRange, revision: int = 0) -> int:
         return self._range(keys.start, keys.end, count_only=True, revision=revision).count

@@ -1,25 +1,19 @@
-"""Estimates how much space a compaction frees, from samples of the keys.
+"""Adds up how much space a compaction frees, from all changes in the history.
 
-A compaction at the newest revision frees everything but the current values. An earlier one frees
-the versions that were replaced until then (spec/kv.md Z3), which the keys' version numbers count.
-The rest of the history, such as short-lived keys, is taken to be spread evenly over the revisions.
-"""
+A compaction removes the versions that were replaced or deleted until its revision (spec/kv.md Z3).
+Only their records are counted. The unused rest of their pages is freed in addition."""
 
 from __future__ import annotations
 
-import math
-from bisect import bisect_left
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from console.domain.records import Key
+from console.domain.records import Event
 
 RECORD_OVERHEAD_BYTES = 60
 """The bytes that the database stores for each version besides its key and value: the revision (17),
 the KeyValue's numbers (up to 25) and a bbolt element header (16)."""
-PAGE_BYTES = 4096
-STEPS = 16
-"""The number of revisions among which one is proposed. Trying one takes a sample."""
+STEP_FACTOR = 1.02
+"""A running total is kept whenever it has grown by this factor: under 1,000 times for 8 GiB."""
 
 
 def record_bytes(key: bytes, value_bytes: int | None) -> int:
@@ -27,59 +21,40 @@ def record_bytes(key: bytes, value_bytes: int | None) -> int:
     return RECORD_OVERHEAD_BYTES + len(key) + (value_bytes or 0)
 
 
-def mean_stored_bytes(keys: Iterable[Key]) -> float:
-    """The mean space for one version of these keys, with the unused rest of its pages."""
-    sizes = []
-    for key in keys:
-        size = record_bytes(key.key, key.size_bytes)
-        if size > PAGE_BYTES:
-            sizes.append(PAGE_BYTES * math.ceil(size / PAGE_BYTES))
-        else:
-            sizes.append(PAGE_BYTES // (PAGE_BYTES // size))
-    return sum(sizes) / len(sizes) if sizes else 0
+def obsolete_bytes(event: Event) -> int:
+    """The size of the version that a change replaced, and of its tombstone if it is a deletion."""
+    size_bytes = record_bytes(event.key, event.prev.size_bytes) if event.prev else 0
+    if event.is_delete:
+        size_bytes += record_bytes(event.key, 0)
+    return size_bytes
 
 
-@dataclass(frozen=True, slots=True)
-class KeySample:
-    """The estimated size of the keys at one revision, and of their versions that were replaced
-    between the last compaction and that revision."""
-
-    current_bytes: int
-    replaced_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reclaim:
-    """What a compaction would free. `sample_at` reads the keys at an earlier revision."""
+    """The measured history after the revision `compacted`, up to `newest`. A size scan fills it."""
 
     compacted: int
     newest: int
-    now: KeySample
-    sample_at: Callable[[int], KeySample]
+    history_bytes: int = 0
+    steps: list[tuple[int, int]] = field(default_factory=list)
+    """Ascending revisions, each with the bytes that a compaction at it frees."""
 
-    @property
-    def first(self) -> int:
-        return max(self.compacted, 1)
+    def add(self, revision: int, size_bytes: int) -> None:
+        """Count the bytes that a change made obsolete. Changes must be added in order."""
+        self.history_bytes += size_bytes
+        last_bytes = self.steps[-1][1] if self.steps else 0
+        if self.history_bytes > STEP_FACTOR * last_bytes:
+            self.steps.append((revision, self.history_bytes))
 
-    def freed_at(self, revision: int, in_use_bytes: int) -> int:
-        """The bytes that a compaction at `revision` frees in a database that uses so many."""
-        if revision <= self.first:
-            return 0
-        history_bytes = max(0, in_use_bytes - self.now.current_bytes)
-        if revision >= self.newest:
-            return history_bytes
-        then = self.sample_at(revision)
-        replaced_later = max(0, self.now.replaced_bytes - then.replaced_bytes)
-        unexplained = max(0, history_bytes - then.replaced_bytes - replaced_later)
-        share = (revision - self.first) / (self.newest - self.first)
-        # Keys that were deleted only after the revision stay.
-        deleted_later = max(0, then.current_bytes - self.now.current_bytes)
-        freed = then.replaced_bytes + max(0, int(unexplained * share) - deleted_later)
-        return min(history_bytes, freed)
+    def freed_at(self, revision: int) -> int | None:
+        """The bytes that a compaction at `revision` frees, rounded down to a step. None if the
+        revision is newer than the measurement."""
+        if revision > self.newest:
+            return None
+        if revision == self.newest:
+            return self.history_bytes
+        return max((freed for at, freed in self.steps if at <= revision), default=0)
 
-    def revision_freeing(self, size_bytes: int, in_use_bytes: int) -> int:
-        """An early revision at which a compaction frees this much; else the newest one."""
-        span = self.newest - self.first
-        revisions = [self.first + span * step // STEPS for step in range(1, STEPS)]
-        index = bisect_left(revisions, size_bytes, key=lambda at: self.freed_at(at, in_use_bytes))
-        return revisions[index] if index < len(revisions) else self.newest
+    def revision_freeing(self, size_bytes: int) -> int:
+        """The first step at which a compaction frees this much; else the newest revision."""
+        return next((at for at, freed in self.steps if freed >= size_bytes), self.newest)

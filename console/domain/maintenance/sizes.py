@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from console.domain.maintenance.plan import Sizes
-from console.domain.maintenance.reclaim import record_bytes
+from console.domain.maintenance.reclaim import obsolete_bytes, record_bytes
 from console.domain.records import Event, Key
-from kvserver.admin.health.diagnosis import check_database
+from kvserver.admin.health.diagnosis import check_database, is_defragmenting_enough
 
 HISTORY_SHARE = 0.3
-"""Compaction is recommended if old versions take more than this share of all stored data."""
+"""The history is reported if old versions take more than this share of all stored data."""
 CHURN_MIN = 10
 """A key prefix is reported as frequently rewritten from this many old versions per live key."""
 UNTOUCHED_SHARE = 0.3
@@ -67,10 +67,9 @@ class PrefixUsage:
         self.writes += 1
         if event.prev is not None:
             self.old_versions += 1
-            self.old_bytes += record_bytes(event.key, event.prev.size_bytes)
         if event.is_delete:
             self.tombstones += 1
-            self.old_bytes += record_bytes(event.key, 0)
+        self.old_bytes += obsolete_bytes(event)
 
 
 def total(usages: Iterable[PrefixUsage]) -> PrefixUsage:
@@ -109,7 +108,7 @@ def findings(
 ) -> list[Finding]:
     """Return the reasons for the database's size, the most serious first. `groups` must be sorted
     by size, the largest first."""
-    found = [*_largest(groups), *_of_files(files), *_of_history(groups, window_revisions)]
+    found = [*_largest(groups), *_of_files(files), *_of_history(files, groups, window_revisions)]
     found += [finding for prefix, usage in groups for finding in _of_prefix(prefix, usage, groups)]
     return sorted(found, key=lambda finding: finding.level == "info")
 
@@ -138,7 +137,7 @@ def _of_files(files: Sequence[FileSizes]) -> list[Finding]:
 
 
 def _of_history(
-    groups: Sequence[tuple[bytes, PrefixUsage]], window_revisions: int
+    files: Sequence[FileSizes], groups: Sequence[tuple[bytes, PrefixUsage]], window_revisions: int
 ) -> list[Finding]:
     overall = total(usage for _, usage in groups)
     if overall.retained < RECORDS_MIN or overall.old_bytes < HISTORY_SHARE * overall.all_bytes:
@@ -146,10 +145,12 @@ def _of_history(
     percent = 100 * overall.old_bytes // overall.all_bytes
     description = (
         f"{percent} % of the records are history: {overall.old_versions} old versions and "
-        f"{overall.tombstones} tombstones in {window_revisions} retained revisions. "
-        "Compact to remove it, or enable auto-compaction."
+        f"{overall.tombstones} tombstones in {window_revisions} retained revisions."
     )
-    return [Finding("warn", description, "free_space")]
+    if files and all(is_defragmenting_enough(f.sizes.in_use_bytes, f.quota_bytes) for f in files):
+        return [Finding("info", description)]
+    advice = "Compact to remove it, or enable auto-compaction."
+    return [Finding("warn", f"{description} {advice}", "free_space")]
 
 
 def _of_prefix(

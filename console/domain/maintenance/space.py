@@ -9,7 +9,7 @@ from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.preflight import SPACE_SHARE_MAX
 from console.domain.maintenance.reclaim import Reclaim
 from console.domain.maintenance.sizes import Segment, bar
-from kvserver.admin.health.diagnosis import QUOTA_SHARE_MAX
+from kvserver.admin.health.diagnosis import QUOTA_SHARE_MAX, is_defragmenting_enough
 from kvserver.admin.health.facts import MemberStatus
 
 TARGET_SHARE = 0.5
@@ -20,7 +20,7 @@ of that. Then the history keeps half of the room below `QUOTA_SHARE_MAX`."""
 @dataclass(frozen=True, slots=True)
 class Space:
     """The bytes of one member's database. `quota_bytes` is 0 if there is none or it is unknown.
-    Without `reclaim` the history is unknown, and counts as current values."""
+    Without `reclaim` the history isn't measured. What isn't measured counts as current values."""
 
     sizes: Sizes
     quota_bytes: int
@@ -30,16 +30,21 @@ class Space:
     def of(cls, status: MemberStatus) -> Space:
         return cls(Sizes.of(status), max(0, status.db_quota_bytes), None)
 
-    def freed_at(self, revision: int) -> int:
-        return self.reclaim.freed_at(revision, self.sizes.in_use_bytes) if self.reclaim else 0
+    def freed_at(self, revision: int) -> int | None:
+        """The bytes that a compaction at `revision` (0: none) frees; None if not measured."""
+        if not revision:
+            return 0
+        freed = self.reclaim.freed_at(revision) if self.reclaim else None
+        return None if freed is None else min(freed, self.sizes.in_use_bytes)
 
-    def size_after(self, revision: int) -> int:
-        """The size of the file after a compaction at `revision` (0: none) and a defragmentation."""
-        return self.sizes.in_use_bytes - self.freed_at(revision)
+    def size_after(self, revision: int) -> int | None:
+        """The size of the file after that compaction and a defragmentation, if it is measured."""
+        freed = self.freed_at(revision)
+        return None if freed is None else self.sizes.in_use_bytes - freed
 
     @property
     def history_bytes(self) -> int:
-        return self.freed_at(self.reclaim.newest) if self.reclaim else 0
+        return min(self.reclaim.history_bytes, self.sizes.in_use_bytes) if self.reclaim else 0
 
     @property
     def current_bytes(self) -> int:
@@ -61,8 +66,14 @@ class Space:
         return bar(parts, max(self.quota_bytes, self.sizes.size_bytes))
 
     @property
+    def needs_more_than_defragmenting(self) -> bool:
+        """False if the quota is unknown."""
+        quota = self.quota_bytes
+        return quota > 0 and not is_defragmenting_enough(self.sizes.in_use_bytes, quota)
+
+    @property
     def needs_deletions(self) -> bool:
-        """Whether the database would be full even without any history."""
+        """Whether the database would be full even without the measured history."""
         return self.reclaim is not None and self.stays_full(self.current_bytes)
 
     def stays_full(self, size_bytes: int) -> bool:
@@ -72,11 +83,12 @@ class Space:
     def proposed_revision(self) -> int:
         """The revision to compact at; 0 if defragmenting is enough, compacting doesn't help, or the
         quota or the history is unknown."""
-        quota, used = self.quota_bytes, self.sizes.in_use_bytes
-        if self.reclaim is None or not 0 < QUOTA_SHARE_MAX * quota < used:
+        quota = self.quota_bytes
+        used = self.sizes.in_use_bytes
+        if self.reclaim is None or not self.needs_more_than_defragmenting:
             return 0
         goal = SPACE_SHARE_MAX if used > SPACE_SHARE_MAX * quota else QUOTA_SHARE_MAX
         if self.current_bytes > goal * quota:
             return 0
         target = max(TARGET_SHARE * quota, (self.current_bytes + QUOTA_SHARE_MAX * quota) / 2)
-        return self.reclaim.revision_freeing(used - int(target), used)
+        return self.reclaim.revision_freeing(used - int(target))

@@ -1,4 +1,5 @@
-"""The background job that measures how much database space each key prefix uses."""
+"""The background job that measures how much database space each key prefix uses, and how much a
+compaction would free."""
 
 from __future__ import annotations
 
@@ -10,6 +11,7 @@ from typing import Any
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.walk import Walk
 from console.domain.maintenance.prefixes import Groups, rolled_up
+from console.domain.maintenance.reclaim import Reclaim, obsolete_bytes
 from console.domain.maintenance.sizes import PrefixUsage
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event, History
@@ -127,6 +129,7 @@ class SizeScan(Worker):
         result = self.job.result
         result["newest"], result["compacted"] = newest, compacted
         step["total"] = newest - max(compacted, 1)
+        reclaim = Reclaim(compacted, newest)
         events = 0
         at, first = compacted + 1, compacted + 1
         result["read_to"] = at - 1
@@ -135,6 +138,7 @@ class SizeScan(Worker):
             began = time.monotonic()
             for event in replayed:
                 self.groups.of(event.key).change(event)
+                reclaim.add(event.revision, obsolete_bytes(event))
                 events += 1
                 result["read_to"] = event.revision - 1
                 self.count(step, max(0, event.revision - first))
@@ -147,6 +151,7 @@ class SizeScan(Worker):
                 self.finish(step, f"read up to revision {read_to} of {newest}: scan limit reached")
                 return
             self.dependencies.pause(PAUSE_SHARE * (time.monotonic() - began))
+        result["reclaim"] = asdict(reclaim)
         step["done"] = step["total"]
         self.finish(step, f"{events} changes since revision {max(1, compacted)}")
 

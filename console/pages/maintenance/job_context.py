@@ -8,6 +8,7 @@ from typing import Any
 from django.urls import reverse
 from django_htmx.http import HTMX_STOP_POLLING
 
+from console.domain.cluster.verdict import FREE_SPACE
 from console.domain.maintenance.plan import Sizes
 from console.jobs.maintenance.free_space import TITLES
 from console.models import Job
@@ -125,6 +126,8 @@ def phases_of(job: Job, steps: list[DisplayedStep]) -> list[Phase]:
 def job_context(job: Job) -> dict[str, Any]:
     steps = steps_of(job)
     link_text, name = RESULTS.get(job.kind, ("", ""))
+    if job.result.get("is_for_compaction"):
+        link_text, name = FREE_SPACE
     state = job.state
     has_result = job.kind != Job.Kind.OPEN or state == Job.State.DONE
     settled = sum(1 for step in steps if step.state not in {"waiting", "blocked", "running"})

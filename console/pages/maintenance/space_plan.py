@@ -3,33 +3,67 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import cached_property
 
 from django import forms
 from django.http import HttpRequest
+from django.utils.timezone import now
 
 from console.cluster_api import ClusterError, Denied
 from console.domain.maintenance.plan import Sizes, in_order, problems, stops_writes
 from console.domain.maintenance.reclaim import Reclaim
 from console.domain.maintenance.space import Space
+from console.domain.paging import EVERYTHING
 from console.jobs.maintenance.free_space import nospace_alarms
-from console.monitoring.history_size import estimate_history
+from console.models import Job
 from console.monitoring.sampler import Poll, sampler
 from console.web.access import ConsoleRequest
 from console.web.forms import Form, RevisionField
+from console.web.visibility import visible_jobs
 from kvserver.admin.health.diagnosis import Health, MemberHealth
 from kvserver.admin.health.facts import Member
+
+MEASUREMENT_AGE_MAX = timedelta(hours=1)
+
+
+@dataclass(frozen=True, slots=True)
+class Retained:
+    """The revision of a cluster's last compaction, and its newest revision."""
+
+    compacted: int
+    newest: int
+
+    @property
+    def first(self) -> int:
+        return max(self.compacted, 1)
+
+
+def _measured_history(request: ConsoleRequest, retained: Retained) -> Reclaim | None:
+    """The result of a recent size scan, if the cluster still has the history that it measured."""
+    since = max(request.cluster.changed_at, now() - MEASUREMENT_AGE_MAX)
+    jobs = visible_jobs(request.cluster, request.user)
+    scan = jobs.filter(
+        kind=Job.Kind.SIZES, started_at__gte=since, result__has_key="reclaim"
+    ).first()
+    if scan is None:
+        return None
+    reclaim = Reclaim(**scan.result["reclaim"])
+    if reclaim.compacted != retained.compacted or reclaim.newest > retained.newest:
+        return None
+    return reclaim
 
 
 @dataclass(frozen=True)
 class Usage:
-    """A cluster's databases. If its history can't be estimated, `unknown_because` is the reason.
+    """A cluster's databases. If its history can't be read, `unknown_because` is the reason.
     `quotas` has the bytes for each member that responds, by its ID."""
 
     poll: Poll
     quotas: dict[int, int]
-    reclaim: Reclaim | None = None
+    retained: Retained | None = None
     unknown_because: str = ""
+    reclaim: Reclaim | None = None
 
     @classmethod
     def read(cls, request: ConsoleRequest) -> Usage:
@@ -38,9 +72,10 @@ class Usage:
         quotas = {member.id: request.reader.quota_bytes(member) for member in members}
         if not poll.health.has_quorum:
             return cls(poll, quotas, None, "no quorum responds to the console")
-        used = [member.status.db_in_use_bytes for member in members if member.status]
         try:
-            return cls(poll, quotas, estimate_history(request.reader, max(used, default=0)))
+            newest, compacted = request.reader.retained(EVERYTHING)
+            retained = Retained(compacted, newest)
+            return cls(poll, quotas, retained, reclaim=_measured_history(request, retained))
         except Denied:
             return cls(poll, quotas, None, "this etcd user may not read all keys")
         except ClusterError as error:
@@ -54,9 +89,14 @@ class Usage:
     def is_full(self) -> bool:
         return bool(nospace_alarms(self.health))
 
+    @property
+    def is_all_measured(self) -> bool:
+        """Whether the history is measured, and nothing was written since."""
+        return bool(self.reclaim and self.retained and self.reclaim.newest == self.retained.newest)
+
     def space_of(self, member: Member) -> Space | None:
         """Return the sizes of a member's database. If the member doesn't respond, return its last
-        known sizes, without an estimate of the history."""
+        known sizes, without the measured history."""
         if member.status:
             return Space(Sizes.of(member.status), self.quotas[member.id], self.reclaim)
         status = self.poll.last_status.get(member.id, member).status
@@ -87,7 +127,7 @@ class SpaceForm(Form):
 
     def clean_revision(self) -> int:
         revision: int = self.cleaned_data["revision"]
-        known = self._usage.reclaim
+        known = self._usage.retained
         if not revision:
             return 0
         if known is None:
@@ -142,8 +182,8 @@ class SpacePlan:
         return f"Compact at {self.revision:,} and defragment {whom}"
 
     @property
-    def sizes(self) -> list[tuple[Member, int, int]]:
-        """Each member with the bytes of its file now, and as expected afterwards."""
+    def sizes(self) -> list[tuple[Member, int, int | None]]:
+        """Each member with the bytes of its file now, and afterwards if that is known."""
         sizes = []
         for member in self.members:
             if space := self.usage.space_of(member):
@@ -151,12 +191,18 @@ class SpacePlan:
         return sizes
 
     @property
-    def compacted_bytes(self) -> int:
-        return self.usage.fullest.freed_at(self.revision) if self.usage.fullest else 0
+    def compacted_bytes(self) -> int | None:
+        """What the compaction frees; None if that wasn't measured."""
+        return self.usage.fullest.freed_at(self.revision) if self.usage.fullest else None
+
+    @property
+    def is_gain_known(self) -> bool:
+        return self.compacted_bytes is not None
 
     @property
     def after_bytes(self) -> int:
-        return max((after for _, _, after in self.sizes), default=0)
+        """The size of the largest file afterwards; 0 unless the gain is known."""
+        return max((after or 0 for _, _, after in self.sizes), default=0)
 
     @property
     def after_percent(self) -> int:
@@ -165,6 +211,16 @@ class SpacePlan:
     @property
     def stays_full(self) -> bool:
         return bool(self.usage.fullest and self.usage.fullest.stays_full(self.after_bytes))
+
+    @property
+    def should_measure(self) -> bool:
+        """Whether measuring the history is a better next step than this plan."""
+        usage = self.usage
+        if usage.retained is None or usage.fullest is None or usage.is_all_measured:
+            return False
+        if self.revision:
+            return not self.is_gain_known
+        return usage.fullest.needs_more_than_defragmenting
 
     @property
     def learners(self) -> list[str]:

@@ -20,7 +20,7 @@ from console.pages.maintenance.space_plan import SpaceForm, Usage
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import page_url
 from console.web.layout import page_context
-from console.web.visibility import visible_jobs
+from console.web.visibility import sees_all_results, visible_jobs
 from kvserver.admin.health.diagnosis import Alarm
 
 JOBS_SHOWN = 8
@@ -38,6 +38,7 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
     context |= {
         "form": form,
         "plan": plan,
+        "may_measure": sees_all_results(request.cluster, request.user),
         "suggestions": _suggestions(request, usage, needed),
         "confirm_url": page_url(request.cluster, "free_space", **dict(form.confirmed_values())),
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table"),
@@ -47,12 +48,15 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
 
 def _suggestions(request: ConsoleRequest, usage: Usage, needed: int) -> list[tuple[str, int]]:
     """Revisions to compact at, the oldest first, each with what it keeps."""
-    known = usage.reclaim
+    known = usage.retained
     if known is None:
         return []
     found = [("as much as fits", needed), *revisions_before(request.cluster)]
+    if usage.reclaim:
+        found.append(("changes since the measurement", usage.reclaim.newest))
     found = [(text, at) for text, at in found if known.first < at < known.newest]
-    found += [("current values only", known.newest)] * (known.first < known.newest)
+    if known.first < known.newest:
+        found.append(("current values only", known.newest))
     return sorted(found, key=lambda suggestion: suggestion[1])
 
 
@@ -60,7 +64,7 @@ def _suggestions(request: ConsoleRequest, usage: Usage, needed: int) -> list[tup
 def live(request: ConsoleRequest) -> HttpResponse:
     """Render the parts of the maintenance page that the browser refreshes by polling."""
     usage = Usage.read(request)
-    if "was_full" in request.GET and usage.reclaim and not usage.is_full:
+    if "was_full" in request.GET and usage.retained and not usage.is_full:
         # The page still proposes a compaction that is no longer needed.
         return HttpResponseClientRedirect(page_url(request.cluster, "maintenance"))
     return render(request, "maintenance/_live.html", live_context(request, usage) | {"oob": True})

@@ -61,8 +61,9 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
 
 
 def _start(request: ConsoleRequest) -> HttpResponse:
+    result = {"is_for_compaction": "for_compaction" in request.POST}
     try:
-        job = worker.create(request, Job.Kind.SIZES, stages())
+        job = worker.create(request, Job.Kind.SIZES, stages(), result=result)
     except worker.Busy:
         text = "Wait for it to finish. You can follow its progress under Maintenance."
         return plain(request, "A scan is already running", text, 409)

@@ -366,6 +366,11 @@ def _is_near_quota(size_bytes: int, quota_bytes: int) -> bool:
     return 0 < QUOTA_SHARE_MAX * quota_bytes < size_bytes
 
 
+def is_defragmenting_enough(in_use_bytes: int, quota_bytes: int) -> bool:
+    """Whether a database is known to be well below its quota without its free pages."""
+    return quota_bytes != 0 and not _is_near_quota(in_use_bytes, quota_bytes)
+
+
 def _other_errors(status: MemberStatus) -> list[str]:
     return [
         text for text in status.errors if not ALARM_TEXT.search(text) and text != NoLeader.message
@@ -471,17 +476,19 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
             "kvctl endpoint hashkv --cluster",
         )
     if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
-        revision = max(status.revision for status in statuses)
-        yield Finding(
-            "database-full",
-            Severity.DANGER,
-            "Database full",
-            f"NOSPACE on {', '.join(full)}: writes are refused. Reads and deletes still work.",
-            "Delete keys that you don't need. Then discard the history, defragment, and disarm "
-            "the alarm. A lower revision keeps some of the history.",
-            # defrag fails if a member is down or a learner, but still frees the others' space.
-            f"{COMPACT_COMMAND} {revision} && (kvctl defrag --cluster; kvctl alarm disarm)",
-        )
+        summary = f"NOSPACE on {', '.join(full)}: writes are refused. Reads and deletes still work."
+        # defrag fails if a member is down or a learner, but still frees the others' space.
+        command = "kvctl defrag --cluster; kvctl alarm disarm"
+        if all(is_defragmenting_enough(s.db_in_use_bytes, s.db_quota_bytes) for s in statuses):
+            advice = "Defragment, and disarm the alarm. That makes enough room, and loses nothing."
+        else:
+            advice = (
+                "Delete keys that you don't need. Then discard the history, defragment, and disarm "
+                "the alarm. A lower revision keeps some of the history."
+            )
+            revision = max(status.revision for status in statuses)
+            command = f"{COMPACT_COMMAND} {revision} && ({command})"
+        yield Finding("database-full", Severity.DANGER, "Database full", summary, advice, command)
     if statuses and not alarms:
         yield Finding("alarms", Severity.OK, "No alarms", "No alarms.")
 
@@ -634,7 +641,7 @@ def check_database(
     is_fragmented = free_bytes > FREE_SHARE_MAX * size_bytes
     if _is_near_quota(size_bytes, quota_bytes):
         summary = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota; {free}."
-        if not is_fragmented:
+        if not is_defragmenting_enough(in_use_bytes, quota_bytes):
             advice = "Discard the history and defragment, or raise --quota-backend-bytes."
             command = f"{COMPACT_COMMAND} {revision} && kvctl defrag --cluster"
         yield Finding("near-quota", Severity.WARN, "Database almost full", summary, advice, command)

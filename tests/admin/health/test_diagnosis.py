@@ -334,3 +334,13 @@ def test_programs_of_a_mixed_cluster_are_named() -> None:
     etcd = responding(3, version="3.7.5", server=Server.ETCD)
     health = diagnose(confirmed(responding(1, **keydeck), responding(2, **keydeck), etcd))
     assert health.findings[-1].summary == "m1 and m2 run Keydeck 0.1.0, m3 runs etcd 3.7.5."
+
+
+@pytest.mark.parametrize("errors", [(), ("memberID:1 alarm:NOSPACE",)])
+@pytest.mark.parametrize(("in_use_bytes", "compacts"), [(700, False), (900, True)])
+def test_history_is_kept_if_defragmenting_is_enough(errors, in_use_bytes, compacts) -> None:
+    sizes = {"db_size_bytes": 1000, "db_quota_bytes": 1000, "db_in_use_bytes": in_use_bytes}
+    [finding] = health_of([responding(1, errors=errors, **sizes)]).problems
+    assert "defrag" in finding.command
+    assert ("compaction" in finding.command) == compacts
+    assert ("history" in finding.advice) == compacts

@@ -1,4 +1,4 @@
-"""The estimate of what a compaction frees (spec/kv.md Z3)."""
+"""What a compaction frees (spec/kv.md Z3)."""
 
 from __future__ import annotations
 
@@ -6,28 +6,27 @@ import pytest
 
 from console.domain.maintenance.plan import Sizes
 from console.domain.maintenance.prefixes import Groups, group_of, largest, rolled_up
-from console.domain.maintenance.reclaim import KeySample, Reclaim, record_bytes
+from console.domain.maintenance.reclaim import Reclaim, record_bytes
 from console.domain.maintenance.sizes import PrefixUsage
 from console.domain.maintenance.space import Space
 
 
-def test_keys_deleted_by_the_last_revision_are_freed_only_by_a_compaction_at_it() -> None:
-    reclaim = Reclaim(0, 101, KeySample(0, 0), lambda revision: KeySample(revision - 1, 0))
-    assert reclaim.freed_at(50, in_use_bytes=100) == 0
-    assert reclaim.revision_freeing(50, in_use_bytes=100) == 101
-
-
-def test_history_of_short_lived_keys_is_spread_over_the_revisions() -> None:
-    reclaim = Reclaim(100, 200, KeySample(20, 0), lambda revision: KeySample(20, 0))
-    assert [reclaim.freed_at(at, in_use_bytes=100) for at in (100, 150, 200)] == [0, 40, 80]
+def test_gain_is_never_overstated_and_unknown_after_the_measurement() -> None:
+    reclaim = Reclaim(0, 1000)
+    for revision in range(1, 1001):
+        reclaim.add(revision, 100)
+    assert len(reclaim.steps) < 250
+    for revision in range(1, 1001):
+        assert 98 * revision <= reclaim.freed_at(revision) <= 100 * revision
+    assert reclaim.freed_at(1001) is None
 
 
 @pytest.mark.parametrize(
     ("in_use", "versions", "quota", "proposed", "needs_deletions"),
     [
         (10, 5, 100, 0, False),  # defragmenting is enough
-        (100, 90, 100, 57, False),  # down to half of the quota
-        (100, 31, 100, 28, False),  # half is out of reach, and some history stays
+        (100, 90, 100, 52, False),  # down to half of the quota
+        (100, 31, 100, 27, False),  # half is out of reach, and some history stays
         (100, 10, 100, 11, False),  # accepts writes again, but stays almost full
         (100, 2, 100, 0, True),
         (85, 2, 100, 0, False),
@@ -38,11 +37,9 @@ def test_only_as_much_history_as_needed_is_proposed_for_compaction(
     in_use: int, versions: int, quota: int, proposed: int, needs_deletions: bool
 ) -> None:
     unit = record_bytes(b"k", 1000)
-
-    def sample_at(revision: int) -> KeySample:
-        return KeySample((in_use - versions + 1) * unit, max(0, revision - 2) * unit)
-
-    reclaim = Reclaim(0, versions + 1, sample_at(versions + 1), sample_at)
+    reclaim = Reclaim(0, versions + 1)
+    for revision in range(3, versions + 2):
+        reclaim.add(revision, unit)
     space = Space(Sizes(100 * unit, in_use * unit), quota * unit, reclaim)
     assert space.proposed_revision() == proposed
     assert space.needs_deletions == needs_deletions

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,14 +9,13 @@ from types import SimpleNamespace
 import pytest
 from django.test import Client as Browser
 
-from console.cluster_api import Reader, Writer, maintenance
+from console.cluster_api import Writer, maintenance
 from console.cluster_api.client_pool import clients
 from console.cluster_api.member_metrics import member_metrics
-from console.domain.maintenance.reclaim import KeySample, Reclaim
+from console.domain.maintenance.reclaim import Reclaim
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.models import AuditRow, Cluster, Job
-from console.monitoring.history_size import estimate_history
 from console.pages.maintenance.space_plan import Usage
 from kvserver.admin.health import observer
 from kvserver.admin.health.facts import MemberStatus
@@ -63,10 +61,20 @@ def operator_of(*servers: ServerProcess) -> Browser:
     return browser_of(make_account("olga", cluster, Role.OPERATOR))
 
 
-def fill(server: ServerProcess, key: Callable[[int], bytes] = lambda number: b"/blob") -> None:
+def fill(server: ServerProcess) -> None:
     with closing(server.client()) as client, pytest.raises(CallFailed, match="space exceeded"):
-        for number in range(PUTS_MAX):
-            Store(client).put(key(number), VALUE)
+        for _ in range(PUTS_MAX):
+            Store(client).put(b"/blob", VALUE)
+
+
+def measure(browser: Browser) -> None:
+    """Press "Measure the history". The finished job must lead back to the page."""
+    page = browser.get(PAGE)
+    assert select(page, "button[form=measure]")
+    [form] = select(page, "#measure")
+    job_page = browser.post(form["action"], {"for_compaction": ""}, follow=True)
+    assert select(job_page, f"#job[data-state=done] a[href='{PAGE}']")
+    clear_sampler_cache()
 
 
 def confirmation(browser: Browser, **fields: object):
@@ -125,31 +133,50 @@ def test_open_page_drops_its_proposal_when_the_member_recovers_by_itself(db, tmp
 
 @pytest.mark.parametrize("kind", kinds())
 @pytest.mark.integration
-def test_estimate_from_samples_is_close_to_what_a_compaction_frees(db, kind, tmp_path) -> None:
-    """Most of the history is in one key, and in the second half of the revisions."""
+def test_measured_gain_is_close_to_what_a_compaction_frees(db, kind, tmp_path) -> None:
+    """A few keys have most of the current bytes, and one has all of the history."""
     with running_cluster(kind, tmp_path) as [server], closing(server.client()) as client:
         store = Store(client)
         for batch in range(200):
             store.put_all({b"/devices/%d-%d" % (batch, n): bytes(300) for n in range(20)})
+        for number in range(3):
+            store.put(b"/large/%d" % number, bytes(1_000_000))
         written = [store.put(b"/blob", VALUE) for _ in range(150)]
 
         def in_use_bytes() -> int:
             store.client.defragment()
             return store.client.status().dbSizeInUse
 
-        operator_of(server)
-        reader = Reader(Cluster.objects.get())
+        browser = operator_of(server)
         for revision in (written[50], written[100], written[-1]):
             before = in_use_bytes()
-            freed_bytes = estimate_history(reader, before).freed_at(revision, before)
+            measure(browser)
+            freed_bytes = confirmation(browser, revision=revision).context["plan"].compacted_bytes
             store.client.compact(revision, physical=True)
-            assert freed_bytes == pytest.approx(before - in_use_bytes(), rel=0.2)
+            assert freed_bytes == pytest.approx(before - in_use_bytes(), rel=0.1)
+
+
+@pytest.mark.also_on_etcd
+def test_gain_is_shown_only_for_the_history_that_was_measured(as_operator, store, prefix) -> None:
+    def is_shown(revision: int) -> bool:
+        page = confirmation(as_operator, revision=revision, defragment="on")
+        return bool(select(page, "[data-fact=compacted]"))
+
+    store.compact(store.put(prefix, VALUE))
+    first = store.put(prefix, VALUE)
+    second = store.put(prefix, VALUE)
+    assert not is_shown(second)
+    measure(as_operator)
+    assert not is_shown(store.put(prefix, VALUE))
+    assert is_shown(second)
+    store.compact(first)
+    assert not is_shown(second)
 
 
 def test_history_is_not_subtracted_from_the_last_known_size_of_a_member_that_is_down() -> None:
     down = member(2, up=False)
     poll = SimpleNamespace(last_status={down.id: member(2)})
-    assert Usage(poll, {}, Reclaim(0, 9, KeySample(0, 0), {}.get)).space_of(down).reclaim is None
+    assert Usage(poll, {}, reclaim=Reclaim(0, 9)).space_of(down).reclaim is None
 
 
 def test_member_that_was_not_in_the_confirmation_is_not_defragmented(as_operator) -> None:
@@ -167,14 +194,18 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
     monkeypatch.setattr(
         observer, "MemberStatus", lambda **fields: MemberStatus(**fields | {"db_quota_bytes": 0})
     )
-    with (
-        running_cluster(kind, tmp_path, flags=manual(kind)) as [server],
-        closing(server.client()) as c,
-    ):
-        fill(server, lambda number: b"/blob/%d" % number)
+    with running_cluster(kind, tmp_path) as [server]:
+        # Filling up to the quota would leave free pages, whose number depends on timing.
+        with closing(server.client()) as client:
+            for number in range(220):
+                Store(client).put(b"/blob/%d" % number, VALUE)
+        server.terminate()
+        server.flags = [*server.flags, *manual(kind)]
+        server.start()
+        fill(server)
         browser = operator_of(server)
-        # The reported sizes lack the last writes until these are flushed.
-        wait_until(lambda: "needs-deletions" in states(browser.get(PAGE)), 60, "the full database")
+        assert texts(browser.get(PAGE), "#free .primary") == ["Measure the history"]
+        measure(browser)
         page = browser.get(PAGE)
         assert "needs-deletions" in states(page) and not select(page, "[data-fact=compacted]")
         with monkeypatch.context() as patch:
@@ -184,10 +215,13 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
             page = browser.get(PAGE)
         assert "quota-unknown" in states(page) and not select(page, "[data-fact=compacted]")
 
-        c.delete(b"/blob/", prefix=True)
-        job = confirm(browser, confirmation(browser))
-        assert [step["state"] for step in job.steps] == ["done"] * 4, job.steps
-        Store(c).put(b"/after", VALUE)
+        with closing(server.client()) as client:
+            client.delete(b"/blob/", prefix=True)
+            assert "needs-deletions" not in states(browser.get(PAGE))
+            measure(browser)
+            job = confirm(browser, confirmation(browser))
+            assert [step["state"] for step in job.steps] == ["done"] * 4, job.steps
+            Store(client).put(b"/after", VALUE)
 
 
 @pytest.mark.integration
@@ -202,6 +236,7 @@ def test_full_database_with_a_member_down_accepts_writes_again(
         servers[2].kill()
         browser = operator_of(*servers)
         assert len(texts(browser.get(PAGE), "#databases > li")) == 3
+        measure(browser)
         page = confirmation(browser)
         effect = "keeps-serving" if kind == KEYDECK else "stops-writes"
         assert {"left-out", effect, "disarms"} <= set(states(page))
