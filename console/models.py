@@ -483,6 +483,8 @@ class Sample(models.Model):
     commit_ms = models.FloatField(null=True)
     apply_ms = models.FloatField(null=True)
     peer_ms = models.FloatField(null=True)
+    read_ms = models.FloatField(null=True)
+    write_ms = models.FloatField(null=True)
     requests_per_second = models.FloatField(null=True)
     errors_per_second = models.FloatField(null=True)
     cpu_percent = models.FloatField(null=True)

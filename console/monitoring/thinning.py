@@ -19,7 +19,7 @@ SLOTS_PER_TRANSACTION = 200
 """How many five-minute periods are downsampled per transaction, to keep locks short."""
 MAXIMA = (
     *("name", "db_size_bytes", "db_in_use_bytes", "db_quota_bytes", "revision", "applied_lag"),
-    *("round_trip_ms", "fsync_ms", "commit_ms", "apply_ms", "peer_ms"),
+    *("round_trip_ms", "fsync_ms", "commit_ms", "apply_ms", "peer_ms", "read_ms", "write_ms"),
     *("requests_per_second", "errors_per_second", "cpu_percent", "memory_bytes", "watchers"),
 )
 """The fields of `Sample` that are downsampled by taking their maximum."""

@@ -120,6 +120,8 @@ PAGES: dict[str, tuple[str, ...]] = {
     "member": (
         "The console reads the member's /metrics every ten seconds. Each point of a chart is the "
         "highest value in its period. Requests and errors include the console's health checks.",
+        "Request latency is measured in the member, without the way to the client. Before etcd "
+        "3.7, every transaction counts as a write.",
         "Slow disk syncs or round trips delay every write. If the processor is busy, look at the "
         "requests and watchers.",
     ),

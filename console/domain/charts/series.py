@@ -47,6 +47,8 @@ class SlotSample:
     apply_ms: float | None = None
     was_down: bool = False
     peer_ms: float | None = None
+    read_ms: float | None = None
+    write_ms: float | None = None
     requests_per_second: float | None = None
     errors_per_second: float | None = None
     cpu_percent: float | None = None

@@ -212,10 +212,12 @@ def member_charts(found: list[SlotSample], span: Span) -> list[Chart]:
         return Line(name, tuple((slot, values.get(slot)) for slot in span.slots))
 
     requests = [line("Requests", "requests_per_second"), line("Errors", "errors_per_second")]
+    durations = [line("Reads", "read_ms"), line("Writes", "write_ms")]
     syncs = [line("Log", "fsync_ms"), line("Database", "commit_ms")]
     peers = [line("All peers", "peer_ms")]
     return [
         Chart("Requests and errors per second", "", requests),
+        Chart("Request latency (99th percentile)", "ms", durations),
         Chart("Disk syncs (99th percentile)", "ms", syncs),
         Chart("Round trips to peers (99th percentile)", "ms", peers, SLOW["network"]),
         Chart("Processor", "%", [line("Share of one core", "cpu_percent")]),

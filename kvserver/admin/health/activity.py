@@ -12,14 +12,17 @@ from kvserver.admin.health.metrics import (
     LATENCIES,
     MEMORY,
     QUOTA,
+    READS,
+    REQUEST_TIMES,
     REQUESTS,
     STARTED,
     VERSION,
     WATCHERS,
+    WRITES,
     Metrics,
 )
 
-ACTIVITY_METRICS = (REQUESTS, CPU, MEMORY, STARTED, WATCHERS, *LATENCIES.values())
+ACTIVITY_METRICS = (REQUESTS, CPU, MEMORY, STARTED, WATCHERS, *REQUEST_TIMES, *LATENCIES.values())
 SUSTAINED_INTERVALS = 3
 
 
@@ -36,6 +39,8 @@ class Activity:
     watchers: float | None
     p99_seconds: Mapping[str, float]
     """By the names in `LATENCIES`; only those that were observed in the interval."""
+    read_p99_seconds: float | None = None
+    write_p99_seconds: float | None = None
 
 
 def activity_between(before: Metrics, after: Metrics, seconds: float) -> Activity | None:
@@ -54,6 +59,8 @@ def activity_between(before: Metrics, after: Metrics, seconds: float) -> Activit
         memory_bytes=after.single(MEMORY),
         watchers=after.single(WATCHERS),
         p99_seconds=after.p99_seconds(since=before),
+        read_p99_seconds=after.request_p99_seconds(READS, since=before),
+        write_p99_seconds=after.request_p99_seconds(WRITES, since=before),
     )
 
 

@@ -29,6 +29,14 @@ LAST_REPAIR = "keydeck_last_repair_timestamp_seconds"
 CERTIFICATE_END = "keydeck_certificate_expiry_timestamp_seconds"
 MEMORY_SHORTAGE = "keydeck_memory_budget_shortage_seconds"
 REQUESTS = "grpc_server_handled_total"
+REQUEST_TIMES = {
+    "etcd_server_request_duration_seconds": "type",
+    "grpc_server_handling_seconds": "grpc_method",
+}
+"""The histograms of request durations, the finer one first, each with its label for the operation.
+Keydeck and etcd 3.7 have the first. Older versions have the second with --metrics=extensive."""
+READS = ("Range", "ReadonlyTxn")
+WRITES = ("Put", "DeleteRange", "Txn")
 CPU = "process_cpu_seconds_total"
 MEMORY = "process_resident_memory_bytes"
 STARTED = "process_start_time_seconds"
@@ -73,6 +81,24 @@ class Metrics:
         earlier metrics are passed as `since`, only observations made after them are counted."""
         found = {name: self.quantile(metric, 0.99, since) for name, metric in LATENCIES.items()}
         return {name: seconds for name, seconds in found.items() if seconds is not None}
+
+    @property
+    def request_histogram(self) -> str | None:
+        """The first name in `REQUEST_TIMES` that the member reports."""
+        return next((name for name in REQUEST_TIMES if any(self.values(f"{name}_bucket"))), None)
+
+    def request_p99_seconds(self, operations: Sequence[str], since: Metrics) -> float | None:
+        """The 99th percentile of the duration of these operations after the reading `since`. None
+        if there were none, or the member doesn't report durations."""
+        name = self.request_histogram
+        if name is None:
+            return None
+        label = REQUEST_TIMES[name]
+        before = since._with_label(label, operations)
+        return self._with_label(label, operations).quantile(name, 0.99, before)
+
+    def _with_label(self, label: str, values: Sequence[str]) -> Metrics:
+        return Metrics([sample for sample in self.samples if sample.labels.get(label) in values])
 
     def quantile(self, name: str, share: float, since: Metrics | None = None) -> float | None:
         """Return the quantile `share` of the histogram `name`, interpolated as Prometheus does. If

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvserver.admin.health.activity import Activity, activity_between, sustained_p99_seconds
-from kvserver.admin.health.metrics import CPU, REQUESTS, STARTED, Metrics
+from kvserver.admin.health.metrics import CPU, REQUEST_TIMES, REQUESTS, STARTED, Metrics
 
 
 def reading(count: int, started: int = 1) -> Metrics:
@@ -32,3 +32,15 @@ def test_activity_across_a_restart_is_unknown() -> None:
 def test_sustained_latency_is_the_lowest_of_the_last_three(observed, sustained) -> None:
     intervals = [Activity(0, 0, 0, 0, 0, {"fsync": each} if each else {}) for each in observed]
     assert sustained_p99_seconds(intervals).get("fsync") == sustained
+
+
+@pytest.mark.parametrize(("name", "label"), REQUEST_TIMES.items())
+def test_reads_and_writes_have_separate_latencies(name: str, label: str) -> None:
+    lines = [
+        f'{name}_bucket{{{label}="{operation}",le="{bound}"}} {int(seconds <= bound)}\n'
+        for operation, seconds in {"Range": 1, "Put": 2, "Defragment": 3}.items()
+        for bound in (1, 2, 3, float("inf"))
+    ]
+    activity = activity_between(Metrics(()), Metrics.parse("".join(lines)), 10)
+    assert activity.read_p99_seconds == pytest.approx(0.99)
+    assert activity.write_p99_seconds == pytest.approx(1.99)

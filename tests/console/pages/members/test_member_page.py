@@ -15,8 +15,8 @@ from console.domain.alerts import cluster_problems
 from console.monitoring.recorder import record
 from tests.console.support.health import clear_sampler_cache
 from tests.console.support.pages import select, states, text_of, texts
-from tests.support.members.clusters import cluster_of
-from tests.support.members.servers import KEYDECK_COMMAND, wait_until
+from tests.support.members.clusters import cluster_of, running_cluster
+from tests.support.members.servers import KEYDECK_COMMAND, kinds, wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -43,9 +43,28 @@ def test_member_page_charts_the_recorded_metrics(as_viewer, cluster, store, pref
         store.put(prefix, b"v")
         record(cluster, Reader(cluster).health(), int(time()) - age_seconds)
     titles = [title.split()[0] for title in texts(member_page(as_viewer), "figcaption")]
-    assert titles == ["Requests", "Disk", "Processor", "Memory", "Watchers"]  # it has no peers
+    assert titles == ["Requests", "Request", "Disk", "Processor", "Memory", "Watchers"]  # no peers
     sample = cluster.samples.latest("second")
     assert sample.requests_per_second > 0 and sample.memory_bytes > 2**20
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("metrics", ["basic", "extensive"])
+@pytest.mark.parametrize("kind", kinds("3.4", "3.5", "3.6"))
+def test_member_page_has_request_latency_or_names_the_flag(
+    as_viewer, cluster, tmp_path, kind: str, metrics: str
+) -> None:
+    with running_cluster(kind, tmp_path, flags=[f"--metrics={metrics}"]) as [server]:
+        cluster.endpoints = server.client_url
+        cluster.save()
+        with server.client() as client:
+            for age_seconds in (30, 0):
+                client.put("key", "value")
+                record(cluster, Reader(cluster).health(), int(time()) - age_seconds)
+        is_reported = metrics == "extensive" or kind in ("keydeck", "etcd")
+        assert cluster.samples.filter(read_ms__gt=0, write_ms__gt=0).exists() == is_reported
+        assert ("no-latency" in states(member_page(as_viewer))) != is_reported
+        clients.close()
 
 
 def test_member_page_says_why_metrics_are_missing(as_viewer, monkeypatch) -> None:
