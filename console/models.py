@@ -587,6 +587,8 @@ class Alert(models.Model):
     title = models.CharField(max_length=200)
     text = models.TextField()
     path = models.TextField()
+    first_members = models.JSONField(default=list)
+    """The names of the members that had the problem at `started_at`, if it is about members."""
     resolution = models.TextField(blank=True, default="")
     """Why the alert ended, if not because the problem did."""
     checks = models.PositiveSmallIntegerField(default=0)

@@ -35,6 +35,8 @@ class Problem:
     text: str
     page: str = ""
     checks_min: int = CHECKS_MIN
+    members: tuple[str, ...] = ()
+    """The names of the members that have the problem; empty if it is the whole cluster's."""
 
 
 NOT_MONITORED = Problem(
@@ -68,7 +70,8 @@ def cluster_problems(health: Health) -> list[Problem]:
         text = " ".join([*(finding.summary for finding in findings), worst.advice]).strip()
         _, page = LINKS.get(kind, MEMBERS)
         checks_min = 1 if kind == "database-full" else CHECKS_MIN  # Keydeck may clear it itself
-        problems.append(Problem(kind, worst.severity, worst.title, text, page, checks_min))
+        members = tuple(name for finding in findings for name in finding.about)
+        problems.append(Problem(kind, worst.severity, worst.title, text, page, checks_min, members))
     return problems
 
 

@@ -219,6 +219,7 @@ class Migration(migrations.Migration):
                 ("title", models.CharField(max_length=200)),
                 ("text", models.TextField()),
                 ("path", models.TextField()),
+                ("first_members", models.JSONField(default=list)),
                 ("resolution", models.TextField(blank=True, default="")),
                 ("checks", models.PositiveSmallIntegerField(default=0)),
                 ("clear_checks", models.PositiveSmallIntegerField(default=0)),

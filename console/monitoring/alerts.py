@@ -149,7 +149,22 @@ def _update(
                 clear_checks=alert.clear_checks, resolved_at=alert.resolved_at
             )
     for problem in problems:
+        if is_complete:
+            _close_if_moved(alerts, problem)
         _record(cluster, problem)
+
+
+def _close_if_moved(alerts: QuerySet[Alert], problem: Problem) -> None:
+    """End the open alert if only other members have its problem now. They get a new alert."""
+    alert = alerts.filter(kind=problem.kind, resolved_at=None).first()
+    if alert and alert.first_members and set(alert.first_members).isdisjoint(_members(problem)):
+        _close(
+            alerts.filter(pk=alert.pk), f"The problem now affects {', '.join(_members(problem))}."
+        )
+
+
+def _members(problem: Problem) -> list[str]:
+    return [name.replace("\0", "") for name in problem.members]  # PostgreSQL can't store NUL
 
 
 def _record(cluster: Cluster | None, problem: Problem) -> None:
@@ -167,7 +182,7 @@ def _record(cluster: Cluster | None, problem: Problem) -> None:
         scope=str(cluster.pk) if cluster else "",
         kind=problem.kind,
         resolved_at=None,
-        defaults={**current, "cluster": cluster, "key": key},
+        defaults={**current, "cluster": cluster, "key": key, "first_members": _members(problem)},
     )
     checks = min(alert.checks + 1, problem.checks_min)
     fired_at = alert.fired_at or (now() if checks == problem.checks_min else None)

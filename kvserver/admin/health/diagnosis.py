@@ -97,6 +97,8 @@ class Finding:
     advice: str = ""
     command: str = ""
     member_id: int = 0
+    about: tuple[str, ...] = ()
+    """The names of the members, if the problem is theirs and not the whole cluster's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -564,7 +566,8 @@ def _check_silent_members(
             advice += " Remove or replace a member only if it is permanently lost."
             if key is State.NOT_STARTED:
                 command = f"kvctl member remove {first.hex_id}"
-        yield Finding(id_, Severity.WARN, title, f"{summary}.", advice, command, first.id)
+        about = tuple(row.member.label for row in group)
+        yield Finding(id_, Severity.WARN, title, f"{summary}.", advice, command, first.id, about)
     if observation.list_failure and any(row.member.status for row in rows):
         summary = f"The member list could not be read ({observation.list_failure})."
         advice = "Use the endpoint of a voting member."
@@ -622,6 +625,7 @@ def _check_repairs(observation: Observation) -> Iterator[Finding]:
                 f"copy from the others at {utc(seconds):%Y-%m-%d %H:%M} UTC.",
                 "Check its disk. Its log says what was damaged and where the old files are kept.",
                 member_id=member.id,
+                about=(member.label,),
             )
 
 
@@ -672,7 +676,14 @@ def _check_raft(
         name, status = row.member.label, row.member.status
         if row.is_cut_off:
             summary = f"{name} has no leader, although the cluster has a quorum."
-            yield Finding("member-cut-off", Severity.WARN, f"{name}: no leader", summary, read_log)
+            yield Finding(
+                "member-cut-off",
+                Severity.WARN,
+                f"{name}: no leader",
+                summary,
+                read_log,
+                about=(name,),
+            )
         if status and not row.has_caught_up:
             summary = f"{name} is {row.raft_lag + status.applied_lag} entries behind."
             advice = "Compare its disk and CPU load with those of the other members."
@@ -680,13 +691,17 @@ def _check_raft(
                 summary += " Its log has stopped."
                 advice = "Unless it is receiving a snapshot, check whether its disk hangs."
             title = f"{name} is behind"
-            yield Finding("member-behind", Severity.WARN, title, summary, advice, "kvctl top")
+            yield Finding(
+                "member-behind", Severity.WARN, title, summary, advice, "kvctl top", about=(name,)
+            )
         if status and (errors := _other_errors(status)):
             summary = f"{name} reports: {', '.join(errors)}."
             severity, advice = Severity.WARN, read_log
             if DISK_STALLED in errors:
                 severity, advice = Severity.DANGER, "Writes through it fail. Check its disk."
-            yield Finding("member-errors", severity, f"{name}: errors", summary, advice)
+            yield Finding(
+                "member-errors", severity, f"{name}: errors", summary, advice, about=(name,)
+            )
     if len({row.member.status.leader_id for row in rows if row.member.status} - {0}) > 1:
         summary = "The members report different leaders."
         advice = "This is normal during an election. If it lasts, compare their terms."
@@ -708,6 +723,7 @@ def _check_memory(members: Sequence[Member]) -> Iterator[Finding]:
                 f"The client at {address or 'a Unix socket'} holds the most.",
                 "Check that client and its network, or raise --memory-budget-bytes.",
                 f"kvctl clients list --endpoints={shlex.quote(member.reached_at)}",
+                about=(member.label,),
             )
 
 
@@ -727,6 +743,7 @@ def _check_latencies(members: Sequence[Member]) -> list[Finding]:
             f"{action} takes {member.label} up to {seconds * 1000:.0f} ms (p99).",
             advice,
             member_id=member.id,
+            about=(member.label,),
         )
         for member in sorted(members, key=excess, reverse=True)
         for name, (action, advice) in SLOW_TEXTS.items()

@@ -175,16 +175,26 @@ def test_alert_that_becomes_critical_is_sent_again(observe, recipient) -> None:
     assert critical.values("key") == everything.values("key")[:1]
 
 
+def test_member_that_fails_after_another_has_returned_gets_its_own_alert(observe) -> None:
+    observe(health_of([responding(1), silent(2), responding(3)]))
+    observe(HEALTHY, 1)
+    observe(DOWN)
+    first, second = Alert.objects.order_by("pk")
+    assert (first.title, second.title) == ("m2 is down", "m3 is down")
+    assert first.resolved_at <= second.started_at
+    assert Alert.objects.firing().get() == second
+
+
 def test_alert_that_returns_to_an_earlier_title_is_sent_again(observe, recipient) -> None:
     hook = recipient()
     observe(DOWN)
-    observe(health_of([responding(1), silent(2), responding(3)]))
+    observe(health_of([responding(1), silent(2), silent(3), responding(4), responding(5)]))
     observe(DOWN)
     assert len(hook.received) == 2, "a flapping alert is held back"
     for _ in range(2):
         Delivery.objects.update(created_at=now() - timedelta(minutes=1))
         deliver()
-    assert hook.values("title") == [("m3 is down",), ("m2 is down",), ("m3 is down",)]
+    assert hook.values("title") == [("m3 is down",), ("m2 and m3 are down",), ("m3 is down",)]
     observe(HEALTHY)
     assert hook.values("state")[3:] == [("resolved",)]
     assert Delivery.objects.count() == 4
