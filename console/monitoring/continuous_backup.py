@@ -11,7 +11,7 @@ from django.utils.timezone import now
 from console.cluster_api import continuous_backup
 from console.domain.alerts import LAG_MAX
 from console.models import Cluster, ContinuousBackup
-from kvserver.backup import Period
+from kvserver.backup import Catalog, Period
 from kvserver.errors import BackupError
 
 
@@ -61,9 +61,24 @@ class BackupState:
 def backup_state(cluster: Cluster) -> BackupState:
     setting = ContinuousBackup.of(cluster)
     try:
-        return BackupState(setting, _spans(continuous_backup.periods(cluster)), setting.error)
+        periods = continuous_backup.periods(cluster)
     except (BackupError, OSError) as error:
         return BackupState(setting, [], str(error))
+    return BackupState(setting, _spans(periods), setting.error or _open_choice(periods))
+
+
+def _open_choice(periods: list[Period]) -> str:
+    """Return why the newest state can't be restored without a person's choice, or ""."""
+    if not periods:
+        return ""
+    target = periods[-1].target
+    catalog = Catalog(target, tuple(one for one in periods if one.target == target), {})
+    if len(catalog.candidates) == 1:
+        return ""
+    return (
+        "a restore needs a choice between timelines, because the cluster may have lost data. "
+        "Run kvctl backup list on the backup to compare them"
+    )
 
 
 def _spans(periods: list[Period]) -> list[Span]:

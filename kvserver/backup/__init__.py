@@ -12,6 +12,18 @@ kvctl, kvutl, the console and the operator use it, and a member doesn't.
     verify(moment)
     apply_retention(target, Retention(snapshots=7), now)
 
+Four terms describe what a target holds:
+
+- A *series* is what a runner records in one go. It ends when the runner stops, doesn't reach the
+  cluster for ten seconds, or sees the revision or the clock jump.
+- A *period* is a snapshot and the series that continue it without a missing revision.
+- A *gap* is a time that can't be restored, because the cluster changed while no series recorded it.
+- A *timeline* is all periods of one history of the data. Another one begins if the cluster may have
+  lost data; `lineage.py` decides that. A person must then choose which one to restore.
+
+Every restore and every check chooses its state, a `Moment`, with `Catalog.find`. Alerts count
+`Catalog.candidates`, which `find` uses too.
+
 Times are Unix seconds. Errors are `BackupError`s with one sentence for the user; `CallFailed` comes
 from the cluster. `format.py` describes the stored objects, and docs/explanations/guarantees.md
 what is guaranteed.
@@ -22,7 +34,7 @@ when it sees a later one. Retention deletes nothing of a timeline in which a mis
 the latest changes unreachable.
 """
 
-from kvserver.backup.catalog import Catalog, Moment, Period, read_catalog
+from kvserver.backup.catalog import Catalog, Moment, Period, SeveralTimelines, read_catalog
 from kvserver.backup.errors import Damaged, ForeignBackup, NotRestorable, TargetError
 from kvserver.backup.format import StoredSnapshot, time_text
 from kvserver.backup.policy import Policy
@@ -32,6 +44,7 @@ from kvserver.backup.runner import Runner
 from kvserver.backup.single import save_snapshot, store_snapshot
 from kvserver.backup.source import Source
 from kvserver.backup.target import Target, open_target
+from kvserver.backup.timelines import Timeline, describe_timeline
 from kvserver.backup.verification import find_problems, listed_problems, verify
 
 __all__ = [
@@ -45,12 +58,15 @@ __all__ = [
     "Restored",
     "Retention",
     "Runner",
+    "SeveralTimelines",
     "Source",
     "StoredSnapshot",
     "Target",
     "TargetError",
+    "Timeline",
     "apply_retention",
     "delete_timeline",
+    "describe_timeline",
     "find_problems",
     "listed_problems",
     "open_target",

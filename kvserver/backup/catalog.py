@@ -68,10 +68,27 @@ class Moment:
     point: Point = format.BEGINNING
     notes: tuple[str, ...] = ()
     """Sentences on why this may not be the state that was asked for."""
+    may_fall_back: bool = True
+    """Whether an older snapshot may replace a damaged one."""
 
     @property
     def target(self) -> Target:
         return self.period.target
+
+    def from_older_snapshot(self, damage: Damaged) -> Moment:
+        """Return the same state, built from the previous snapshot, with a note on the `damage` of
+        this one. Raises `Damaged` if that is impossible, or `TargetError`."""
+        if not self.may_fall_back:
+            raise damage
+        older = [stored for stored in self.period.snapshots if stored < self.snapshot]
+        if not older:
+            raise Damaged(f"{damage}, and no older snapshot leads to this state: try another time")
+        try:
+            changes = self.period.changes_between(older[-1], self.revision)
+        except Damaged as error:
+            raise Damaged(f"{damage}, and {error}") from None
+        note = f"An older snapshot and its changes give this state, because {damage}."
+        return replace(self, snapshot=older[-1], changes=changes, notes=(*self.notes, note))
 
     def compact_revision(self) -> int:
         """Return how far the cluster was compacted. Raises `TargetError`."""
@@ -183,9 +200,9 @@ class Period:
                     yield file
                     revision = max(revision, file.last)
 
-    def restorable_parts(self) -> Iterator[tuple[StoredSnapshot, Point]]:
-        """Split the period where changes are missing, and yield the first snapshot and the end of
-        each part. This lists all changes. Raises `TargetError`."""
+    def split_at_missing_changes(self) -> Iterator[tuple[StoredSnapshot, Point]]:
+        """Yield the first snapshot and the end of each range of revisions in which no change is
+        missing. This lists all changes. Raises `TargetError`."""
         reached = 0
         for snapshot in self.snapshots:
             if snapshot.revision > reached:
@@ -201,7 +218,7 @@ class Period:
         Raises `Damaged` or `TargetError`."""
         if snapshot is None:
             snapshot = [stored for stored in self.snapshots if stored.revision <= revision][-1]
-        files = self._changes(snapshot, revision)
+        files = self.changes_between(snapshot, revision)
         name = snapshot.series
         time_ms = snapshot.time * 1000
         if revision == self.last_revision:
@@ -238,7 +255,7 @@ class Period:
         known_until = series.end.time
         if time > known_until:
             series = self.series[position + 1]
-        files = self._changes(snapshot, revision)
+        files = self.changes_between(snapshot, revision)
         point = Point(revision, math.floor(time * 1000))
         moment = Moment(self, snapshot, revision, time, files, series, point)
         if time <= known_until or not _has_unseen_changes(series):
@@ -250,7 +267,9 @@ class Period:
         )
         return replace(moment, time=known_until, notes=(note,))
 
-    def _changes(self, snapshot: StoredSnapshot, revision: int) -> tuple[ChangesFile, ...]:
+    def changes_between(self, snapshot: StoredSnapshot, revision: int) -> tuple[ChangesFile, ...]:
+        """Return the files that lead from a snapshot to a revision. Raises `Damaged` or
+        `TargetError`."""
         files: tuple[ChangesFile, ...] = ()
         if revision > snapshot.revision:
             changes = self.changes_after(snapshot.revision)
@@ -271,18 +290,12 @@ def _base(series: Series) -> int:
     return series.origin.parent_end.revision if series.origin else 0
 
 
-def _recorded_ahead(series: list[Series]) -> set[int]:
-    """Return the positions of the series that may have been recorded while the clock was ahead.
-
-    These series precede a step back of the clock. They begin after the last interruption that was
-    long enough to hide a similar step forward, or else with the first series."""
-    steps = [later.start - earlier.end.time for earlier, later in pairwise(series)]
-    found: set[int] = set()
-    for last, back in enumerate(steps):
-        if back < -STEP_BACK_SECONDS_MIN:
-            leap = max((at for at in range(last) if steps[at] >= -0.9 * back), default=-1)
-            found.update(range(leap + 1, last + 1))
-    return found
+def _has_step_back(series: Sequence[Series]) -> bool:
+    """Whether the clock was set back between two of these consecutive series."""
+    return any(
+        later.start < earlier.end.time - STEP_BACK_SECONDS_MIN
+        for earlier, later in pairwise(series)
+    )
 
 
 def _has_unseen_changes(series: Series) -> bool:
@@ -333,6 +346,14 @@ class Catalog:
             )
         ]
 
+    @property
+    def candidates(self) -> list[Period]:
+        """The last period of each timeline that "the newest state" can mean. If there are several,
+        a person must choose. Clusters with earlier IDs don't count: a person has decided to replace
+        them by a restore."""
+        periods = [one for one in self.periods if one.cluster_id == self.newest().cluster_id]
+        return _last_of_each_timeline(periods)
+
     def of_timeline(self, timeline: int) -> Catalog:
         """Return the catalog of one timeline. Raises `NotRestorable` if there is none."""
         series = {
@@ -356,7 +377,7 @@ class Catalog:
 
     def find(self, *, time: float | None = None, revision: int = 0) -> Moment:
         """Return the moment at a Unix time or a revision; by default, the newest one. Raises
-        `NotRestorable`, also if several timelines have it, `Damaged` or `TargetError`."""
+        `SeveralTimelines`, another `NotRestorable`, `Damaged` or `TargetError`."""
         newest = self.newest()
         if time is not None:
             moment = self._at_time(time)
@@ -372,12 +393,9 @@ class Catalog:
         return replace(moment, notes=tuple(notes))
 
     def _newest_moment(self) -> Moment:
-        """Return the last state of the newest cluster. Clusters with other IDs don't count: a
-        person has decided to replace them by a restore."""
+        _require_one_timeline(self.candidates, "the backup has")
         newest = self.newest()
-        periods = tuple(one for one in self.periods if one.cluster_id == newest.cluster_id)
-        _require_one_timeline(periods, "the backup has")
-        return replace(self, periods=periods)._at_revision(newest.last_revision)
+        return newest.at_revision(newest.last_revision)
 
     def _unusable_after(self, period: Period) -> list[str]:
         """Name a later recording whose snapshot or parent is missing."""
@@ -412,48 +430,43 @@ class Catalog:
         has the corrected clock."""
         inside = []
         between = []
-        if time > self.periods[-1].end:
-            raise NotRestorable(self._outside(time))
-        every = {
-            (period.target.url, series.name): series
-            for period in self.periods
-            for series in period.series
-        }
-        index_of = {key: index for index, key in enumerate(every)}
-        starts = [series.start for series in every.values()]
-        ahead = _recorded_ahead(list(every.values()))
         for period in self.periods:
             is_gap = any(since < time < until for since, until in period.gaps)
             for position, series in enumerate(period.series):
-                after = index_of[period.target.url, series.name] + 1
                 start = series.start if position else series.snapshots[0].time
                 is_continued = series is not period.series[-1] and not is_gap
                 if start <= time <= series.end.time:
-                    is_set_back = after < len(starts) and starts[after] < series.start
-                    inside.append((period, position, is_set_back or after - 1 in ahead))
-                elif is_continued and max(period.start, series.end.time) <= time:
-                    later = period.series[position + 1].start
-                    if time < later and time < min(starts[after:]):
-                        is_set_back = after in ahead or later > min(starts[after:])
-                        between.append((period, position, is_set_back))
-        if not (inside or between):
-            raise NotRestorable(self._outside(time))
+                    inside.append((period, position))
+                elif (
+                    is_continued
+                    and max(period.start, series.end.time) <= time
+                    and all(time < later.start for later in self._series_after(period, position))
+                ):
+                    between.append((period, position))
         found = inside or between
-        _require_one_timeline([period for period, _, _ in found], f"{time_text(time)} is in")
-        *others, (period, position, is_set_back) = found
+        if not found or time > self.newest().end:
+            raise NotRestorable(self._outside(time))
+        _require_one_timeline([period for period, _ in found], f"{time_text(time)} is in")
+        *others, (period, position) = found
         moment = period.at_time(time, position)
-        note = ""
-        if is_set_back:
-            moment = replace(moment, time=min(moment.time, period.series[position].end.time))
+        series = period.series[position]
+        if _has_step_back([series, *self._series_after(period, position)]):
             note = "The clock was set back after this was recorded, so the time may be wrong."
-        elif others:
-            other_period, other_position, _ = others[-1]
-            if other_period.at_time(time, other_position).revision != moment.revision:
-                note = (
-                    "This time was recorded twice, as after a clock was set back. "
-                    "This is the later."
-                )
-        return replace(moment, notes=(*moment.notes, note)) if note else moment
+            return replace(
+                moment, time=min(moment.time, series.end.time), notes=(*moment.notes, note)
+            )
+        if any(other.at_time(time, at).revision != moment.revision for other, at in others[-1:]):
+            note = "This time was recorded twice, as after a clock was set back. This is the later."
+            return replace(moment, notes=(*moment.notes, note))
+        return moment
+
+    def _series_after(self, period: Period, position: int) -> Iterator[Series]:
+        """Yield the series that follow `period.series[position]`, also those of later periods."""
+        yield from period.series[position + 1 :]
+        last = period.series[-1].name
+        for later in self.periods[self.periods.index(period) + 1 :]:
+            if later.target == period.target:
+                yield from (one for one in later.series if one.origin and one.name > last)
 
     def _outside(self, time: float) -> str:
         text = f"{time_text(time)} is not in the backup, which"
@@ -479,20 +492,29 @@ class Catalog:
         return f"which ends at revision {before}"
 
 
-def _require_one_timeline(periods: Sequence[Period], subject: str) -> None:
-    """Raise `NotRestorable` if the periods belong to several timelines. The newest may be that of a
-    member that has lost its data, so only a person can choose."""
-    last_periods = {(period.target, period.timeline): period for period in periods}
-    if len(last_periods) > 1:
+class SeveralTimelines(NotRestorable):
+    """Several timelines have the requested state. The newest may be that of a member that has lost
+    its data, so only a person can choose. `periods` has one period of each timeline."""
+
+    def __init__(self, subject: str, periods: Sequence[Period]) -> None:
+        self.summary = f"{subject} several timelines"
+        self.periods = periods
         ends = "; ".join(
             f"timeline {period.timeline} ends with revision {period.last_revision} at "
             f"{time_text(period.end)}"
-            for period in last_periods.values()
+            for period in periods
         )
-        raise NotRestorable(
-            f"{subject} several timelines ({ends}): choose a time that only one has, or name one "
-            "with --timeline"
-        )
+        super().__init__(f"{self.summary} ({ends}): choose a time that only one has")
+
+
+def _last_of_each_timeline(periods: Sequence[Period]) -> list[Period]:
+    return list({(period.target, period.timeline): period for period in periods}.values())
+
+
+def _require_one_timeline(periods: Sequence[Period], subject: str) -> None:
+    last_periods = _last_of_each_timeline(periods)
+    if len(last_periods) > 1:
+        raise SeveralTimelines(subject, last_periods)
 
 
 def read_catalog(target: Target) -> Catalog:
@@ -505,7 +527,8 @@ def read_catalog(target: Target) -> Catalog:
     origins = {origin.series: origin for origin in format.list_origins(target)}
     names = {*snapshots, *origins}
     for name in recorded - names:  # the first users are written before the head
-        has_changed_users = any(file.index for file in format.list_users(target, name))
+        files = format.list_users(target, name)
+        has_changed_users = any(file.index and not file.is_copy for file in files)
         if has_changed_users or any(format.list_changes(target, name)):
             names.add(name)
 

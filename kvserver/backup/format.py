@@ -2,14 +2,15 @@
 
     snapshots/<series>-<index>-<time>-<compact revision>-<revision>-<bytes>-<digest>.db
     changes/<series>/<last revision>-<first revision>-<time of the first>-<compact revision>-<bytes>
-    users/<series>/<index>-<interruptions>-<auth revision>-<enabled>[-<since>-<until>]
+    users/<series>/<index>-<generation>-<auth revision>-<enabled>[-<since>-<until>]
     compactions/<series>/<since: revision>-<time>-<compact revision>
     heads/<series>-<start: revision>-<time>[-<parent series>-<its end: revision>-<time>]
+    timelines/<timeline>
 
-A *series* is one uninterrupted recording, named `<number>-<timeline>-<cluster ID>-<random>`.
-Numbers and indexes give the order; times never do. Series whose revisions mean the same have the
-same *timeline*, which is the number of the first of them. A series begins with a snapshot, or
-continues a *parent*. A snapshot that was saved alone is a series without a head.
+A series is named `<number>-<timeline>-<cluster ID>-<random>`. Numbers and indexes give the order;
+times never do. A timeline has the number of its first series, and its object says why it began. A
+series begins with a snapshot, or continues a *parent*. A snapshot that was saved alone is a series
+without a head.
 
 Only the process that started a series writes to it, and only until a later series has a head or
 another timeline. The *head* says how far a series is complete, and is the only object that is ever
@@ -51,6 +52,7 @@ CHANGES = "changes"
 USERS = "users"
 HEADS = "heads"
 COMPACTIONS = "compactions"
+TIMELINES = "timelines"
 NAME_DIGEST_BYTES = 8
 DIGEST_BYTES = hashlib.sha256().digest_size
 
@@ -103,6 +105,24 @@ class Point(NamedTuple):
 
 
 BEGINNING = Point(0, 0)
+
+
+# Timelines
+
+
+def timeline_name(timeline: int) -> str:
+    return f"{TIMELINES}/{timeline:08}"
+
+
+def write_reason(target: Target, timeline: int, reason: str) -> None:
+    _write(target, timeline_name(timeline), _compressed({"reason": reason}))
+
+
+def read_reason(target: Target, timeline: int) -> str:
+    """Read why a timeline began. The first has no such object. Raises `Damaged` or
+    `TargetError`."""
+    header, _ = _read(target, timeline_name(timeline))
+    return str(header["reason"])
 
 
 # Snapshots
@@ -178,7 +198,7 @@ class Head:
     """The SHA-256 of the events of `revision`, if a watch has sent them."""
     users_files: int = 0
     surplus_min: int = 2**63
-    """The `surplus_min` of the sample at `time`."""
+    """The `surplus_min` of the sample at `time`. A lower one later on shows a restore."""
     has_snapshot: bool = False
     """Whether a stored snapshot and the changes after it led to this head when it was written."""
     is_stopped: bool = False
@@ -308,7 +328,8 @@ class UsersState(NamedTuple):
     """Identifies users and roles. States compare in the order in which the cluster had them."""
 
     series: str
-    interruptions: int
+    generation: int
+    """Rises when the series' earlier copies become useless, although `version` may be equal."""
     version: AuthVersion
 
 
@@ -325,9 +346,9 @@ class UsersFile:
 
     @property
     def name(self) -> str:
-        series, interruptions, (revision, is_enabled) = self.state
+        series, generation, (revision, is_enabled) = self.state
         points = "" if self.is_copy else f"-{self.since}-{self.until}"
-        return f"{USERS}/{series}/{self.index:08}-{interruptions}-{revision}-{is_enabled:d}{points}"
+        return f"{USERS}/{series}/{self.index:08}-{generation}-{revision}-{is_enabled:d}{points}"
 
 
 def list_users(target: Target, series: str) -> list[UsersFile]:

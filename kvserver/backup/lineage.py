@@ -1,9 +1,14 @@
 """Decides how a cluster relates to the backup in a target.
 
 A cluster ID is only a hash of URLs and a token, and a restored cluster repeats revisions. So a
-timeline continues only if all keys are proven equal at its newest revision. Otherwise a new
-timeline begins, and retention keeps the last state of the old timeline. HashKV usually gives the
+period continues only if all keys are proven equal at its newest revision. HashKV usually gives the
 proof. If it doesn't, a snapshot is downloaded and compared.
+
+If the cluster has compacted that revision, no proof is possible. The timeline then continues with a
+new period if the cluster has evidently kept its data: its Raft log goes on, none of its keys
+contradicts the backup, and it still has most of the backup's keys without a lease.
+
+In all other cases a new timeline begins, and retention keeps the last state of the old one.
 """
 
 from __future__ import annotations
@@ -22,20 +27,22 @@ from kvserver.backup.format import StoredSnapshot
 from kvserver.backup.recording import CLOCK_STEP_SECONDS_MAX, Sample
 from kvserver.backup.restore import hash_kv, open_state
 from kvserver.backup.source import Source
-from kvserver.backup.target import temporary_file, temporary_space
+from kvserver.backup.target import Target, temporary_file, temporary_space
+from kvserver.backup.users import Users
 from kvserver.client import CallFailed
-from kvserver.errors import BackupError
 from kvserver.proto import kv_pb2
 from kvserver.storage.backend.tables import CONSISTENT_INDEX, KEY, META
 from kvserver.storage.bbolt.digest import SnapshotFile
 from kvserver.storage.bbolt.reader import Image
-from kvserver.storage.key_table import key_table
+from kvserver.storage.key_table import KeyTable, key_table
 from kvserver.storage.mvcc.revision import is_tombstone, main_of
 
-SUMMARY = struct.Struct("qqq")
-"""A record's create revision, mod revision and hash."""
-OTHER_DATA = "the cluster has other data than the backup, as after a restore or a loss of data"
-DAMAGED = "the backup's newest state is damaged"
+SUMMARY = struct.Struct("qqqq")
+"""A record's create revision, mod revision, lease and hash."""
+OTHER_DATA = "the cluster had other data than the backup, as after a restore or a loss of data"
+KEYS_GONE = "at least half of the keys disappeared while the backup wasn't recording"
+DAMAGED = "the backup's newest state was damaged"
+RESTORED = "the cluster was restored"
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +55,7 @@ class Place:
     parent: Series | None = None
     """The series that it continues. Without one, it needs a snapshot."""
     reason: str = ""
-    """Why it begins a new timeline, if the target has others."""
+    """Why it can't continue the newest period."""
 
 
 def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:
@@ -69,43 +76,70 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
     if not catalog.periods:
         return Place(catalog.next_number)
     if catalog.newest().cluster_id == restored_from and sample.cluster_id != restored_from:
-        return Place(catalog.next_number)
+        return Place(catalog.next_number, reason=RESTORED)
     check_cluster_id(catalog, sample.cluster_id)
-    if reason := _why_ended(source, catalog, sample):
-        return Place(catalog.next_number, reason=reason)
     period = catalog.newest()
+    if sample.revision < period.last_revision:
+        return Place(catalog.next_number, reason=OTHER_DATA)
+    found = _compare_cluster(source, period, sample)
+    if reason := _why_timeline_ends(catalog, sample, found):
+        return Place(catalog.next_number, reason=reason)
+    if found.is_compacted:
+        reason = f"the cluster has compacted the changes after revision {period.last_revision}"
+        return Place(period.timeline, reason=reason)
+    if _is_clock_in_doubt(catalog, sample.answered):
+        return Place(period.timeline, reason="the clock was set")
     last = period.series[-1]
     return Place(period.timeline, last if last.origin else None)
 
 
-def _why_ended(source: Source, catalog: Catalog, sample: Sample) -> str:
+def _compare_cluster(source: Source, period: Period, sample: Sample) -> Comparison:
+    if sample.compact_revision <= period.last_revision and has_equal_hash(source, period):
+        return Comparison()
+    with temporary_file() as file:
+        return compare(source.download(file, sample.revision), file, period)
+
+
+def _why_timeline_ends(catalog: Catalog, sample: Sample, found: Comparison) -> str:
     """Return why the cluster doesn't continue the newest timeline, or "" if it does."""
     period = catalog.newest()
-    revision = period.last_revision
-    if sample.revision < revision:
+    last = period.series[-1]
+    if found.differs:
         return OTHER_DATA
-    if sample.compact_revision > revision:
-        return f"the cluster has compacted revision {revision}, so it can't be compared"
-    if not has_equal_hash(source, period):
-        with temporary_file() as file:
-            snapshot = source.download(file, sample.revision)
-            if snapshot.compact_revision > revision:
-                raise BackupError("the cluster was compacted while it was compared with the backup")
-            found = compare(snapshot, file, period)
-        if found.differs:
-            return OTHER_DATA
-        if found.is_damaged:
-            return DAMAGED
-    if _is_clock_in_doubt(catalog, sample.answered):
-        return "the clock was set"
+    if found.is_damaged:
+        return DAMAGED
+    if found.is_compacted and (found.has_new_log or _has_log_gone_back(last, sample)):
+        return OTHER_DATA
+    if found.lacks_many_keys:
+        return KEYS_GONE
     for series in catalog.cut_off:
-        is_later = series.name > period.series[-1].name
-        if is_later and format.timeline_of(series.name) == period.timeline:
-            return "an object that the last changes need is missing"
+        if series.name > last.name and format.timeline_of(series.name) == period.timeline:
+            return "an object that the last changes need was missing"
     return ""
 
 
-def warn_of_new_timeline(catalog: Catalog, reason: str) -> None:
+def _has_log_gone_back(series: Series, sample: Sample) -> bool:
+    """Whether the cluster has begun a new Raft log since the end of a series, as in a restore."""
+    return series.origin is not None and sample.surplus_max < series.head.surplus_min
+
+
+def unchanged_users(target: Target, parent: Series, sample: Sample) -> Users | None:
+    """Return the last users of `parent` if the sampled cluster still has them. Raises
+    `TargetError`."""
+    files = format.list_users(target, parent.name)
+    if not files or _has_log_gone_back(parent, sample):  # a restored cluster repeats versions
+        return None
+    state = max(file.state for file in files)
+    copies = [file for file in files if file.is_copy and file.state == state]
+    if copies and state.version == sample.auth:
+        with suppress(Damaged):
+            return format.read_users(target, copies[-1])
+    return None
+
+
+def begin_timeline(catalog: Catalog, reason: str) -> None:
+    """Store and log why the next series begins a timeline. Raises `TargetError`."""
+    format.write_reason(catalog.target, catalog.next_number, reason)
     ended = catalog.newest()
     log.warning(
         "timeline %d begins, because %s; timeline %d ends at revision %d, which is kept",
@@ -127,9 +161,9 @@ def has_equal_hash(source: Source, period: Period) -> bool:
 
 def _is_clock_in_doubt(catalog: Catalog, now: float) -> bool:
     """Whether the clock was set back, or was corrected after it had been set back. Both end the
-    timeline: its times must never decrease, and it must not cover the time that was skipped."""
+    period: its times must never decrease, and it must not cover the time that was skipped."""
     newest = catalog.periods[-1]
-    ends = (period.end for period in catalog.periods if period.timeline != newest.timeline)
+    ends = (period.end for period in catalog.periods[:-1])
     step = CLOCK_STEP_SECONDS_MAX  # also covers that the time of a snapshot is rounded up
     return now + step < newest.end or any(newest.end + step < end <= now + step for end in ends)
 
@@ -142,6 +176,10 @@ class Comparison(NamedTuple):
     has_new_log: bool = False
     """The cluster has gained more revisions than Raft entries since the backup's snapshot, so it
     was restored. Keys may not show that: after a compaction, lost ones look deleted."""
+    is_compacted: bool = False
+    """The cluster no longer has the backup's last revision."""
+    lacks_many_keys: bool = False
+    """At least half of the backup's keys without a lease were deleted or lost."""
 
 
 def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Comparison:
@@ -158,8 +196,8 @@ def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Compari
                 kv = kv_pb2.KeyValue.FromString(record)
                 live.set(kv.key, _summary(position, kv) if kv.create_revision <= last else None)
         try:
-            moment = period.at_revision(last)
-            with open_state(moment) as state:
+            with open_state(period.at_revision(last)) as state:
+                revisions = snapshot.revision - state.moment.snapshot.revision
                 entries = _raft_index(image) - _raft_index(state.image)
                 for position, kv in state.history():
                     stored.set(kv.key, _summary(position, kv))
@@ -167,17 +205,33 @@ def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Compari
             return Comparison(is_damaged=True, differs=snapshot.revision < last)
         differs = is_readable and live.count() != stored.count()
         for key, theirs in live.items():
-            created, modified, _ = SUMMARY.unpack(theirs)
+            created, modified, _, _ = SUMMARY.unpack(theirs)
             ours = stored.get(key)
             if ours == theirs:
                 continue
             if not ours or modified <= last or SUMMARY.unpack(ours)[0] != created:
                 differs = True
-    revisions = snapshot.revision - moment.snapshot.revision
+        lacks_many_keys = not is_readable and _lacks_many_keys(live, stored)
     return Comparison(
         differs=differs or snapshot.revision < last,
         has_new_log=revisions > max(entries, 0),  # with equal revisions, a member may just lag
+        is_compacted=snapshot.compact_revision > last,
+        lacks_many_keys=lacks_many_keys,
     )
+
+
+def _lacks_many_keys(live: KeyTable[bytes], stored: KeyTable[bytes]) -> bool:
+    kept = 0
+    gone = 0
+    for key, summary in stored.items():
+        _, _, lease, _ = SUMMARY.unpack(summary)
+        if lease:
+            continue
+        if live.get(key):
+            kept += 1
+        else:
+            gone += 1
+    return gone > 0 and gone >= kept
 
 
 def _raft_index(image: Image) -> int:
@@ -189,4 +243,4 @@ def _summary(position: bytes, kv: kv_pb2.KeyValue) -> bytes | None:
     """Return None for a deletion, and for the empty record of a bumped revision."""
     if is_tombstone(position) or not kv.key:
         return None
-    return SUMMARY.pack(kv.create_revision, kv.mod_revision, hash(kv.SerializeToString()))
+    return SUMMARY.pack(kv.create_revision, kv.mod_revision, kv.lease, hash(kv.SerializeToString()))

@@ -32,6 +32,8 @@ class Progress:
         """The Unix time of the snapshot on which the changes build; 0 if there is none yet."""
         self.gaps = 0
         """How often the backup couldn't be continued without a snapshot."""
+        self.timelines = 0
+        """The number of `Catalog.candidates`. Above 1, a restore needs a person's choice."""
         self._errors: dict[str, Exception] = {}
         self._created = self._clock.wall()
 

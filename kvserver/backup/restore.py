@@ -9,6 +9,7 @@ name, in `TMPDIR`. All functions raise `BackupError`, or `OSError` for the file 
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
@@ -53,6 +54,8 @@ UNKNOWN_LOCK_TTL_SECONDS = 60
 NAMED_MAX = 10
 PARALLEL_SMALL_READS = 32
 SMALL_READS_BYTES_MAX = 512 * 1024
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +117,19 @@ def read_keys(moment: Moment, keys: KeyRange) -> list[kv_pb2.KeyValue]:
 def read_records(moment: Moment) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
     """Yield (revision key, record) for the whole history of a moment, oldest first."""
     with open_state(moment) as state:
+        for note in state.notes:
+            if note not in moment.notes:  # the caller knows only the moment's notes
+                log.warning("%s", note)
         yield from state.history()
+
+
+def count_keys(moment: Moment) -> int:
+    """Return the number of keys at a moment. This reads its snapshot and all its changes."""
+    with temporary_space(), key_table() as keys:
+        for position, kv in read_records(moment):
+            if kv.key:  # a bumped revision has an empty record
+                keys.set(kv.key, None if is_tombstone(position) else 1)
+        return keys.count()
 
 
 def hash_kv(moment: Moment, compact_revision: int) -> int:
@@ -130,27 +145,37 @@ def hash_kv(moment: Moment, compact_revision: int) -> int:
 
 @contextmanager
 def open_state(moment: Moment) -> Iterator[State]:
-    snapshot = moment.snapshot
-    with temporary_file() as file, key_table() as lease_of:
-        moment.target.read(snapshot.name, file)
-        file.flush()
-        try:
-            yield State(moment, _verified(file, snapshot.digest), lease_of)
-        except (ImageError, DecodeError) as error:
-            where = f"{snapshot.name} in {moment.target.url}"
-            raise Damaged(f"{where} is damaged: {error}") from None
+    """Download the snapshot of a moment. If it is damaged, try the older ones."""
+    while True:
+        with temporary_file() as file, key_table() as lease_of:
+            try:
+                image = _download(moment, file)
+            except Damaged as damage:
+                moment = moment.from_older_snapshot(damage)
+                continue
+            try:
+                yield State(moment, image, lease_of)
+            except (ImageError, DecodeError) as error:
+                raise _damaged(moment, str(error)) from None
+            return
 
 
-def _verified(file: BinaryIO, digest: str) -> Image:
+def _download(moment: Moment, file: BinaryIO) -> Image:
+    moment.target.read(moment.snapshot.name, file)
+    file.flush()
     try:
         opened = SnapshotFile("", file.fileno())
         opened.verify_digest()
     except ImageError:
-        raise ImageError("its checksum is wrong") from None
+        raise _damaged(moment, "its checksum is wrong") from None
     file.seek(-format.DIGEST_BYTES, os.SEEK_END)
-    if not file.read().hex().startswith(digest):
-        raise ImageError("it was replaced by another snapshot")
+    if not file.read().hex().startswith(moment.snapshot.digest):
+        raise _damaged(moment, "it was replaced by another snapshot")
     return opened.image
+
+
+def _damaged(moment: Moment, reason: str) -> Damaged:
+    return Damaged(f"{moment.snapshot.name} in {moment.target.url} is damaged: {reason}")
 
 
 class State:
@@ -160,14 +185,14 @@ class State:
         self.notes = list(moment.notes)
         self.lease_of = lease_of
         """The lease of each key that exists, or 0."""
-        self._moment = moment
+        self.moment = moment
         self.image = image
         self._ttls: dict[int, set[int]] = {}
         """The TTLs in seconds that were recorded for each lease ID."""
 
     def tables(self, *, drops_history: bool) -> Iterator[tuple[bytes, Iterable[list[Pair]]]]:
         """Yield the buckets in the order of their names, so the keys come before the leases."""
-        moment = self._moment
+        moment = self.moment
         users = self._users()
         compacted = moment.revision if drops_history else moment.compact_revision()
         for name, slices in self.image.tables():
@@ -188,7 +213,7 @@ class State:
     # Keys
 
     def history(self) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
-        for pairs in self.records(self._moment.changes, self._moment.revision):
+        for pairs in self.records(self.moment.changes, self.moment.revision):
             for position, record in pairs:
                 yield position, kv_pb2.KeyValue.FromString(record)
 
@@ -197,7 +222,7 @@ class State:
         end = bound_after(last)
         for pairs in dict(self.image.tables()).get(tables.KEY.encode(), ()):
             yield [pair for pair in pairs if pair[0] < end]
-        reached = self._moment.snapshot.revision
+        reached = self.moment.snapshot.revision
         for file, changes in zip(files, self._changes(files), strict=True):
             for lease, ttl in changes.ttl_seconds.items():
                 self._ttls.setdefault(lease, set()).add(ttl)
@@ -206,7 +231,7 @@ class State:
 
     def _changes(self, files: Sequence[ChangesFile]) -> Iterator[format.Changes]:
         """Read a few files at a time, because most are small and an object store is far away."""
-        read = partial(format.read_changes, self._moment.target)
+        read = partial(format.read_changes, self.moment.target)
         with ThreadPoolExecutor(PARALLEL_SMALL_READS) as pool:
             while batch := files[:PARALLEL_SMALL_READS]:
                 if sum(file.size_bytes for file in batch) > SMALL_READS_BYTES_MAX:
@@ -217,9 +242,9 @@ class State:
     def compacted(self, revision: int, seen: int) -> Iterator[list[Pair]]:
         """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3). A record at or
         before `revision` is also omitted if its key changed again by the revision `seen`."""
-        files = self._moment.changes
+        files = self.moment.changes
         if revision <= 0:
-            yield from self.records(files, self._moment.revision)
+            yield from self.records(files, self.moment.revision)
             return
         with key_table() as newest:
             for pairs in self.records([file for file in files if file.first <= seen], seen):
@@ -234,7 +259,7 @@ class State:
                 or any(newest.values_between(revision_key(file.first, 0), bound_after(file.last)))
             )
             end = bound_after(revision)
-            for pairs in filter(None, self.records(files, self._moment.revision)):
+            for pairs in filter(None, self.records(files, self.moment.revision)):
                 kept = set(newest.values_between(pairs[0][0], pairs[-1][0]))
                 yield [pair for pair in pairs if pair[0] >= end or pair[0] in kept]
 
@@ -293,7 +318,7 @@ class State:
         return {}
 
     def _users(self) -> Users:
-        moment = self._moment
+        moment = self.moment
         stored = users_in(self.image)
         try:
             changes, files = moment.users_files()
@@ -314,8 +339,8 @@ class State:
         if not found or found[-1].state < changes[-1].state:
             self.notes.append(
                 "Users have lost their passwords and roles, because the backup has no snapshot "
-                "after their last change or its last interruption. Users, and the permissions of "
-                f"roles, may be out of date: check them.{self._last_known(files)}"
+                "after their last change. Users, and the permissions of roles, "
+                f"may be out of date: check them.{self._last_known(files)}"
             )
             return self._usable(copies[-1].locked(), version)
         if all(copy == copies[0] for copy in copies) and set(versions) == {copies[0].version}:
@@ -329,7 +354,7 @@ class State:
     def _last_known(self, files: list[UsersFile]) -> str:
         """Name the last whole second before the moment whose users are certain."""
         copied = {file.state for file in files if file.is_copy}
-        moment = self._moment
+        moment = self.moment
         text = ""
         for change, following in pairwise(file for file in files if not file.is_copy):
             second = (following.since.time_ms - 1) // 1000

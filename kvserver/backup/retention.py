@@ -90,7 +90,7 @@ def apply_retention(
 ) -> list[StoredSnapshot]:
     """Delete the objects that `retention` doesn't keep, and return the deleted snapshots.
 
-    At most `count_max` snapshots are deleted, oldest first. After an interruption, all listed
+    At most `count_max` snapshots are deleted, oldest first. If this fails halfway, all listed
     periods are still complete. Raises `TargetError`."""
     catalog = read_catalog(target)  # only once: an object can go missing at any time
     latest = _latest_times(catalog, now)
@@ -174,6 +174,7 @@ def delete_timeline(target: Target, timeline: int, now: float) -> None:
         )
     for series in found:
         delete_series(target, series)
+    target.delete(format.timeline_name(timeline))
 
 
 def delete_series(target: Target, series: Series) -> None:

@@ -139,6 +139,7 @@ class Runner:
         """Record one series."""
         await in_thread(self.before_series)
         catalog = await in_thread(read_catalog, self.target)
+        self.progress.timelines = len(catalog.candidates)
         if catalog.periods and not self.progress.restorable_until:
             self.progress.restorable_until = catalog.newest().end
             self._note_earlier_leaps(catalog)
@@ -148,10 +149,6 @@ class Runner:
         place = await in_thread(
             lineage.find_place, self.source, catalog, sample, self.policy.restored_from
         )
-        if place.reason:
-            self.progress.gaps += 1
-            self._leases.give_up()
-            lineage.warn_of_new_timeline(catalog, place.reason)
         name = format.new_series(catalog.next_number, place.timeline, sample.cluster_id)
         self._own_series.add(name)
         if self._writer:
@@ -161,9 +158,19 @@ class Runner:
         self._writer = SeriesWriter(
             self.source, self.target, self.policy, self.progress, self._leases, unread
         )
+        if place.reason:
+            await self._note_gap(catalog, place)
         reason = await self._writer.run(name, place, sample, self.stopping)
         if not self.stopping.is_set():
             log.warning("the recording is interrupted, because %s", reason)
+
+    async def _note_gap(self, catalog: Catalog, place: lineage.Place) -> None:
+        if place.timeline == catalog.newest().timeline:
+            log.warning("continuing with a new snapshot, because %s", place.reason)
+        else:
+            self._leases.give_up()
+            await in_thread(lineage.begin_timeline, catalog, place.reason)
+        self.progress.gaps += 1
 
     def _unread(self, catalog: Catalog, place: lineage.Place) -> UnreadLeases:
         """Ask for the TTLs that the previous runner hasn't stored."""
@@ -228,7 +235,7 @@ class Runner:
         return now - sum(seconds for seconds, until in self._leaps if monotonic < until)
 
     def _note_earlier_leaps(self, catalog: Catalog) -> None:
-        """Count every interruption of the backup as a possible leap of the clock."""
+        """Count every time between two series as a possible leap of the clock."""
         now = self.source.clock.wall()
         self._note_leap(now - catalog.newest().end)
         series = [one for one in catalog.series.values() if one.origin or one.snapshots]

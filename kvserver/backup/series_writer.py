@@ -120,6 +120,10 @@ class SeriesWriter:
             head = replace(parent.head, revision=parent.end.revision, digest="")
             since = Point.at(parent.head.sampled_revision, parent.head.time)
             self._users = UsersJournal(name, first.auth, since, await self._now())
+            if self._users.needs_snapshot:
+                users = await in_thread(lineage.unchanged_users, self._target, parent, first)
+                if users is not None:
+                    self._users.inherit(users)
             self._note_compaction(first, parent.head.compact_revision, since)
         else:
             self._origin = Origin(name, start)
@@ -133,14 +137,16 @@ class SeriesWriter:
     async def _announce(self, parent: Series | None) -> None:
         """Write the first head, which makes the series visible to other runners."""
         try:
-            # Later files of users without a head would look like damage. So the first file and a
+            # Later changes of users without a head would look like damage. So the first users and a
             # head that claims nothing new are written before them.
+            users_files = len(self._users.unstored)
             start = parent.end if parent else self._origin.start
             head = parent.head if parent else Head(0, start.time, start.revision)
-            head = replace(head, revision=start.revision, digest="", users_files=1)
+            head = replace(head, revision=start.revision, digest="", users_files=users_files)
             head = replace(head, has_snapshot=False, is_stopped=False)
-            await in_thread(format.write_users, self._target, *self._users.unstored[0])
-            self._users.mark_stored()
+            for _ in range(users_files):
+                await in_thread(format.write_users, self._target, *self._users.unstored[0])
+                self._users.mark_stored()
             await in_thread(format.write_head, self._target, self._origin, head)
             await self._write_head()
             # Of two runners that begin at once, one sees the other here.
@@ -191,8 +197,6 @@ class SeriesWriter:
                     fragments = not fragments
                     continue
             fragments = False
-            last = self._recording.last_sample
-            self._users.breaks.append(Point.at(last.revision, last.asked))
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _follow(self, *, fragments: bool) -> bool:
@@ -271,7 +275,7 @@ class SeriesWriter:
                     seconds = min(await self._snapshot_if_due(), seconds_max)
                     pauses = backoff(seconds_max)
                 due = self._clock.monotonic() + seconds
-            elif self._users.breaks or not self._users.has_copy:
+            elif self._users.needs_snapshot:
                 pause = next(user_pauses)
                 with self._progress.retried("users", self._recording.ended):
                     await self._snapshot(index=None)
@@ -284,7 +288,9 @@ class SeriesWriter:
 
     async def _snapshot_if_due(self) -> float:
         """Store a snapshot unless a recent one leads to the present. Return the seconds to wait."""
-        series = (await in_thread(read_catalog, self._target)).series
+        catalog = await in_thread(read_catalog, self._target)
+        self._progress.timelines = len(catalog.candidates)
+        series = catalog.series
         period = period_up_to(self._target, series, self._origin.series)
         with suppress(CallFailed):
             member_ids = await in_thread(self._source.member_ids)
@@ -293,7 +299,7 @@ class SeriesWriter:
             self._member_ids = member_ids
         is_restorable = period is not None and await in_thread(_is_restorable, period)
         if not is_restorable and (period or self._has_snapshot):
-            self._users.interruptions += 1  # objects are lost, so the users are recorded again
+            self._users.generation += 1  # objects are lost, so the users are recorded again
         self._has_snapshot = is_restorable
         if period and is_restorable:
             self._progress.snapshot_time = period.snapshots[-1].time
@@ -316,31 +322,29 @@ class SeriesWriter:
 
     async def _snapshot(self, index: int | None) -> None:
         """Take a snapshot and record its users. With an `index`, also store it."""
-        break_count = len(self._users.breaks)
         revision = await self._sample()
-        interruptions = self._users.state.interruptions
+        generation = self._users.state.generation
         with temporary_file() as file:
             snapshot, users = await in_thread(
                 _download, self._source, self._recording, file, revision
             )
-            now = await self._confirm_cluster()
-            if now and self._users.interruptions == interruptions:
-                self._users.note_snapshot(users, interruptions, break_count, now)
+            if await self._confirm_cluster() and self._users.generation == generation:
+                self._users.note_snapshot(users)
             await self._store_users()
             if index is not None:
                 await self._store_snapshot(
                     replace(snapshot, series=self._origin.series, index=index), file
                 )
 
-    async def _confirm_cluster(self) -> Point | None:
-        """Check that the cluster wasn't replaced during a download. Return the present, or None if
-        the series has ended."""
+    async def _confirm_cluster(self) -> bool:
+        """Check that the cluster wasn't replaced during a download, and return whether the series
+        goes on."""
         while not self._has_ended:
             with suppress(CallFailed):  # a slow link may still be congested
-                revision = await self._sample()
-                return None if self._has_ended else Point.at(revision, self._clock.wall())
+                await self._sample()
+                return not self._has_ended
             await asyncio.sleep(RETRY_SECONDS)
-        return None
+        return False
 
     async def _store_snapshot(self, snapshot: StoredSnapshot, file: BinaryIO) -> None:
         """Store a snapshot after the changes that lead to it, so that no kill leaves a gap."""
@@ -384,7 +388,7 @@ class SeriesWriter:
         last = 0
         with suppress(BackupError, CallFailed):
             last = await self._sample()
-            await self._wait(lambda: self._users.has_copy or self._has_ended, seconds)
+            await self._wait(lambda: not self._users.needs_snapshot or self._has_ended, seconds)
             last = await self._sample()
         if not self._users.has_copy:
             log.warning("the backup ends before a snapshot has the current users and passwords")

@@ -38,9 +38,9 @@ def _store(
     if catalog.periods:
         found = lineage.compare(snapshot, file, catalog.newest())
         if found.differs or found.has_new_log:
-            lineage.warn_of_new_timeline(catalog, lineage.OTHER_DATA)
+            lineage.begin_timeline(catalog, lineage.OTHER_DATA)
         elif found.is_damaged:
-            lineage.warn_of_new_timeline(catalog, lineage.DAMAGED)
+            lineage.begin_timeline(catalog, lineage.DAMAGED)
         else:
             timeline = catalog.newest().timeline
     file.seek(0)

@@ -2,7 +2,8 @@
 
 They come only from snapshots, which are atomic and have the password hashes. Every sample reads
 their version, and a snapshot is downloaded when that has changed. A restored cluster repeats
-versions, so they are compared only within a series, and a snapshot checks them after a failover.
+versions. So a series inherits its parent's users only if the Raft log goes on, and only until it
+has downloaded a snapshot.
 
 A moment has the users of a snapshot with its version. Without one, it has the access that the
 snapshots before and after it have in common; without a later snapshot, it has none.

@@ -22,47 +22,46 @@ class UsersJournal:
     def __init__(self, series: str, version: AuthVersion, since: Point, until: Point) -> None:
         self.unstored: deque[tuple[UsersFile, Users]] = deque()
         self.stored_count = 0
-        self.interruptions = 0
-        """How often earlier copies became useless although the version may be the same."""
-        self.breaks: list[Point] = []
-        """Where the watch has failed since the last snapshot. That is usually a failover, but a
-        quick restore could repeat a version with other users, so a snapshot has to confirm them."""
+        self.generation = 0
+        """The generation of the next change; see `UsersState`."""
         self.state = UsersState(series, 0, version)
         self._copied_state: UsersState | None = None
-        self._copied = Users.of(NO_USERS, (), ())
+        self._inherited_state: UsersState | None = None
         self._change(self.state, since, until)
 
     @property
     def has_copy(self) -> bool:
         """Whether the users of the current state are known."""
-        return self._copied_state == self.state
+        return self.state in (self._copied_state, self._inherited_state)
+
+    @property
+    def needs_snapshot(self) -> bool:
+        """Whether no snapshot of this series has the users of the current state."""
+        return self._copied_state != self.state
+
+    def inherit(self, users: Users) -> None:
+        """Use the parent's users until the copy from a snapshot replaces them."""
+        self._inherited_state = self.state
+        self.unstored.append((UsersFile(self._next_index(), self.state, is_copy=True), users))
 
     def is_change(self, version: AuthVersion) -> bool:
-        return (self.interruptions, version) != (self.state.interruptions, self.state.version)
+        return (self.generation, version) != (self.state.generation, self.state.version)
 
     def note_change(self, version: AuthVersion, since: Point, until: Point) -> None:
         """Record that the users got `version` at some point between `since` and `until`."""
         if version < self.state.version:  # only a restore does that
-            self.interruptions += 1
-        self._change(UsersState(self.state.series, self.interruptions, version), since, until)
+            self.generation += 1
+        self._change(UsersState(self.state.series, self.generation, version), since, until)
 
     def note_denial(self, since: Point) -> None:
         """Record that the backup has lost its access: authentication is on, with unknown users."""
-        self.interruptions += 1
+        self.generation += 1
         before = Point(since.revision, since.time_ms - 1)
         self.note_change(self.state.version._replace(is_enabled=True), before, before)
 
-    def note_snapshot(self, users: Users, interruptions: int, break_count: int, now: Point) -> None:
-        """Record a snapshot's users, or that they have changed unseen since the first break. The
-        two numbers are from the time at which the snapshot was requested."""
-        state = UsersState(self.state.series, interruptions, users.version)
-        differ = (users.users, users.roles) != (self._copied.users, self._copied.roles)
-        if self.breaks and state == self._copied_state and differ:
-            self.interruptions += 1
-            self.note_change(self.state.version, self.breaks[0], now)
-        else:
-            self._copy(state, users)
-        del self.breaks[:break_count]
+    def note_snapshot(self, users: Users) -> None:
+        """Record the users of a snapshot that was requested in the current generation."""
+        self._copy(UsersState(self.state.series, self.generation, users.version), users)
 
     def mark_stored(self) -> None:
         """Remove the first of the `unstored` files."""
@@ -77,7 +76,6 @@ class UsersJournal:
 
     def _copy(self, state: UsersState, users: Users) -> None:
         self._copied_state = state
-        self._copied = users
         self.unstored.append((UsersFile(self._next_index(), state, is_copy=True), users))
 
     def _next_index(self) -> int:

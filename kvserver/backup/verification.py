@@ -29,7 +29,7 @@ def verify(moment: Moment) -> Restored:
     for file in copies_around(*moment.users_files()):
         format.read_users(moment.target, file)
     with (
-        snapshot_file(moment) as (path, restored),
+        snapshot_file(replace(moment, may_fall_back=False)) as (path, restored),
         temporary_space(),
         tempfile.TemporaryDirectory(prefix="keydeck-verify-") as directory,
     ):
@@ -88,7 +88,7 @@ def _keys(moment: Moment) -> bytes:
     """Return a digest of the records of all keys at a moment."""
     found = hashlib.sha256()
     with key_table() as digests:
-        for position, kv in read_records(moment):
+        for position, kv in read_records(replace(moment, may_fall_back=False)):
             exists = kv.key and not is_tombstone(position)
             digests.set(kv.key, hashlib.sha256(kv.SerializeToString()).digest() if exists else None)
         for _, digest in digests.items():

@@ -39,6 +39,14 @@ def parse_duration(text: str) -> float:
     return sign * round(total, 9)
 
 
+def parse_long_duration(text: str) -> float:
+    """Like `parse_duration`, but the text may begin with days, as in `30d` or `1d12h`."""
+    days, unit, rest = text.partition("d")
+    if not (unit and _NUMBER.fullmatch(days)) or rest.startswith(("+", "-")):
+        return parse_duration(text)
+    return float(days) * 86400 + parse_duration(rest or "0")
+
+
 def format_duration(seconds: float) -> str:
     """Format like Go: `1m0s`, `100ms`, `0s`."""
     nanoseconds = round(abs(seconds) * 1e9)

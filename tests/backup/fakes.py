@@ -16,7 +16,7 @@ from kvserver.backup.users import AuthVersion, Users
 from kvserver.client import CallFailed
 from kvserver.errors import Code
 from kvserver.proto import auth_pb2, kv_pb2, lease_pb2, rpc_pb2
-from kvserver.storage.backend.tables import SCHEDULED_COMPACT_REVISION
+from kvserver.storage.backend.tables import CONSISTENT_INDEX, SCHEDULED_COMPACT_REVISION
 from kvserver.storage.mvcc.revision import revision_key, tombstone_key
 from tests.backup.helpers import image_of
 
@@ -130,7 +130,7 @@ class FakeCluster:
         self.starts = 0
         self.failing: set[str] = set()
         """Contains "all", "snapshots" or "leases" while those calls fail."""
-        self._surplus = 0
+        self._surplus = 1000
 
     def change(self, **fields: Any) -> None:
         self.data = replace(self.data, **fields)
@@ -156,6 +156,10 @@ class FakeCluster:
 
     def set_password(self) -> None:
         self.change(password=b"%d" % len(self.past), auth_revision=self.data.auth_revision + 1)
+
+    def append_entries(self, count: int) -> None:
+        """Add Raft entries that change no key."""
+        self._surplus += count
 
     def restore(self, data: Data) -> None:
         self.starts += 1
@@ -222,8 +226,9 @@ class FakeCluster:
                 tables["lease"][kv.lease.to_bytes(8)] = lease_pb2.Lease(
                     ID=kv.lease, TTL=kv.lease
                 ).SerializeToString()
+        tables["meta"] = {CONSISTENT_INDEX: (data.revision + self._surplus).to_bytes(8)}
         if data.compacted:
-            tables["meta"] = {SCHEDULED_COMPACT_REVISION: revision_key(data.compacted, 0)}
+            tables["meta"][SCHEDULED_COMPACT_REVISION] = revision_key(data.compacted, 0)
         file.write(image_of(tables))
         return describe(file, self.clock.wall())
 

@@ -198,7 +198,7 @@ def test_runner_survives_a_kill_and_a_frozen_s3_server(client, s3: S3Server, tmp
         wait_for(1, 1)
         wait_for(1, client.put("k", "before the kill").header.revision)
     unseen = client.put("k", "unseen").header.revision
-    with runner_process(url, f"--listen-metrics={address}", "--keep=1h", **credentials) as process:
+    with runner_process(url, f"--listen-metrics={address}", "--keep=30d", **credentials) as process:
         wait_for(2, unseen)
         s3.process.send_signal(signal.SIGSTOP)
         try:

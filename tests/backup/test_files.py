@@ -155,7 +155,7 @@ def test_object_from_another_place_is_refused(target: Target, tmp_path: Path) ->
     with pytest.raises(Damaged, match=r"its checksum is wrong|are missing"):
         value(target)
     with pytest.raises(Damaged, match="it was replaced by another snapshot"):
-        value(target, revision=5)
+        verify(read_catalog(target).find(revision=5))
 
 
 @pytest.mark.parametrize("first", [21, 23])
@@ -194,7 +194,24 @@ def test_retention_deletes_the_compactions_before_the_first_snapshot(target: Tar
     assert not any(format.list_compactions(target, series))
 
 
-def test_deleting_a_damaged_snapshot_makes_its_time_restorable(target: Target, tmp_path: Path):
+def test_damaged_snapshots_fall_back_to_older_ones_with_a_warning(target, tmp_path, caplog):
+    moment = read_catalog(target).find(revision=10)
+    first, second, third = moment.period.snapshots
+    for snapshot in (third, second):
+        (tmp_path / snapshot.name).write_bytes(bytes(snapshot.size_bytes))
+        assert value(target, revision=10) == "v10"
+        assert snapshot.name in caplog.text
+        with snapshot_file(moment) as (_, restored):
+            assert snapshot.name in restored.notes[-1]
+    (tmp_path / first.name).write_bytes(bytes(first.size_bytes))
+    with pytest.raises(Damaged, match="no older snapshot leads to this state"):
+        value(target, revision=10)
+    changes_file(tmp_path, 7).unlink()
+    with pytest.raises(Damaged, match="is wrong, and the changes of revision 7 are missing"):
+        value(target, revision=10)
+
+
+def test_damaged_snapshot_fails_verification_until_it_is_deleted(target: Target, tmp_path: Path):
     path = tmp_path / read_catalog(target).snapshots[1].name
     path.write_bytes(path.read_bytes().replace(b"v5", b"v6"))
     with pytest.raises(Damaged, match=f"{path.name} in .* is damaged: its checksum is wrong"):
@@ -318,7 +335,7 @@ def test_time_while_the_clock_was_ahead_has_a_note(target: Target, seconds: int)
     write_series(target, T + 9000, revisions[-1:], [], timeline=3, continues=True)
     moment = read_catalog(target).find(time=T + 260)
     assert "clock was set back" in moment.notes[0] and moment.time == T + 245
-    assert not read_catalog(target).find(time=T + 215).notes
+    assert not read_catalog(target).find(time=T + 9001).notes
 
 
 @pytest.mark.parametrize(("down", "ahead"), [(0, 30), (20, 65), (5000, 10)])
@@ -329,7 +346,7 @@ def test_time_before_a_step_back_has_a_note(target: Target, down: int, ahead: in
     write_series(target, start + 196 - ahead, range(43, 60), snapshots=[], continues=True)
     for time in (start - 1, start + 50):
         assert "clock was set back" in read_catalog(target).find(time=time).notes[-1]
-    assert not read_catalog(target).find(time=T + 215).notes
+    assert not read_catalog(target).find(time=start + 250).notes
 
 
 def test_time_that_was_recorded_twice_is_the_later_one_with_a_note(target: Target) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.backup import open_target, read_catalog
+from kvserver.backup import format, open_target, read_catalog
 from kvserver.operator import restores
 from kvserver.platform.clock import utc
 from tests.backup.helpers import write_series
@@ -103,6 +103,31 @@ def test_list_shows_the_period_of_two_runners_once(url: str) -> None:
     hidden.rename(head)
     [part] = json.loads(call("backup", "list", url, "-w=json").out)["periods"]
     assert part["lastRevision"] == 6
+
+
+def test_verify_list_and_restore_ask_for_the_same_choice(url: str, tmp_path: Path) -> None:
+    write_series(open_target(url), 1_800_000_000, range(2, 3), [2], timeline=2)
+    format.write_reason(open_target(url), 2, "it was emptied")
+    line = (
+        "Timeline 2: 2027-01-15 08:00:00 UTC to 2027-01-15 08:00:05 UTC, ends with 1 key at "
+        "revision 2. It began because it was emptied."
+    )
+    commands = [["verify", url], ["download", url, str(tmp_path / "file")]]
+    assert line in call("backup", "list", url).out
+    for words in commands:
+        result = call("backup", *words)
+        assert result.code != 0
+        assert line in result.err
+    assert call("backup", "delete", url, "1").code == 0
+    for words in commands:
+        assert call("backup", *words).code == 0
+
+
+@pytest.mark.parametrize(("age", "code"), [("30d", 0), ("0d2h", 0), ("0.04d", 1)])
+def test_durations_may_have_days(url: str, age: str, code: int) -> None:
+    result = call("backup", "verify", url, f"--max-age={age}")
+    assert result.code == code
+    assert "invalid" not in result.err
 
 
 def test_every_listed_revision_of_an_ended_timeline_can_be_chosen(url: str, tmp_path: Path) -> None:

@@ -17,6 +17,9 @@ from kvserver.backup import (
     Policy,
     Retention,
     Runner,
+    SeveralTimelines,
+    delete_timeline,
+    describe_timeline,
     find_problems,
     read_catalog,
     read_keys,
@@ -258,22 +261,117 @@ def test_ttls_that_were_left_unread_are_read_by_a_later_runner(world: World) -> 
     assert len(world.catalog().snapshots) == 1
 
 
-def test_users_are_kept_after_a_failover_until_a_snapshot_shows_others(world: World) -> None:
+def start_without_snapshots(world: World) -> None:
+    """Start a runner, and let snapshots fail as soon as its series has a head."""
+    count = len(world.catalog().series)
+    world.cluster.failing.clear()
+    world.start()
+    while len(world.catalog().series) == count:
+        world.wait(0.01)
+    world.cluster.failing.add("snapshots")
+
+
+def test_failover_needs_no_snapshot(world: World) -> None:
     world.cluster.failing.add("snapshots")
     act(world, "failover")
     world.wait(10)
     assert password_at(world.newest()) == b"first"
-    world.cluster.change(password=b"of a quick restore, with the same version")
+    assert world.running[-1][0].progress.error == ""
+
+
+def test_unchanged_password_survives_a_crash_loop(world: World) -> None:
+    for seconds in (5, 0, 0, 5):
+        world.kill()
+        world.cluster.put(b"k")
+        start_without_snapshots(world)
+        world.wait(seconds)
+        assert password_at(world.newest()) == b"first"
+
+
+def test_password_that_changed_during_an_outage_is_not_inherited(world: World) -> None:
+    world.stop()
+    world.cluster.set_password()
+    for _ in range(2):
+        start_without_snapshots(world)
+        world.wait(5)
+        world.kill()
+        assert password_at(world.newest()) == b""
+
+
+def test_snapshot_corrects_an_inherited_password(world: World) -> None:
+    world.stop()
+    world.cluster.change(password=b"of an unnoticed restore, with the same version")
+    world.start()
     world.settle()
+
+
+def start_after_compaction(world: World) -> None:
+    for _ in range(10):
+        world.cluster.put(b"first")
+    act(world, "compact")
+    world.start()
+    world.settle()
+
+
+@pytest.mark.parametrize("event", ["compaction", "clock"])
+def test_harmless_gap_blocks_no_restore_and_expires(world: World, event: str) -> None:
+    for key in (b"leased", b"also leased"):
+        world.cluster.put(key, lease=60)
+    world.stop()
+    old_objects = set(world.objects)
+    world.policy = replace(POLICY, retention=Retention(seconds=60))
+    for key in (b"leased", b"also leased"):
+        world.cluster.delete(key)
+    if event == "compaction":
+        start_after_compaction(world)
+    else:
+        world.loop.clock.offset -= 5
+        world.start()
+        world.settle()
+    assert read_keys(world.catalog().find(), ALL) == world.cluster.data.kvs
+    world.wait(60)
+    assert not old_objects & set(world.objects)
+
+
+def test_restore_in_a_gap_needs_a_choice_although_most_keys_remain(world: World) -> None:
+    world.cluster.put(b"kept")
+    early = world.cluster.data
+    world.cluster.put(b"lost")
+    world.cluster.append_entries(5)
+    world.stop()
+    world.cluster.restore(early)
+    start_after_compaction(world)
+    with pytest.raises(SeveralTimelines):
+        world.catalog().find()
+
+
+def test_cluster_emptied_in_a_gap_is_reported_until_a_person_chooses(world: World) -> None:
+    """Its Raft log has caught up, and its only key was created at the same revision."""
+    world.cluster.put(b"lost")
+    world.stop()
+    act(world, "loss")
+    world.cluster.append_entries(5)
+    start_after_compaction(world)
+    with pytest.raises(SeveralTimelines):
+        world.catalog().find()
+    old, new = (describe_timeline(world.catalog(), number) for number in (1, 2))
+    assert (old.keys, new.keys) == (2, 1)
+    assert "half of the keys disappeared" in new.reason
+
+    act(world, "stop")
+    world.settle()
+    progress = world.running[-1][0].progress
+    assert progress.timelines == 2
+    delete_timeline(world.target, 1, world.loop.clock.wall())
+    world.settle()
+    assert progress.timelines == 1
+    assert world.catalog().find().revision == world.cluster.data.revision
 
 
 def test_password_of_a_restored_cluster_is_unknown_without_a_snapshot(world: World) -> None:
     world.stop()
     world.cluster.restore(replace(world.cluster.data, password=b"other"))
-    world.start()
-    while len(world.catalog().series) == 1:
-        world.wait(0.01)
-    world.cluster.failing.add("snapshots")
+    start_without_snapshots(world)
     world.wait(10)
     assert password_at(world.newest()) == b""
     world.settle()
@@ -311,7 +409,7 @@ def test_removal_of_a_member_with_wrong_data_begins_a_timeline(world: World, cap
     world.cluster.put(b"the data of the other members")
     act(world, "removal")
     world.settle()
-    assert "timeline 2 begins, because the cluster has other data" in caplog.text
+    assert "timeline 2 begins, because the cluster had other data" in caplog.text
 
 
 def test_stop_before_the_first_snapshot_warns(world: World, caplog) -> None:
@@ -322,12 +420,13 @@ def test_stop_before_the_first_snapshot_warns(world: World, caplog) -> None:
     assert "before its first snapshot is stored" in caplog.text
 
 
-def test_times_of_a_clock_that_is_behind_get_their_own_timeline(world: World) -> None:
+def test_times_of_a_clock_that_is_behind_get_their_own_period(world: World) -> None:
     for days in (-30, 30):
         world.loop.clock.offset += days * 86400
         world.settle()
     with pytest.raises(NotRestorable):
         world.catalog().find(time=world.loop.clock.wall() - 86400)
+    assert [period.timeline for period in world.catalog().periods] == [1, 1, 1]
 
 
 def test_leap_of_the_clock_expires_only_what_a_full_target_needs(world: World) -> None:

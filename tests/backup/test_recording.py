@@ -94,6 +94,7 @@ def test_head_and_times_are_true_in_any_order_of_steps(steps: list[str]) -> None
 
 def test_reused_lease_gets_the_longer_ttl() -> None:
     assert known([{1: 3000, 2: 0}, {1: 5, 2: 7, 3: None}, {2: 0, 4: -1}]) == {1: 3000, 2: 7}
+    assert known([{1: 5}, {1: 3000}]) == {1: 3000}
 
 
 @pytest.mark.parametrize(("revision", "ttl", "result"), [(8, 5, None), (9, 0, 0), (9, 5, 5)])

@@ -230,7 +230,7 @@ def test_damaged_backup_is_followed_by_a_complete_one(client: Client, target) ->
 
 
 @pytest.mark.parametrize("has_old_key", [True, False])
-def test_compaction_while_the_runner_is_stopped_ends_the_timeline(
+def test_compaction_while_the_runner_is_stopped_keeps_the_timeline_if_the_keys_remain(
     client: Client, target, has_old_key: bool
 ) -> None:
     with backing_up(client, target):
@@ -240,7 +240,7 @@ def test_compaction_while_the_runner_is_stopped_ends_the_timeline(
     with backing_up(client, target):
         pass
     timelines = [period.timeline for period in read_catalog(target).periods]
-    assert timelines == [1, 2]
+    assert timelines == ([1, 1] if has_old_key else [1, 2])
 
 
 def test_restore_repeats_the_compactions(client: Client, target) -> None:
@@ -281,6 +281,23 @@ def test_reused_lease_id_gets_its_longest_ttl(client: Client, target) -> None:
         pass
     ttls, notes = restored_ttls(read_catalog(target).find(revision=revision))
     assert ttls[-7] == 9000 and "several TTLs" in notes
+
+
+@pytest.mark.parametrize("is_in_snapshot", [True, False])
+def test_lease_id_granted_again_for_longer_gets_the_new_ttl(client, target, is_in_snapshot: bool):
+    lease = client.grant_lease(3000).ID
+    if not is_in_snapshot:
+        client.revoke_lease(lease)
+    with backing_up(client, target):
+        if not is_in_snapshot:
+            client.grant_lease(3000, lease=lease)
+        client.put("k", "first", lease=lease)
+    client.revoke_lease(lease)
+    with backing_up(client, target):
+        client.put("k", "second", lease=client.grant_lease(9000, lease=lease).ID)
+    ttls, notes = restored_ttls(newest_in(target))
+    assert ttls[lease] == 9000
+    assert "several TTLs" in notes
 
 
 def test_empty_lease_is_restored_without_a_warning(client: Client, target) -> None:
@@ -347,7 +364,7 @@ def test_compaction_that_overtakes_the_watch_is_a_gap(client: Client, target) ->
     assert read_keys(catalog.find(revision=first), ALL)[-1].value == b"stored"
     with pytest.raises(NotRestorable, match="has a gap between revisions"):
         catalog.find(revision=lost)
-    assert_equal(client, catalog.find(revision=lost + 2))
+    assert_equal(client, catalog.find())
 
 
 def test_snapshots_are_repeated_and_old_ones_deleted(client: Client, target) -> None:
@@ -626,7 +643,6 @@ def test_authentication_needs_root_and_survives_a_restart(target, tmp_path: Path
             member.spawn()
             wait_until(lambda: _writes(client), SECONDS_MAX, "the member is back", 0.1)
             wait_restorable(runner)
-            wait_until(lambda: runner.source.downloads > 1, SECONDS_MAX, "the users are confirmed")
             assert runner.progress.gaps == 0
             assert_equal(client, newest_in(target))
 

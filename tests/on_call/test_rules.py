@@ -93,8 +93,8 @@ FAULTS: list[tuple[dict[str, str], list[str]]] = [
     ({member("etcd_server_proposals_failed_total"): "0+1x60"}, ["EtcdProposalsFail warning m1"]),
     ({CERTIFICATE: f"{20 * 86400}x60"}, ["KeydeckCertificateExpires warning m1"]),
     ({f"keydeck_backup_lag_seconds{BACKUP}": "90x60"}, ["KeydeckBackupBehind critical backup"]),
-    ({f"keydeck_backup_gaps{BACKUP}": ONE}, []),
-    ({f"keydeck_backup_gaps{BACKUP}": "0x50 1x9"}, ["KeydeckBackupNewTimeline warning backup"]),
+    ({f"keydeck_backup_timelines{BACKUP}": ONE}, []),
+    ({f"keydeck_backup_timelines{BACKUP}": "2x60"}, ["KeydeckBackupNewTimeline warning backup"]),
     ({f"up{BACKUP}": ZERO}, ["KeydeckBackupDown critical backup"]),
     (
         {f"keydeck_operator_reconcile_failures_total{{{OPERATOR}}}": "0+5x60"},

@@ -102,11 +102,11 @@ groups:
           summary: "The continuous backup at {{ $labels.instance }} is behind or failing"
           description: Its log says why.
       - alert: KeydeckBackupNewTimeline
-        expr: keydeck_backup_gaps > 0 unless keydeck_backup_gaps == keydeck_backup_gaps offset 15m
+        expr: last_over_time(keydeck_backup_timelines[2m]) > 1
         labels: {severity: warning}
         annotations:
           summary: "The continuous backup at {{ $labels.instance }} has begun a new timeline"
-          description: Its log says why. Unless you have restored the cluster, check whether it has lost data.
+          description: The cluster may have lost data, and a restore needs a choice. Run kvctl backup list.
       - alert: KeydeckBackupDown
         expr: avg_over_time(up{job=~".*keydeck-backup"}[10m]) < 0.5 and up
         for: 2m

@@ -16,13 +16,14 @@ import click
 
 from kvserver.client.key_ranges import KeyRange
 from kvserver.platform.clock import SystemClock, local
+from kvserver.platform.durations import parse_long_duration
 from kvserver.platform.memory import return_freed_memory
 from kvserver.platform.times import EXAMPLES, BadTime, parse_time
 from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import (
-    DURATION,
     UNSIGNED,
     CommandFailed,
+    ParsedType,
     Switch,
     bad_arguments,
     expect_count,
@@ -34,9 +35,11 @@ from kvserver.tools.cli.private_files import atomic_write, unwinding_on_signals
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, parse_id
 
 if TYPE_CHECKING:
-    from kvserver.backup import Catalog, Moment, Period, Restored, Runner
+    from kvserver.backup import Catalog, Moment, Period, Restored, Runner, Timeline
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+LONG_DURATION = ParsedType("duration", parse_long_duration)
 
 
 def refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str:
@@ -94,6 +97,8 @@ def find_moment(url: str, at: str, revision: int, timeline: int) -> Moment:
 def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment:
     """Return the moment of a backup at the time `at` or at `revision`; by default and for
     "now", the newest. A `timeline` of 0 stands for all."""
+    from kvserver.backup import NotRestorable, SeveralTimelines, describe_timeline
+
     if at and revision:
         bad_arguments("choose a time or a revision, not both")
     now = datetime.now(UTC)
@@ -104,7 +109,19 @@ def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment
     time = None if asked == now else asked.timestamp()
     if timeline:
         catalog = catalog.of_timeline(timeline)
-    return catalog.find(time=time, revision=revision)
+    try:
+        return catalog.find(time=time, revision=revision)
+    except SeveralTimelines as error:
+        timelines = [describe_timeline(catalog, period.timeline) for period in error.periods]
+        raise NotRestorable("\n".join([f"{error.summary}:", *_choice_lines(timelines)])) from None
+
+
+def _choice_lines(timelines: list[Timeline]) -> list[str]:
+    return [
+        *(f"  {timeline}" for timeline in timelines),
+        "Choose one with --timeline NUMBER. To settle this for good, delete the others with "
+        "`kvctl backup delete URL NUMBER`.",
+    ]
 
 
 def report(moment: Moment, restored: Restored) -> list[str]:
@@ -145,13 +162,16 @@ def keys_in_backup(
 
 @backup.command("run", arguments="<url>", help="Store snapshots and every change, until stopped.")
 @click.option(
-    "--snapshot-every", type=DURATION, default=6 * 3600.0, help="between snapshots (default 6h)"
+    "--snapshot-every",
+    type=LONG_DURATION,
+    default=6 * 3600.0,
+    help="between snapshots (default 6h)",
 )
 @click.option(
     "--keep",
-    type=DURATION,
-    default=168 * 3600.0,
-    help="how far back moments stay restorable (default 168h; 0: forever)",
+    type=LONG_DURATION,
+    default=7 * 86400.0,
+    help="how far back moments stay restorable (default 7d; 0: forever)",
 )
 @click.option("--listen-metrics", default="", metavar="HOST:PORT", help="serve /metrics there")
 @click.option(
@@ -214,6 +234,7 @@ def _serve_metrics(runner: Runner, address: str) -> None:
     gauge("lag_seconds", "The age of the newest restorable time.", lambda: progress.lag_seconds)
     gauge("snapshot_timestamp_seconds", "The last snapshot's time.", lambda: progress.snapshot_time)
     gauge("gaps", "The number of gaps since the start.", lambda: progress.gaps)
+    gauge("timelines", "Above 1, a restore needs --timeline.", lambda: progress.timelines)
     gauge("failing", "1 while something fails and is retried.", lambda: bool(progress.error))
     try:
         start_http_server(int(port), host.strip("[]"), registry)
@@ -223,34 +244,54 @@ def _serve_metrics(runner: Runner, address: str) -> None:
 
 @backup.command("list", arguments="<url>", help="Print the periods that can be restored.")
 def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    from kvserver.backup import listed_problems, open_target, read_catalog
+    from kvserver.backup import describe_timeline, listed_problems, open_target, read_catalog
 
     expect_count(arguments, 1, "backup list needs one URL or directory")
     catalog = read_catalog(open_target(arguments[0]))
     age = SystemClock().wall() - catalog.newest().end
-    parts = [part for period in catalog.periods for part in _parts(period)]
-    parts = [
-        part
-        for index, part in enumerate(parts)
-        if not any(_covers(later, part) for later in parts[index + 1 :])
+    rows = [row for period in catalog.periods for row in _rows(period)]
+    rows = [
+        row
+        for index, row in enumerate(rows)
+        if not any(_covers(later, row) for later in rows[index + 1 :])
     ]
-    lines = [*_period_lines(catalog, parts), f"The newest restorable time was {_age(age)}."]
-    if parts[-1]["lastRevision"] < catalog.newest().last_revision:
+    lines = [*_period_lines(catalog, rows), f"The newest restorable time was {_age(age)}."]
+    if rows[-1]["lastRevision"] < catalog.newest().last_revision:
         lines[-1] = "Changes are missing, so the newest state can't be restored."
-        age = SystemClock().wall() - parts[-1]["end"]
+        age = SystemClock().wall() - rows[-1]["end"]
     problems = list(listed_problems(catalog))
-    data = {"lagSeconds": abs(age), "periods": parts, "problems": problems}
+    timelines = []
+    if len(catalog.candidates) > 1:
+        timelines = [describe_timeline(catalog, period.timeline) for period in catalog.candidates]
+        lines += ["A restore needs a choice between these timelines:", *_choice_lines(timelines)]
+    data = {
+        "lagSeconds": abs(age),
+        "periods": rows,
+        "problems": problems,
+        "choices": [_choice_data(timeline) for timeline in timelines],
+    }
     Output(settings.write_out).show([*lines, *(f"Warning: {p}" for p in problems)], data=data)
 
 
-def _covers(part: dict[str, Any], other: dict[str, Any]) -> bool:
-    """Whether `part` has all snapshots of `other`, as when two runners record the same changes."""
-    return set(other["snapshots"]) <= set(part["snapshots"])
+def _choice_data(timeline: Timeline) -> dict[str, Any]:
+    return {
+        "timeline": timeline.number,
+        "reason": timeline.reason,
+        "start": timeline.start,
+        "end": timeline.end,
+        "lastRevision": timeline.last_revision,
+        "keys": timeline.keys,
+    }
 
 
-def _parts(period: Period) -> Iterator[dict[str, Any]]:
+def _covers(row: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Whether `row` has all snapshots of `other`, as when two runners record the same changes."""
+    return set(other["snapshots"]) <= set(row["snapshots"])
+
+
+def _rows(period: Period) -> Iterator[dict[str, Any]]:
     """Describe a period. Missing changes split it."""
-    for first, end in period.restorable_parts():
+    for first, end in period.split_at_missing_changes():
         snapshots = [s for s in period.snapshots if first.revision <= s.revision <= end.revision]
         is_first = first == period.snapshots[0]
         start = period.start if is_first else first.time
@@ -267,24 +308,24 @@ def _parts(period: Period) -> Iterator[dict[str, Any]]:
         }
 
 
-def _period_lines(catalog: Catalog, parts: list[dict[str, Any]]) -> Iterator[str]:
+def _period_lines(catalog: Catalog, rows: list[dict[str, Any]]) -> Iterator[str]:
     from kvserver.backup import time_text
 
     def span(start: float, end: float, text: str) -> str:
         return f"{time_text(start)} to {time_text(end)}  {text}"
 
     newest = catalog.newest().timeline
-    for earlier, part in zip([None, *parts], parts, strict=False):
-        timeline = part["timeline"]
-        if parts[0]["timeline"] != newest and (not earlier or earlier["timeline"] != timeline):
+    for earlier, row in zip([None, *rows], rows, strict=False):
+        timeline = row["timeline"]
+        if rows[0]["timeline"] != newest and (not earlier or earlier["timeline"] != timeline):
             yield f"Timeline {timeline}{':' if timeline == newest else ', which has ended:'}"
-        elif earlier and earlier["end"] < part["start"]:
-            yield span(earlier["end"], part["start"], "gap")
-        revisions = f"revisions {part['firstRevision']} to {part['lastRevision']}"
-        snapshots = _count(len(part["snapshots"]), "snapshot")
-        text = f"{revisions}, {snapshots} ({human_size(part['snapshotBytes'])})"
-        yield span(part["start"], part["end"], text)
-        for start, end in part["gaps"]:
+        elif earlier and earlier["end"] < row["start"]:
+            yield span(earlier["end"], row["start"], "gap")
+        revisions = f"revisions {row['firstRevision']} to {row['lastRevision']}"
+        snapshots = _count(len(row["snapshots"]), "snapshot")
+        text = f"{revisions}, {snapshots} ({human_size(row['snapshotBytes'])})"
+        yield span(row["start"], row["end"], text)
+        for start, end in row["gaps"]:
             yield "  except " + span(start, end, "gap: only --rev works")
 
 
@@ -295,7 +336,9 @@ def _period_lines(catalog: Catalog, parts: list[dict[str, Any]]) -> Iterator[str
 )
 @moment_options
 @Switch.option("--all", "reads_all", help="also check every object of all periods")
-@click.option("--max-age", type=DURATION, default=0.0, help="fail if the newest state is older")
+@click.option(
+    "--max-age", type=LONG_DURATION, default=0.0, help="fail if the newest state is older"
+)
 def verify(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -316,8 +359,6 @@ def verify(
         raise CommandFailed(f"the backup is out of date: it ends at {time_text(end)}, {_age(age)}")
     if reads_all and (problems := list(find_problems(catalog))):
         raise CommandFailed("\n".join(problems))
-    if not (at or rev or timeline):
-        timeline = catalog.newest().timeline  # the one that is being recorded
     moment = find_moment(arguments[0], at, rev, timeline)
     with unwinding_on_signals():
         restored = verify_moment(moment)

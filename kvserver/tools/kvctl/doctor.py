@@ -20,7 +20,6 @@ from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.ranges import all_keys
 
 BACKUP_AGE_SECONDS_MAX = 60
-NEW_TIMELINE_SECONDS = 86_400
 KEYS_COUNTED_MAX = 1_000_000
 MANY_KEYS = 100_000
 PREFIX_SHARE_MAX = 0.5
@@ -97,14 +96,15 @@ def check_backup(url: str) -> Finding:
     summary = f"The backup at {url} ends with revision {moment.revision}, {age_seconds:.0f} s ago."
     if age_seconds > BACKUP_AGE_SECONDS_MAX:
         return Finding("backup-overdue", Severity.DANGER, "Backup overdue", summary, advice)
-    for ended in reversed(catalog.periods):
-        if ended.cluster_id != period.cluster_id:
-            break  # a person has restored the cluster
-        if ended.timeline != period.timeline and moment.time - ended.end < NEW_TIMELINE_SECONDS:
-            summary += f" Timeline {ended.timeline} has ended at revision {ended.last_revision}."
-            advice = "Unless you have restored the cluster, check whether it has lost data."
-            command = f"kvctl backup list {shlex.quote(url)}"
-            return Finding("new-timeline", Severity.WARN, "New timeline", summary, advice, command)
+    if len(catalog.candidates) > 1:
+        ended = catalog.candidates[-2]
+        summary += (
+            f" Timeline {ended.timeline} has ended at revision {ended.last_revision}, so a restore "
+            "needs --timeline."
+        )
+        advice = "Check whether the cluster has lost data. If not, delete the older timelines."
+        command = f"kvctl backup list {shlex.quote(url)}"
+        return Finding("new-timeline", Severity.WARN, "New timeline", summary, advice, command)
     return Finding("backup", Severity.OK, "Backup", summary)
 
 

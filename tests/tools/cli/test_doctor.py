@@ -21,7 +21,7 @@ from kvserver.admin.health.doctor_checks import (
 )
 from kvserver.admin.health.facts import Member
 from kvserver.admin.health.metrics import LATENCIES, Metrics
-from kvserver.backup import open_target
+from kvserver.backup import delete_timeline, open_target
 from kvserver.client import Client
 from kvserver.tools.kvctl import doctor
 from tests.backup.helpers import write_series
@@ -121,12 +121,14 @@ def test_missing_backup_is_a_finding(kvctl, tmp_path: Path) -> None:
     assert result.out.startswith(f"✗ The backup at {tmp_path}/missing can't be read")
 
 
-def test_timeline_that_has_just_ended_is_a_finding(tmp_path: Path) -> None:
+def test_timeline_that_has_ended_is_a_finding_until_it_is_deleted(tmp_path: Path) -> None:
     target = open_target(str(tmp_path))
-    write_series(target, int(time.time()) - 600, range(116, 117), [116])
+    write_series(target, 1000, range(116, 117), [116])
     assert doctor.check_backup(target.url).id == "backup-overdue"
     write_series(target, int(time.time()), range(2, 3), [2], timeline=2)
     assert "ended at revision 116" in doctor.check_backup(target.url).summary
+    delete_timeline(target, 1, time.time())
+    assert doctor.check_backup(target.url).id == "backup"
 
 
 @pytest.mark.parametrize(

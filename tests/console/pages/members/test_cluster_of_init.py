@@ -12,8 +12,9 @@ from console.jobs import runner
 from console.models import LOCAL, Cluster
 from console.monitoring.continuous_backup import backup_state
 from console.serving.first_start import register_connection
-from kvserver.backup import open_target, save_snapshot
+from kvserver.backup import delete_timeline, open_target, save_snapshot
 from kvserver.client import Client
+from tests.backup.helpers import write_series
 from tests.console.support.pages import counts, states, texts
 
 
@@ -38,6 +39,15 @@ def test_connection_is_for_production_and_follows_a_restore(db, settings) -> Non
         register_connection("Keydeck", ["https://10.0.0.1:2379"])
         assert Cluster.objects.get().etcd_cluster_id == settings.CLUSTER_ID
     assert Cluster.objects.get().is_production
+
+
+def test_several_timelines_are_reported_until_one_is_left(local: Cluster) -> None:
+    target = open_target(local.backup_url)
+    write_series(target, 1000, range(7, 8), [7])
+    write_series(target, 2000, range(2, 3), [2], timeline=2)
+    assert "a choice between timelines" in backup_state(local).error
+    delete_timeline(target, 1, 3000)
+    assert backup_state(local).error == ""
 
 
 def test_pages_for_members_show_join(local: Cluster, as_admin) -> None:

@@ -1,0 +1,46 @@
+"""Describes timelines to a person who has to choose one."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+
+from kvserver.backup import format
+from kvserver.backup.catalog import Catalog
+from kvserver.backup.errors import Damaged
+from kvserver.backup.format import time_text
+from kvserver.backup.restore import count_keys
+
+
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    number: int
+    reason: str
+    """Why it began."""
+    start: float
+    """The first Unix time that is still stored."""
+    end: float
+    last_revision: int
+    keys: int | None
+    """The number of keys at its end; None if that state is damaged."""
+
+    def __str__(self) -> str:
+        special = {None: "damaged data", 1: "1 key"}
+        content = special.get(self.keys, f"{self.keys} keys")
+        return (
+            f"Timeline {self.number}: {time_text(self.start)} to {time_text(self.end)}, ends with "
+            f"{content} at revision {self.last_revision}. It began because {self.reason}."
+        )
+
+
+def describe_timeline(catalog: Catalog, number: int) -> Timeline:
+    """Describe a timeline. This downloads its last state. Raises `BackupError`."""
+    periods = catalog.of_timeline(number).periods
+    last = periods[-1]
+    reason = "the backup was started" if number == 1 else "of something that wasn't recorded"
+    with suppress(Damaged):
+        reason = format.read_reason(catalog.target, number)
+    keys = None
+    with suppress(Damaged):
+        keys = count_keys(last.at_revision(last.last_revision))
+    return Timeline(number, reason, periods[0].start, last.end, last.last_revision, keys)
