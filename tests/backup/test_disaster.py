@@ -145,7 +145,7 @@ def suffer(site: Site, source: list[str], restore: str) -> tuple[Client, list[An
         site.run(restores.SCRIPT, **task, FLAGS="--new-cluster")
         output = (site.directory / "result").read_text()
     else:
-        output = site.run(site.guide("kvutl snapshot restore", '--at "$before"'))
+        output = site.run('kvutl snapshot restore "$URL" --data-dir restored.data --new-cluster')
     assert f" ago: {len(keys)} keys" in output and "Warning" not in output, output
 
     server, client = site.start(command, "restored.data")
