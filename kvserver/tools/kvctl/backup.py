@@ -119,8 +119,9 @@ def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment
 def _choice_lines(timelines: list[Timeline]) -> list[str]:
     return [
         *(f"  {timeline}" for timeline in timelines),
-        "Choose one with --timeline NUMBER. To settle this for good, delete the others with "
-        "`kvctl backup delete URL NUMBER`.",
+        # An EtcdRestore's status shows only this last line.
+        "The backup has several timelines: choose one with --timeline NUMBER, or delete the others "
+        "with `kvctl backup delete URL NUMBER`.",
     ]
 
 
