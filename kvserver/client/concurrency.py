@@ -30,6 +30,7 @@ from kvserver.client.waiting import (
     has_ended,
     in_thread,
     is_blocking,
+    log,
     monotonic,
     run,
     sleep,
@@ -58,6 +59,7 @@ the places may hold the lock unnoticed, which blocks all other clients."""
 CLIENT_PLACES = 128
 """How many places a client divides among its contended locks; each lock gets at least one. Renewing
 thousands of leases would delay the renewals of held locks."""
+LOST = "is lost: its lease has ended, or its key was deleted"
 RUNS_LATER = "a coroutine or generator would run after the release: use `with` in it"
 GENERATOR_BLOCKS = "_GeneratorContextManager", "_AsyncGeneratorContextManager"
 """The classes that functions with `contextmanager` or `asynccontextmanager` return."""
@@ -358,11 +360,26 @@ class _Holder:
             raise RuntimeError(
                 "there is no successful `acquire` to release; a `with` block releases at its end"
             ) from None
-        return await self._end(use, self._client._seconds)
+        return await self._check_and_end(use) is None
 
-    async def _end(self, use: _Use, seconds: float) -> bool:
-        """End a use at any stage, and return whether it was held until now. Safe to repeat."""
-        was_held = use.session is not None and not use.session.is_lost
+    async def _check_and_end(self, use: _Use) -> str | None:
+        """End a use within the client's timeout. Return None if it was held until now, and
+        otherwise the end of a sentence that describes the loss."""
+        session = use.session
+        assert session
+        deadline = deadline_in(self._client._seconds)
+        try:
+            loss = None if await session.is_still_held(deadline) else LOST
+        except CallFailed as failure:
+            loss = f"may be lost: its key couldn't be checked at the release ({failure.reason})"
+        except BaseException:
+            await self._end(use, 0.0)
+            raise
+        await self._end(use, max(deadline - monotonic(), 0.0))
+        return LOST if session.was_lease_missing else loss
+
+    async def _end(self, use: _Use, seconds: float) -> None:
+        """End a use at any stage. Safe to repeat."""
         with suppress(ValueError):
             self._acquired.remove(use)
         try:
@@ -377,7 +394,6 @@ class _Holder:
                 self._block = None
             use.leave(self._uses)
         use.is_over = True
-        return was_held
 
     async def _enter(self, use: _Use) -> Self:
         if not await self._acquire(use, None, is_block=True):
@@ -387,15 +403,14 @@ class _Holder:
     async def _exit(self, error: BaseException | None) -> None:
         if self._block is None:  # a child process has used the object inside its parent's block
             return
+        use = self._uses[0]
         if error is None or isinstance(error, Exception):
-            seconds = self._client._seconds
+            if loss := await self._check_and_end(use):
+                self._report_loss(loss, error)
         elif isinstance(error, GeneratorExit):
-            seconds = 0.0
+            await self._end(use, 0.0)
         else:  # cancelled or interrupted
-            seconds = GIVE_UP_SECONDS
-        was_held = await self._end(self._uses[0], seconds)
-        if not was_held and error is None:
-            self._report_loss()
+            await self._end(use, GIVE_UP_SECONDS)
 
     async def _wait_lost(self, timeout_seconds: float | None) -> bool:
         return self._last is None or await self._last.wait_lost(deadline_in(timeout_seconds))
@@ -403,7 +418,7 @@ class _Holder:
     def _describe(self) -> str:
         return "the lease"
 
-    def _report_loss(self) -> None:
+    def _report_loss(self, loss: str, error: Exception | None = None) -> None:
         pass
 
 
@@ -682,20 +697,25 @@ class _Queued(_Holder):
     async def _proclaim(self, value: Text) -> None:
         put = Put(self._session.key, value, self.id)
         if not (await self._client.txn([self.guard], [put])).succeeded:
-            self._report_loss()
+            self._report_loss(LOST)
 
     def _describe(self) -> str:
         return repr(self._prefix[:-1].decode(errors="backslashreplace"))
 
-    def _report_loss(self) -> None:
-        raise LockLost(f"{self._describe()} is lost: its lease has ended, or its key was deleted")
+    def _report_loss(self, loss: str, error: Exception | None = None) -> None:
+        """Raise `LockLost`. If that would replace the block's own `error`, log a warning."""
+        if error is None:
+            raise LockLost(f"{self._describe()} {loss}")
+        log.warning("The lock %s %s", self._describe(), loss)
 
 
 class Lock(_Queued, Lease):
     """A lock, used like a `Lease`. It isn't reentrant.
 
     `with` raises TimeoutError where `acquire` returns False, and `LockLost` at the end of the block
-    if the lock ended earlier. A waiter whose lease ends joins the queue again."""
+    if the lock ended earlier, or if the cluster can't confirm the opposite within the client's
+    timeout. `release` returns False in both cases. A waiter whose lease ends joins the queue
+    again."""
 
 
 class AsyncLock(_Queued, AsyncLease):

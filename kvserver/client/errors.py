@@ -176,7 +176,8 @@ class Rewound(Compacted):
 
 
 class LockLost(ClientError):
-    """A lock or a leadership ended before its block did, so another client may have had it."""
+    """A lock or a leadership ended before its block did, or couldn't be checked at the block's end.
+    Another client may have had it."""
 
 
 def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:

@@ -117,6 +117,9 @@ class Session:
         self.is_being_checked = False
         self.is_held = False
         self.released_at: float | None = None
+        self.was_lease_missing = False
+        """Whether the revocation has shown that the lease had already ended."""
+        self._revocations = 0
         self._client = client
         self._keeper = client.transport.shared(Keeper)
         self._process = os.getpid()
@@ -139,6 +142,16 @@ class Session:
         while not self.is_lost and monotonic() < deadline:
             await self.ended.wait(min(deadline, self.expires_at))
         return self.is_lost
+
+    async def is_still_held(self, deadline: float) -> bool:
+        """Like `not is_lost`, but also ask the cluster whether a lock's key still exists. Raises
+        `CallFailed` if that is unknown at the deadline."""
+        if self.is_lost:
+            return False
+        if not self.key or sys.is_finalizing():
+            return True
+        response = await repeat(self._client, lambda client: client.txn([self.guard]), deadline)
+        return response.succeeded
 
     async def grant(self, deadline: float) -> None:
         """Create the lease and start renewing it. Raises `Unavailable` at the deadline, and
@@ -298,8 +311,16 @@ class Session:
         return None
 
     async def _revoke_lease(self, client: KeyCalls) -> None:
-        if not self._is_revocation_answered:
+        if self._is_revocation_answered:
+            return
+        self._revocations += 1
+        try:
             await client.revoke_lease(self.id)
+        except CallFailed as failure:
+            # With several attempts, another attempt may have revoked the lease.
+            if failure.code is Code.NOT_FOUND and self._revocations == 1:
+                self.was_lease_missing = True
+            raise
 
     async def _delete_key(self, client: KeyCalls) -> None:
         if self.is_key_exposed:

@@ -121,6 +121,64 @@ def test_lost_lock_is_acquired_again_only_after_its_release(etcd: Client, name: 
     assert not lock.release() and lock.acquire() and lock.release()
 
 
+@pytest.mark.parametrize("is_election", [False, True])
+@pytest.mark.parametrize("removed", ["key", "lease", "only the lease"])
+def test_loss_before_the_next_renewal_is_reported_at_the_release(
+    etcd: Client, other: Client, name: str, removed: str, is_election: bool, caplog
+) -> None:
+    def take_away() -> None:
+        if removed == "only the lease":
+            other.put(lock.key, "")
+        if removed == "key":
+            other.delete(f"{name}/", prefix=True)
+        else:
+            other.revoke_lease(lock.id)
+
+    lock = etcd.lock(name, ttl_seconds=600)
+    if is_election:
+        lock = etcd.election(name, "me", ttl_seconds=600)
+    with pytest.raises(LockLost, match="is lost"), lock:
+        take_away()
+
+    lock.acquire()
+    take_away()
+    assert not lock.release()
+
+    with pytest.raises(KeyError), lock:
+        take_away()
+        raise KeyError
+    assert f"The lock '{name}' is lost" in caplog.text
+
+
+def test_release_of_a_revoked_lease_returns_false(etcd: Client) -> None:
+    lease = etcd.lease(600)
+    lease.acquire()
+    etcd.revoke_lease(lease.id)
+    assert not lease.release()
+
+
+def test_lock_that_cannot_be_checked_is_reported_and_released_later(
+    member: Member, etcd: Client, other: Client, name: str
+) -> None:
+    lock = etcd.with_options(timeout_seconds=0.3).lock(name, ttl_seconds=600)
+    try:
+        with pytest.raises(LockLost, match="may be lost"), lock:
+            member.pause()
+    finally:
+        member.resume()
+    wait_until(lambda: queue_length(other, name) == 0, SECONDS_MAX, "the key is deleted")
+
+
+async def test_release_that_is_cancelled_during_its_check_continues(member, other, name) -> None:
+    async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
+        lock = etcd.lock(name, ttl_seconds=600)
+        await lock.acquire()
+        release = asyncio.create_task(lock.release())
+        await asyncio.sleep(0)
+        release.cancel()
+        await has_queue(other, name, 0)
+
+
 def test_threads_that_share_a_lock_or_a_decorator_take_turns(other: Client, name: str) -> None:
     lock, inside = other.lock(name, ttl_seconds=600), threading.Lock()
 

@@ -82,7 +82,9 @@ def hold(
                 _run_with_lock(program, held.key, owned.header.revision)
             else:
                 _show(connection, owned)
-                await held.wait_lost()
+                # A signal is the normal way to release, so the block's end must report a loss.
+                with suppress(asyncio.CancelledError):
+                    await held.wait_lost()
 
     try:
         until_signal(connection, work)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -172,6 +174,25 @@ def test_lock_that_is_interrupted_before_its_program_starts_fails(kvctl: Run, mo
     monkeypatch.setattr(AsyncClient, "election", interrupted)
     result = kvctl("lock", "interrupted", "true")
     assert result.code == 1 and result.err.endswith("Error: context canceled\n")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("words", ["lock --ttl=600 taken", "elect taken me"])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_holder_that_gets_a_signal_fails_only_if_its_key_was_deleted(
+    server: ServerProcess, done: Done, words: str, is_lost: bool
+) -> None:
+    command = [sys.executable, "-m", "kvserver.tools.kvctl", f"--endpoints={server.client_url}"]
+    command += ["--command-timeout=60s", "--dial-timeout=60s", *words.split()]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True) as holder:
+        key = holder.stdout.readline().strip()
+        if is_lost:
+            done("del", key)
+        holder.terminate()
+        _, errors = holder.communicate(timeout=60)
+    assert holder.returncode == (1 if is_lost else 0)
+    assert ("session expired" in errors) == is_lost
 
 
 def test_negative_lease_is_listed_with_its_sign(server: ServerProcess, done: Done) -> None:
