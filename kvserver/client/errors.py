@@ -28,6 +28,7 @@ NO_CONNECTION = "failed to connect to all addresses"
 """The beginning of gRPC's error for a call that has reached no server."""
 MOVED = "the member does not answer any more"
 """The error of a read or watch that the monitor has cancelled, so that it is sent again."""
+OTHER_CLUSTER = "the endpoint belongs to another cluster"
 NOT_A_MEMBER = (
     "Received http2 header with status",
     "Stream removed",

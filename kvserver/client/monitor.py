@@ -4,6 +4,9 @@ The monitor probes the current member with a linearizable read. If that fails or
 all endpoints on new channels, which also resolves their names and reads the certificates again. It
 moves the client if one of them does better than the current member.
 
+The client belongs to the cluster that answered first. An endpoint with another cluster ID is used
+only if no voter with the known ID answers, as after a restore.
+
 A check runs only when a call is late, fails or is cancelled, when a write needs one, and while a
 watch is idle. A client without calls sends nothing and has no thread."""
 
@@ -27,6 +30,8 @@ from kvserver.client.errors import (
     TlsFailed,
     failure_of,
     is_member_at_fault,
+    is_token_expired,
+    is_unreachable,
     no_answer,
 )
 from kvserver.client.stubs import REQUIRE_LEADER, Stubs
@@ -35,9 +40,10 @@ from kvserver.client.waiting import IDLE_SECONDS, Inbox, in_thread, log, monoton
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
-PROBE = rpc_pb2.RangeRequest(key=b"\0", count_only=True)
-"""It is sent without an auth token. A denial proves a quorum too, because members check the
-permission after confirming the read."""
+IDENTIFY = rpc_pb2.TxnRequest()
+"""A request whose response has the cluster ID. It needs neither a user nor a quorum."""
+PROBE_KEY_BYTES_MAX = 1024
+"""Keeps a probe below the size limits, whose errors would prove no quorum."""
 LATE_SECONDS = 0.5
 """The age at which an unanswered call causes a check."""
 PROBE_LATE_SECONDS = 0.5
@@ -78,14 +84,38 @@ class Pending:
     began_at: float = field(default_factory=monotonic)
 
 
+@dataclass(slots=True)
+class Known:
+    """The facts that a client's transport and monitor have learned about their cluster."""
+
+    cluster_id: int = 0
+    token: str | None = field(default=None, repr=False)
+    readable_key: bytes = b""
+    written_key: bytes = b""
+
+    def is_foreign(self, cluster_id: int | None) -> bool:
+        """Whether this is the ID of another cluster. An unknown ID isn't."""
+        return bool(self.cluster_id and cluster_id) and cluster_id != self.cluster_id
+
+    def probe(self) -> rpc_pb2.RangeRequest:
+        """Return a read that the user is likely to be allowed, because members count denials as
+        errors. A denial proves a quorum too: they check permissions after confirming the read."""
+        key = self.readable_key or self.written_key or b"\0"
+        return rpc_pb2.RangeRequest(key=key[:PROBE_KEY_BYTES_MAX], count_only=True)
+
+
 class Monitor:
     """Checks the current member in a thread, and replaces it. Thread-safe."""
 
-    def __init__(self, channels: Channels) -> None:
+    def __init__(self, channels: Channels, known: Known) -> None:
         self.last = Result(Health.NO_ANSWER)
         self.raft_term = 0
         """The term in the last response; 0 until there has been one."""
+        self.is_token_rejected = False
+        """Whether the last probe of the current member lacked a valid auth token."""
         self._channels = channels
+        self._known = known
+        self._reported_ids: set[int | None] = set()
         self._pending: set[Pending] = set()
         self._fresh_until: dict[int, float] = {}
         """At most one entry, whose key is the number of moves, so that a move invalidates it."""
@@ -215,13 +245,16 @@ class Monitor:
         channels = self._channels
         with ExitStack() as stack:
 
-            def probe(stubs: Stubs) -> _Candidate:
+            def probe(stubs: Stubs, token: str | None = None) -> _Candidate:
                 stack.callback(channels.release, stubs)
                 seconds = max(PROBE_SECONDS, channels.config.connect_seconds)
-                return stack.enter_context(closing(_Candidate(stubs, seconds, self._wakeups)))
+                candidate = _Candidate(stubs, self._known, token, seconds, self._wakeups)
+                return stack.enter_context(closing(candidate))
 
             moves = channels.moves
-            current = probe(channels.take(Current.CONTROL))
+            # Other endpoints get no token: etcd may hold a call with a token of another cluster.
+            token = channels.config.token or self._known.token
+            current = probe(channels.take(Current.CONTROL), token)
             candidates = [current]
             self._wait_until_late(current)
             if self._needs_search(current):
@@ -229,11 +262,14 @@ class Monitor:
                 candidates += [probe(channels.take_new(e)) for e in channels.config.endpoints]
                 self._search(candidates)
                 self._wait_until_late(current)  # a slow cluster is no reason to move
+            self.is_token_rejected = current.is_token_rejected
+            if not _is_cluster_replaced(candidates):
+                candidates = self._without_foreign(candidates)
             best = max(candidates, key=lambda candidate: candidate.health)  # the first of equals
             if best is not current:
-                log.info("Moving from %s to %s", current.stubs.endpoint, best.stubs.endpoint)
-                channels.move(best.stubs)
+                self._move(best.stubs)
                 moves += 1
+            self._adopt_cluster(best)
         if best.health is not Health.SERVING:
             return Result(best.health, self._explain(candidates))
         self.confirm(moves)
@@ -243,6 +279,38 @@ class Monitor:
             channels.restart_reads()
         return Result(Health.SERVING)
 
+    def _without_foreign(self, candidates: list[_Candidate]) -> list[_Candidate]:
+        for candidate in candidates:
+            if candidate.is_foreign and candidate.cluster_id not in self._reported_ids:
+                self._reported_ids.add(candidate.cluster_id)
+                log.warning(
+                    "Not using %s: it belongs to the cluster %x, and this client to %x",
+                    candidate.stubs.endpoint,
+                    candidate.cluster_id,
+                    self._known.cluster_id,
+                )
+        return [candidate for candidate in candidates if not candidate.is_foreign]
+
+    def _move(self, stubs: Stubs) -> None:
+        if stubs.endpoint == self._channels.endpoint:
+            log.info("Reconnecting to %s", stubs.endpoint)
+        else:
+            log.info("Moving from %s to %s", self._channels.endpoint, stubs.endpoint)
+        self._channels.move(stubs)
+
+    def _adopt_cluster(self, chosen: _Candidate) -> None:
+        known = self._known
+        if chosen.is_foreign:
+            log.warning(
+                "No member of the cluster %x answers; continuing with the cluster %x at %s. "
+                "Unless the cluster was restored, check the endpoints and restart this program",
+                known.cluster_id,
+                chosen.cluster_id,
+                chosen.stubs.endpoint,
+            )
+            known.token = None
+        known.cluster_id = chosen.cluster_id or known.cluster_id
+
     def _wait_until_late(self, candidate: _Candidate) -> None:
         late_at = monotonic() + PROBE_LATE_SECONDS
         while not candidate.has_result and monotonic() < late_at:
@@ -250,23 +318,28 @@ class Monitor:
             candidate.poll()
 
     def _needs_search(self, current: _Candidate) -> bool:
+        if current.is_foreign:
+            return True
         if current.health is Health.NO_QUORUM:  # spares a cluster without a leader the handshakes
             return monotonic() >= self._search_at
         return current.health is not Health.SERVING
 
     def _search(self, candidates: list[_Candidate]) -> None:
-        """Probe until one candidate is serving, or until none is likely to be."""
+        """Probe until a member of the known cluster is serving, or until none is likely to be."""
         give_up_at = monotonic() + SEARCH_SECONDS
         while self._pending or not self._is_stopping:
             self._wait()
             for candidate in candidates:
                 candidate.poll()
-            health = max(candidate.health for candidate in candidates)
+            own = [candidate for candidate in candidates if not candidate.is_foreign]
+            health = max((candidate.health for candidate in own), default=Health.NO_ANSWER)
             if health is Health.SERVING:
                 return
             if all(candidate.has_result for candidate in candidates):
                 break
-            if health > Health.NO_ANSWER and monotonic() >= give_up_at:
+            # A learner reports no ID, so only the silent members can rule out a restore.
+            may_follow = health is Health.LEARNER and own != candidates
+            if health > Health.NO_ANSWER and monotonic() >= give_up_at and not may_follow:
                 break
         self._search_at = monotonic() + SEARCH_SECONDS
 
@@ -290,53 +363,113 @@ class Monitor:
         return (of_voters or failures)[-1]
 
 
+def _is_cluster_replaced(candidates: list[_Candidate]) -> bool:
+    """Whether each candidate belongs to another cluster, or has failed without reporting an ID."""
+    others = [candidate for candidate in candidates if not candidate.is_foreign]
+    return all(c.has_result and not c.cluster_id and c.health < Health.NO_QUORUM for c in others)
+
+
 class _Candidate:
     """The probes of one channel during a check. A new one follows a late or failed one, because a
-    follower may have passed the earlier ones to a leader that has failed."""
+    follower may have passed the earlier ones to a leader that has failed.
 
-    def __init__(self, stubs: Stubs, timeout_seconds: float, wakeups: Inbox[None]) -> None:
+    An error has no cluster ID, so `IDENTIFY` follows a probe that is refused or late."""
+
+    def __init__(
+        self,
+        stubs: Stubs,
+        known: Known,
+        token: str | None,
+        timeout_seconds: float,
+        wakeups: Inbox[None],
+    ) -> None:
         self.stubs = stubs
-        self.has_result = False
-        self.health = Health.NO_ANSWER
         self.failure = no_answer(str(stubs.endpoint))
         self.raft_term = 0
+        self.cluster_id = None if known.cluster_id else 0
+        """None while it is awaited; 0 if it isn't needed, or if the member doesn't report it."""
+        self.is_token_rejected = False
+        self._known = known
+        self._metadata = (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER
         self._timeout_seconds = timeout_seconds
         self._wakeups = wakeups
+        self._probed: Health | None = None
         self._probes: list[Any] = []
+        self._identification: Any = None
         self._send()
 
+    @property
+    def health(self) -> Health:
+        if self._probed is None or self.cluster_id is None:
+            return Health.NO_ANSWER
+        return self._probed
+
+    @property
+    def has_result(self) -> bool:
+        """Whether a probe has ended, and its result doesn't wait for the cluster ID."""
+        return self._probed is self.health
+
+    @property
+    def is_foreign(self) -> bool:
+        return self._known.is_foreign(self.cluster_id)
+
     def poll(self) -> None:
-        """Record the results that have arrived, and send another probe if one is due."""
+        """Record the results that have arrived, and send the requests that are due."""
+        if self.cluster_id is None and self._identification and self._identification.done():
+            self._record_identification()
         for probe in [*self._probes]:
-            if probe.done() and self.health is not Health.SERVING:
+            if probe.done() and self._probed is not Health.SERVING:
                 self._probes.remove(probe)
                 self._record(probe)
-        if self.health is not Health.SERVING and monotonic() >= self._sent_at + PROBE_LATE_SECONDS:
+        is_late = monotonic() >= self._sent_at + PROBE_LATE_SECONDS
+        if is_late and self._probed is not Health.SERVING:
             self._send()
+        has_answered = self._probed not in (None, Health.NO_ANSWER)
+        if self.cluster_id is None and not self._identification and (has_answered or is_late):
+            self._identification = self._start(self.stubs.kv.Txn, IDENTIFY, ())
 
     def close(self) -> None:
         for probe in self._probes:
             probe.cancel()
+        if self._identification:
+            self._identification.cancel()
 
     def _send(self) -> None:
         self._sent_at = monotonic()
-        probe = self.stubs.kv.Range.future(PROBE, self._timeout_seconds, REQUIRE_LEADER)
-        probe.add_done_callback(lambda _: self._wakeups.put(None))
-        self._probes.append(probe)
+        self._probes.append(self._start(self.stubs.kv.Range, self._known.probe(), self._metadata))
+
+    def _start(self, method: Any, request: Any, metadata: object) -> Any:
+        call = method.future(request, self._timeout_seconds, metadata)
+        call.add_done_callback(lambda _: self._wakeups.put(None))
+        return call
 
     def _record(self, probe: Any) -> None:
-        self.has_result = True
         failure = failure_of(probe, str(self.stubs.endpoint))
         if failure is None:
-            self.health = Health.SERVING
-            self.raft_term = probe.result().header.raft_term
+            header = probe.result().header
+            self._probed = Health.SERVING
+            self.raft_term = header.raft_term
+            self.cluster_id = header.cluster_id
         elif not is_member_at_fault(failure):  # a denial, or the CORRUPT alarm
-            self.health = Health.SERVING
+            self._probed = Health.SERVING
+            self.is_token_rejected = is_token_expired(failure)
         elif failure.code is not Code.DEADLINE_EXCEEDED:
             self.failure = failure
             if failure.message == NOT_FOR_LEARNER:
-                self.health = Health.LEARNER
+                self._probed = Health.LEARNER
             elif failure.message.startswith("etcdserver: "):
-                self.health = Health.NO_QUORUM
+                self._probed = Health.NO_QUORUM
             else:
-                self.health = Health.NO_ANSWER
+                self._probed = Health.NO_ANSWER
+        elif self._probed is None:
+            self._probed = Health.NO_ANSWER
+
+    def _record_identification(self) -> None:
+        failure = failure_of(self._identification, str(self.stubs.endpoint))
+        if failure is None:
+            self.cluster_id = self._identification.result().header.cluster_id
+        elif is_unreachable(failure) or failure.code is Code.DEADLINE_EXCEEDED:
+            self._probed = Health.NO_ANSWER
+        else:
+            self.cluster_id = 0
+        self._identification = None

@@ -32,8 +32,10 @@ from kvserver.client.errors import (
     NO_CONNECTION,
     NO_LEADER,
     NOT_FOR_LEARNER,
+    OTHER_CLUSTER,
     PROPOSAL_DROPPED,
     CallFailed,
+    Denied,
     TlsFailed,
     Unavailable,
     client_closed,
@@ -48,6 +50,7 @@ from kvserver.client.monitor import (
     LATE_SECONDS,
     TICK_SECONDS,
     Health,
+    Known,
     Monitor,
     Pending,
 )
@@ -103,7 +106,7 @@ class Transport:
     of `monotonic`."""
 
     def __init__(self, config: ClientConfig) -> None:
-        self._token: str | None = None
+        self._known = Known()
         self._auth_is_off_until = 0.0
         self._begin_in_process(config)
         _transports.add(self)
@@ -111,7 +114,7 @@ class Transport:
     def _begin_in_process(self, config: ClientConfig) -> None:
         self._lock = threading.RLock()  # a finalizer may run while it is held
         self._channels = Channels(config, is_usable=not _is_unusable)
-        self.monitor = Monitor(self._channels)
+        self.monitor = Monitor(self._channels, self._known)
         self.semaphores = Semaphores()
         self._sign_in: Future[str | None] | None = None
         self._shared = weakref.WeakValueDictionary[Hashable, Any]()
@@ -190,6 +193,20 @@ class Transport:
             raise self._last_failure()
         return self.endpoint
 
+    def check_idle_watch(self, watched_key: bytes) -> None:
+        """Start a check of the current member. Also replace an expired auth token, because the
+        client may make no call that would."""
+        self._known.readable_key = watched_key or self._known.readable_key
+        if self.monitor.is_token_rejected and self.config.user and not self.config.token:
+            self.monitor.is_token_rejected = False
+            with self._lock:
+                last = self._sign_in
+                if last is None or (last.done() and not isinstance(last.exception(), Denied)):
+                    self._known.token = None
+                    self._sign_in = in_thread(partial(self._authenticate, math.inf))
+                    return
+        self.monitor.request_check()
+
     async def _in_turn(
         self, request: Any, send: Callable[[Metadata], Awaitable[T]], deadline: float
     ) -> T:
@@ -244,6 +261,7 @@ class Transport:
     ) -> Any:
         """Send a write, and again for as long as it is refused."""
         metadata += REQUIRE_LEADER
+        self._known.written_key = _key_of(request) or self._known.written_key
         while True:
             await self._wait_for_quorum(deadline)
             moves = self._channels.moves
@@ -259,7 +277,11 @@ class Transport:
                 if _is_near(deadline):
                     raise _unsent(failure) from None
             else:
-                self.monitor.confirm(moves)
+                header = getattr(response, "header", None)
+                if header and self._known.is_foreign(header.cluster_id):
+                    self.monitor.request_check()
+                else:
+                    self.monitor.confirm(moves)
                 return response
             await sleep(RETRY_SECONDS)
 
@@ -303,8 +325,10 @@ class Transport:
                     call.add_done_callback(ended.put)
                 if call := await ended.take(monotonic() + TICK_SECONDS):
                     self._channels.require_open()
-                    failure = failure_of(call, str(calls.pop(call)))
+                    endpoint = calls.pop(call)
+                    failure = failure_of(call, str(endpoint))
                     if failure is None:
+                        self._require_own_cluster(call.result().header, endpoint)
                         return call.result()
                     if not calls or not is_member_at_fault(failure):
                         raise failure
@@ -315,6 +339,19 @@ class Transport:
             self.monitor.end(pending)
             for call in calls:
                 call.cancel()
+
+    def _require_own_cluster(self, header: rpc_pb2.ResponseHeader, endpoint: Endpoint) -> None:
+        """Raise `Unavailable` for a response of another cluster. gRPC reconnects without notice, so
+        the current member may have been replaced since its last check."""
+        if self._known.is_foreign(header.cluster_id):
+            raise CallFailed(Code.UNAVAILABLE, OTHER_CLUSTER, str(endpoint), was_sent=True)
+
+    def _learn_from(self, request: Any, header: rpc_pb2.ResponseHeader) -> None:
+        self.monitor.raft_term = header.raft_term
+        if not self._known.cluster_id:
+            self._known.cluster_id = header.cluster_id
+        if isinstance(request, rpc_pb2.RangeRequest):
+            self._known.readable_key = request.key
 
     def _last_failure(self) -> CallFailed:
         """Return the reason why the last check has found no serving member."""
@@ -421,6 +458,8 @@ class Transport:
             with self._starting(stubs):
                 method = select_method(stubs)
                 response = await self._invoke(stubs, method, request, deadline, metadata, is_write)
+            if route is Current.READS and hasattr(response, "header"):
+                self._require_own_cluster(response.header, stubs.endpoint)
         except CallFailed as error:
             failure = error
             raise
@@ -434,7 +473,7 @@ class Transport:
             self.monitor.end(pending)
             self._channels.release(stubs, failure)
         if is_monitored and hasattr(response, "header"):
-            self.monitor.raft_term = response.header.raft_term
+            self._learn_from(request, response.header)
         return response
 
     async def _invoke(
@@ -516,7 +555,7 @@ class Transport:
     def forget_token(self) -> None:
         """Discard the auth token, so that the next call logs in again."""
         with self._lock:
-            self._token = None
+            self._known.token = None
             self._sign_in = None
             self._auth_is_off_until = 0.0
 
@@ -540,7 +579,7 @@ class Transport:
                     raise
                 with self._lock:
                     if metadata == self._token_metadata():  # no other call has replaced it
-                        self._token = None
+                        self._known.token = None
                         self._auth_is_off_until = 0.0
                 pause = min(rejections * 0.02, 1.0)
                 if rejections and _is_near(limit - pause):
@@ -559,7 +598,7 @@ class Transport:
         return metadata
 
     def _token_metadata(self) -> Metadata:
-        token = self.config.token or self._token
+        token = self.config.token or self._known.token
         return (("token", token),) if token else ()
 
     async def _signed_in(self, deadline: float) -> Metadata:
@@ -598,12 +637,21 @@ class Transport:
                 raise
             self._auth_is_off_until = monotonic() + FRESH_SECONDS
             return None
-        token = self._token = str(response.token)
+        token = self._known.token = str(response.token)
         return token
 
 
 def _authenticate(stubs: Stubs) -> Any:
     return stubs.auth.Authenticate
+
+
+def _key_of(write: Any) -> bytes:
+    """Return the key that a request writes or compares first; empty if it has none."""
+    if isinstance(write, rpc_pb2.TxnRequest) and write.compare:
+        return write.compare[0].key
+    if isinstance(write, rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest):
+        return write.key
+    return b""
 
 
 def _unsent(failure: CallFailed) -> CallFailed:

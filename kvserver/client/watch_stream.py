@@ -6,6 +6,7 @@ Iterate over a `WatchStream` from one thread; `close` it from any.
 from __future__ import annotations
 
 import queue
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
@@ -73,6 +74,8 @@ class WatchStream:
         self._is_monitored = endpoint is None
         self._advanced_at = monotonic()
         self._revision = 0
+        self._requested_keys = deque[bytes]()
+        self._watched_key = b""
         self.polls_progress = False
         self._progress_requests = self.progress_requests_before_create = 0
         """How many progress requests were sent before the last create request."""
@@ -85,6 +88,7 @@ class WatchStream:
         )
 
     def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
+        self._requested_keys.append(request.key)
         request.fragment = bool(self._fragments)
         self._chooses_ids |= request.watch_id >= FIRST_CHOSEN_ID
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
@@ -117,6 +121,10 @@ class WatchStream:
                     self._revision = response.header.revision
                 if response.created and self._chooses_ids:
                     self._check_id(response)
+                if response.created and self._requested_keys:
+                    key = self._requested_keys.popleft()
+                    if not response.canceled:
+                        self._watched_key = key
                 yield response
         except grpc.RpcError as error:
             if self.is_closed:
@@ -156,7 +164,7 @@ class WatchStream:
         is_idle = monotonic() >= self._advanced_at + IDLE_SECONDS
         if is_idle and self._is_monitored and len(self._transport.config.endpoints) > 1:
             self._advanced_at = monotonic()
-            self._transport.monitor.request_check()
+            self._transport.check_idle_watch(self._watched_key)
 
     def _call_is_active(self) -> bool:
         call = getattr(self, "_call", None)

@@ -204,9 +204,9 @@ def test_client_gets_a_new_auth_token_after_a_member_restart(auth_server: Server
     client = signed_in(auth_server, "root")
     request = rpc_pb2.RangeRequest(key=b"/other")
     client.read(lambda s: s.kv.Range, request, SECONDS_MAX)
-    client.transport._token = "forgotten.1"
+    client.transport._known.token = "forgotten.1"
     assert client.read(lambda s: s.kv.Range, request, SECONDS_MAX).count == 0
-    client.transport._token = "forgotten.1"
+    client.transport._known.token = "forgotten.1"
     client.write(lambda s: s.kv.Put, put(b"/other"), SECONDS_MAX)
     client.close()
 

@@ -15,7 +15,6 @@ import pytest
 
 from kvserver.client import AsyncClient, Client, ClientConfig, Endpoint, OutcomeUnknown, Unavailable
 from kvserver.client.errors import NO_LEADER, NOT_FOR_LEARNER
-from kvserver.client.monitor import PROBE
 from kvserver.client.waiting import in_thread
 from kvserver.proto import rpc_pb2
 from tests.support.members.servers import wait_until
@@ -24,6 +23,12 @@ SECONDS_MAX = 60.0
 """A timeout that only a hanging test reaches."""
 CLOSED = "127.0.0.1:1"
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
+NO_USER = grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: user name is empty"
+CALLS = [
+    pytest.param(lambda etcd: etcd.range("k"), id="read"),
+    pytest.param(lambda etcd: etcd.put("k", "v"), id="write"),
+    pytest.param(lambda etcd: etcd.renew_lease(7), id="renewal"),
+]
 
 
 class Member(grpc.GenericRpcHandler):
@@ -31,7 +36,9 @@ class Member(grpc.GenericRpcHandler):
 
     def __init__(self, number: int) -> None:
         self.address = ""
-        self.header = rpc_pb2.ResponseHeader(member_id=number, raft_term=1, revision=1)
+        self.header = rpc_pb2.ResponseHeader(
+            cluster_id=10, member_id=number, raft_term=1, revision=1
+        )
         self.received = Counter[str]()
         self.errors: dict[str, tuple[grpc.StatusCode, str]] = {}
         self.silent: set[str] = set()
@@ -46,7 +53,7 @@ class Member(grpc.GenericRpcHandler):
         wait_until(lambda: self.received[name] >= count, SECONDS_MAX, f"{count} of {name}")
 
     def _answer(self, name: str, request: bytes, context: grpc.ServicerContext) -> bytes:
-        if request == PROBE.SerializeToString():
+        if name == "Range" and rpc_pb2.RangeRequest.FromString(request).count_only:
             name = "probe"
         may_answer = threading.Event()
         if name in self.silent and context.add_callback(may_answer.set):
@@ -130,6 +137,71 @@ def test_write_is_not_sent_until_a_member_shows_a_quorum(etcd: Client, members) 
     second.silent = set()
     write.result(SECONDS_MAX)
     assert [member.received["Put"] for member in members] == [0, 1]
+
+
+@pytest.mark.usefixtures("never_late", "no_search")
+def test_write_after_a_failure_waits_for_the_check(etcd: Client, members) -> None:
+    """The member's earlier proof of a quorum no longer counts."""
+    first, second = members
+    etcd.put("k", "1")
+    first.silent = {"probe"}
+    first.errors["Put"] = UNAVAILABLE, "etcdserver: request timed out"
+    with pytest.raises(OutcomeUnknown):
+        etcd.put("k", "2")
+    with pytest.raises(Unavailable):
+        etcd.with_options(timeout_seconds=0.3).put("k", "3")
+    assert first.received["Put"] == 2
+    assert not second.received
+
+
+@pytest.mark.usefixtures("never_late", "no_search")
+@pytest.mark.parametrize("has_auth", [False, True])
+def test_client_stays_with_its_cluster_without_a_quorum(etcd, members, has_auth, caplog) -> None:
+    own, foreign = members
+    foreign.header.cluster_id = 11
+    if has_auth:
+        foreign.errors["probe"] = NO_USER
+    etcd.get("k")
+    own.errors["probe"] = UNAVAILABLE, NO_LEADER
+    assert etcd.transport.reachable().target == own.address
+    own.errors = {}
+    assert etcd.put("k", "v").header.cluster_id == 10
+    assert f"Not using http://{foreign.address}" in caplog.text
+
+
+@pytest.mark.usefixtures("never_late")
+def test_client_stays_with_a_member_that_holds_its_probes(etcd: Client, members) -> None:
+    own, foreign = members
+    foreign.header.cluster_id = 11
+    etcd.get("k")
+    own.silent = {"probe"}
+    write = in_thread(lambda: etcd.put("k", "v"))
+    foreign.wait_for("probe")
+    own.wait_for("Txn", 2)
+    own.silent = set()
+    assert write.result(SECONDS_MAX).header.cluster_id == 10
+
+
+@pytest.mark.usefixtures("never_late")
+@pytest.mark.parametrize("call", CALLS)
+def test_client_leaves_an_address_that_another_cluster_has_taken(etcd, members, call) -> None:
+    etcd.get("k")
+    members[0].header.cluster_id = 11
+    assert call(etcd).header.cluster_id == 10
+
+
+@pytest.mark.usefixtures("never_late")
+@pytest.mark.parametrize("has_auth", [False, True])
+@pytest.mark.parametrize("call", CALLS)
+def test_client_follows_a_restore_with_a_warning(members, connect, call, has_auth, caplog) -> None:
+    member = members[0]
+    if has_auth:
+        member.errors["probe"] = NO_USER
+    etcd = connect([member.address, CLOSED])
+    etcd.get("k")
+    member.header.cluster_id = 11
+    assert call(etcd).header.cluster_id == 11
+    assert caplog.text.count("continuing with the cluster b") == 1
 
 
 def test_move_neither_cancels_nor_repeats_a_write(etcd: Client, members) -> None:
