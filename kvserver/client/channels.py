@@ -16,7 +16,7 @@ REPLACE_SECONDS = 0.5
 """The least age at which a failed channel is replaced."""
 UNUSABLE_AFTER_FORK = (
     "gRPC can hang or crash in a child process whose parent had an open watch or AsyncClient, "
-    "held a lease or lock, or was in a long call: end them before the fork, or start the child "
+    "held a lease or lock, or was in a call: end them before the fork, or start the child "
     "with `spawn`"
 )
 
@@ -94,6 +94,12 @@ class Channels:
                 stubs.has_failed = failure is not None and is_member_at_fault(failure)
             if stubs not in self._routes.values():
                 self._close_unused()
+
+    def retire(self, stubs: Stubs) -> None:
+        """Give later calls a new channel, and close this one when its calls have ended."""
+        with self._lock:
+            self._routes = {key: other for key, other in self._routes.items() if other is not stubs}
+            self._close_unused()
 
     def move(self, control: Stubs) -> None:
         """Make a channel's member the current one, unless its endpoint was removed meanwhile."""

@@ -33,6 +33,7 @@ from kvserver.client.waiting import (
     log,
     monotonic,
     run,
+    running_loop,
     sleep,
 )
 from kvserver.client.watch import AsyncWatch, watch_request
@@ -307,7 +308,7 @@ class _Holder:
                 "this object is in use until its `release`, even if it is lost: threads and "
                 "tasks can share it in `with` blocks, but each needs its own for `acquire`"
             )
-        is_own = self._current in _entered.get() or asyncio._get_running_loop()
+        is_own = self._current in _entered.get() or running_loop()
         if self._block is _caller() and is_own and deadline == math.inf:
             raise RuntimeError("this is already held, and isn't reentrant")
 

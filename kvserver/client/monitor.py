@@ -36,7 +36,7 @@ from kvserver.client.errors import (
 )
 from kvserver.client.stubs import REQUIRE_LEADER, Stubs
 from kvserver.client.tls import explained
-from kvserver.client.waiting import IDLE_SECONDS, Inbox, in_thread, log, monotonic, run
+from kvserver.client.waiting import IDLE_SECONDS, THREAD_NAME, Inbox, in_thread, log, monotonic, run
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 
@@ -82,6 +82,7 @@ class Pending:
     raft_term: int = 0
     """For a read: the last known term at its start, if any."""
     began_at: float = field(default_factory=monotonic)
+    thread: threading.Thread = field(default_factory=threading.current_thread)
 
 
 @dataclass(slots=True)
@@ -137,6 +138,11 @@ class Monitor:
     def is_fresh(self) -> bool:
         """Whether the current member has shown a quorum within `FRESH_SECONDS`."""
         return monotonic() < self._fresh_until.get(self._channels.moves, 0.0)
+
+    @property
+    def has_callers(self) -> bool:
+        """Whether a thread of the application is in a call."""
+        return any(call.thread.name != THREAD_NAME for call in self._pending.copy())
 
     def confirm(self, moves: int) -> None:
         """Record that the member that was current after `moves` moves has shown a quorum."""

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import cache
 from inspect import unwrap
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +16,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver.client.config import ClientConfig, Endpoint
+from kvserver.client.forks import keep_grpc_initialized
 from kvserver.client.waiting import in_thread, is_blocking, monotonic, run, wake_job
 from kvserver.proto import changes_pb2, clients_pb2, rpc_pb2
 
@@ -104,11 +103,6 @@ class Stubs:
             self.channel.close()
             return None
 
-    @property
-    def has_background_calls(self) -> bool:
-        """Whether a thread of gRPC still serves a stream or a future, even a cancelled one."""
-        return bool(getattr(getattr(self.channel, "_call_state", None), "managed_calls", 0))
-
     def _service(self, module: Any, name: str) -> Any:
         """Create a stub. The generated ones refuse to work with older releases of gRPC."""
         service = module.DESCRIPTOR.services_by_name[name]
@@ -134,7 +128,6 @@ def _method(channel: Any, method: Any, is_unary: bool = False) -> Any:
         f"/{method.containing_service.full_name}/{method.name}",
         GetMessageClass(method.input_type).SerializeToString,
         GetMessageClass(method.output_type).FromString,
-        _registered_method=True,
     )
 
 
@@ -177,19 +170,8 @@ class _NoResponse(grpc.RpcError):  # type: ignore[misc]
         return "the stream ended without an answer"
 
 
-@cache
-def _keep_grpc_initialized() -> Any:
-    """Open a channel that never connects or closes. After its last channel gRPC shuts down in the
-    background, and a fork during that time crashes or hangs older releases."""
-    return unwrap(grpc.insecure_channel)("127.0.0.1:1")
-
-
 def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
-    _keep_grpc_initialized()  # first, or it would keep gRPC's greenlet running
-    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
-        from grpc.experimental.gevent import init_gevent
-
-        init_gevent()  # without it, a call stops all greenlets
+    keep_grpc_initialized()
     # TLS has no absolute names (RFC 6066 §3), and etcd rejects them.
     name = (config.tls_server_name or endpoint.host).removesuffix(".")
     options = [

@@ -15,8 +15,6 @@ from kvserver.errors import Code
 
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 SETTINGS_FRAME = b"\4"
-SESSION_TICKET, CERTIFICATE_REQUEST = 4, 13
-"""Types of handshake messages. A server sends tickets only to a client that it has accepted."""
 ED25519_KEY = bytes.fromhex("302a300506032b6570")
 P521_KEY = bytes.fromhex("06072a8648ce3d020106052b81040023")
 """The DER that precedes these types of public key in a certificate."""
@@ -112,8 +110,6 @@ def _handshake(config: ClientConfig, endpoint: Endpoint) -> str | None:
         return "the CA, the client certificate or its key can't be loaded; use unencrypted PEM"
     context.set_alpn_protocols(["h2"])
     name = config.tls_server_name or endpoint.host
-    messages: list[int] = []
-    context._msg_callback = lambda *details: messages.append(details[4])  # type: ignore[attr-defined]
     with connect_tls(context, endpoint, name, config.connect_seconds) as tls:
         if kind := _unsupported_key(tls):
             return (
@@ -121,13 +117,15 @@ def _handshake(config: ClientConfig, endpoint: Endpoint) -> str | None:
                 "issue one with RSA, P-256 or P-384"
             )
         # In TLS 1.3 the server checks the client's certificate after the client's handshake, and
-        # may then just close the connection. So does a proxy that can't reach its member.
-        is_checked_late = tls.version() == "TLSv1.3" and CERTIFICATE_REQUEST in messages
+        # may then just close the connection. So does a proxy that can't reach its member, but
+        # it sends a session ticket first, which shows that it has accepted the client.
+        is_checked_late = tls.version() == "TLSv1.3"
         with suppress(ConnectionError, ssl.SSLEOFError):
             tls.sendall(HTTP2_PREFACE)
             if tls.recv(1):
                 return None
-    return CLIENT_REJECTED if is_checked_late and SESSION_TICKET not in messages else None
+        has_ticket = tls.session is not None and tls.session.has_ticket
+    return CLIENT_REJECTED if is_checked_late and not has_ticket else None
 
 
 def _unsupported_key(tls: ssl.SSLSocket) -> str | None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import sys
 import threading
 import weakref
@@ -25,6 +24,7 @@ from typing import Any, TypeVar
 
 import grpc
 
+from kvserver.client import forks
 from kvserver.client.channels import Channels, Current, Route
 from kvserver.client.config import ClientConfig, Endpoint
 from kvserver.client.errors import (
@@ -63,21 +63,17 @@ from kvserver.client.stubs import (
     renewal,
     renewal_at_proxy,
 )
-from kvserver.client.thread_stacks import DURING_FORKS, IN_CHILD, IN_PARENT, scale_new_stacks
 from kvserver.client.tls import explained, may_be_tls
 from kvserver.client.waiting import (
-    FORK_SECONDS_MAX,
     SECONDS_MAX,
-    THREAD_NAME,
     Inbox,
-    callers,
-    forks,
     has_ended,
     in_thread,
     is_blocking,
     monotonic,
     result_of,
     run,
+    running_loop,
     sleep,
 )
 from kvserver.errors import Code
@@ -109,11 +105,11 @@ class Transport:
         self._known = Known()
         self._auth_is_off_until = 0.0
         self._begin_in_process(config)
-        _transports.add(self)
+        forks.register(self)
 
     def _begin_in_process(self, config: ClientConfig) -> None:
         self._lock = threading.RLock()  # a finalizer may run while it is held
-        self._channels = Channels(config, is_usable=not _is_unusable)
+        self._channels = Channels(config, is_usable=forks.is_grpc_usable)
         self.monitor = Monitor(self._channels, self._known)
         self.semaphores = Semaphores()
         self._sign_in: Future[str | None] | None = None
@@ -149,7 +145,7 @@ class Transport:
         self.monitor.stop_if_idle()
         for stubs in self._channels.remove_all():
             loop = stubs.loop
-            if loop and (loop is asyncio._get_running_loop() or not loop.is_running()):
+            if loop and (loop is running_loop() or not loop.is_running()):
                 stubs.is_closed = True
                 await stubs.channel.close()
             elif closing := stubs.close_soon():
@@ -163,6 +159,38 @@ class Transport:
         """Return the error for a request that wasn't sent to any endpoint."""
         tried = ", ".join(map(str, self.config.endpoints))
         return CallFailed(Code.UNAVAILABLE, text, tried, was_sent=False)
+
+    # Forks (forks.py)
+
+    @property
+    def has_channels(self) -> bool:
+        return bool(self._channels.opened)
+
+    @property
+    def has_shared_parts(self) -> bool:
+        return bool(self._shared) and not self.is_closed
+
+    def stop_if_idle(self) -> bool:
+        """Begin to end the threads and channels and return True, unless the client is in use."""
+        if self.is_closed:
+            return True
+        if self.monitor.has_callers or any(stubs.loop for stubs in self._channels.opened.copy()):
+            return False
+        if not all(part.stop_if_idle() for part in [*self._shared.values()]):
+            return False
+        self.monitor.stop_if_idle()
+        for stubs in self._channels.opened.copy():
+            if not stubs.calls:
+                self._channels.retire(stubs)
+        return True
+
+    def begin_in_child(self) -> object:
+        """Replace the parts that belong to the parent process, and return them."""
+        channels = self._channels
+        inherited = channels, [*self._shared.values()]
+        self._begin_in_process(channels.config)
+        self._channels.is_closed = channels.is_closed
+        return inherited
 
     # Calls to the current member
 
@@ -505,6 +533,10 @@ class Transport:
                 raise self._closed(stubs, is_sent_write=is_write) from None
             await asyncio.sleep(0)  # `grpc.aio` drops anyio's exception, which is raised again here
             raise
+        except BaseException:
+            if is_blocking.get():  # a signal handler may have raised while gRPC held a lock
+                self._channels.retire(stubs)
+            raise
 
     def _start(
         self,
@@ -670,71 +702,3 @@ def _is_near(deadline: float) -> bool:
 
 def _left(deadline: float) -> float:
     return max(deadline - monotonic(), CALL_SECONDS_MIN)
-
-
-_transports = weakref.WeakSet[Transport]()
-_inherited: list[object] = []
-_is_unusable = False
-
-
-def _before_fork() -> None:
-    """Make gRPC idle before a fork, if that is possible within `FORK_SECONDS_MAX`.
-
-    This holds back new calls, waits for running ones, ends idle threads and closes the channels.
-    gRPC skips its own preparation for a fork while another thread is in a call, and in older
-    releases an inherited connection can break the child's connections."""
-    forking = threading.get_ident()
-    deadline = monotonic() + FORK_SECONDS_MAX
-    while not _is_unusable and monotonic() < deadline:
-        forks[forking] = False  # no call begins during the check
-        has_calls = callers or any(thread.name == THREAD_NAME for thread in threading.enumerate())
-        in_use = [transport for transport in _transports if not transport.is_closed]
-        opened: list[Stubs] = []
-        shared: list[Any] = []
-        for transport in in_use:
-            transport.monitor.stop_if_idle()
-            opened += transport._channels.opened.copy()
-            shared += transport._shared.values()
-        if any(stubs.loop for stubs in opened) or not all(part.stop_if_idle() for part in shared):
-            break
-        if not has_calls and not any(stubs.has_background_calls for stubs in opened):
-            if not opened:
-                return
-            for transport in in_use:
-                for stubs in transport._channels.remove_all():
-                    stubs.close_soon()
-        forks[forking] = True
-        threading.Event().wait(0.002)
-    forks[forking] = True
-    scale_new_stacks(next(DURING_FORKS))
-
-
-def _after_fork_in_parent() -> None:
-    if forks.pop(threading.get_ident(), False) and not any([*forks.values()]):
-        scale_new_stacks(IN_PARENT)
-
-
-def _after_fork() -> None:
-    """Give a child process new connections. Inherited ones are kept: closing them hangs."""
-    global _is_unusable
-    is_in_use = _is_unusable or any(
-        transport._shared for transport in _transports if not transport.is_closed
-    )
-    _is_unusable = forks.get(threading.get_ident(), is_in_use)  # uWSGI may call only this hook
-    if any(forks.values()):
-        scale_new_stacks(IN_CHILD)
-    forks.clear()
-    callers.clear()
-    for transport in _transports:
-        channels = transport._channels
-        _inherited.append((channels, [*transport._shared.values()]))
-        transport._begin_in_process(channels.config)
-        transport._channels.is_closed = channels.is_closed
-
-
-if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(
-        before=_before_fork,
-        after_in_parent=_after_fork_in_parent,
-        after_in_child=_after_fork,
-    )

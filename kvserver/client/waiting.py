@@ -13,7 +13,6 @@ import logging
 import math
 import sys
 import threading
-import traceback
 import types
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
@@ -47,13 +46,6 @@ IDLE_SECONDS = 2.0
 """How long a `Background` keeps its thread after the last job."""
 TIMER_SECONDS = 0.02
 """The precision of the timeouts of jobs."""
-FORK_SECONDS_MAX = 5.0
-"""How long a fork waits for running calls, and for threads that have no work left."""
-
-callers: set[int | None] = set()
-"""The threads that are in `run`."""
-forks: dict[int, bool] = {}
-"""The threads that are about to fork, and whether gRPC is still in use. New calls wait for them."""
 
 
 def deadline_in(seconds: float | None) -> float:
@@ -234,21 +226,11 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run one of the client's coroutines to its end in this thread."""
     context = copy_context()  # an interrupt could prevent resetting the caller's
     context.run(is_blocking.set, True)
-    thread = None if is_blocking.get() else threading.get_ident()
     try:
-        if thread:
-            callers.add(thread)
-            if forks:
-                _wait_for_forks(thread)
         context.run(coroutine.send, None)
     except StopIteration as end:
         result: T = end.value
         return result
-    except BaseException as error:
-        _release_interrupted_conditions(error)
-        raise
-    finally:
-        callers.discard(thread)
     raise AssertionError("a coroutine of the client waited for something other than an Inbox")
 
 
@@ -263,33 +245,8 @@ def require_threads() -> None:
         raise RuntimeError("leases, locks and watches need uWSGI's --lazy-apps --enable-threads")
 
 
-def _wait_for_forks(thread: int) -> None:
-    """Delay a new call while another thread forks.
-
-    The delay is short while the fork still waits for other calls, and longer once it has begun. It
-    always ends, because this thread may hold a lock that the fork needs."""
-    if thread in forks or threading.current_thread().name == THREAD_NAME:
-        return
-    began_at = monotonic()
-    while states := [*forks.values()]:
-        has_begun = not all(states)
-        seconds_max = FORK_SECONDS_MAX * 2 if has_begun else FORK_SECONDS_MAX / 10
-        if monotonic() - began_at >= seconds_max:
-            return
-        callers.discard(thread)
-        threading.Event().wait(0.002)
-        callers.add(thread)
-
-
-def _release_interrupted_conditions(error: BaseException) -> None:
-    """Release the locks that an exception from a signal handler has left held by this thread.
-
-    `with condition` runs Python code after it takes the lock and before it releases it. Each gRPC
-    call does that with a lock of its channel, for which other threads then wait without a timeout.
-    A new channel wouldn't help those that already wait."""
-    steps = threading.Condition.__enter__.__code__, threading.Condition.__exit__.__code__
-    for frame, _ in traceback.walk_tb(error.__traceback__):
-        lock = frame.f_locals["self"]._lock if frame.f_code in steps else None
-        if lock and isinstance(lock, type(threading.RLock())):
-            with suppress(RuntimeError):  # this thread doesn't hold it
-                lock.release()
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None

@@ -441,7 +441,7 @@ def test_child_process_connects_again_unless_its_parent_holds_a_lock(server, key
     program = f"""
 import os, kvserver.client
 etcd = kvserver.client.Client({server.client_url!r}, timeout_seconds=60)
-kvserver.client.transport.FORK_SECONDS_MAX = 60
+kvserver.client.forks.STOP_SECONDS_MAX = 60
 with etcd.lock({key!r}, ttl_seconds=60) as released, etcd.watch({key!r}) as closed:
     etcd.put({key!r}, "parent")
 if os.fork() == 0:
@@ -462,42 +462,34 @@ with etcd.lock({key!r}, ttl_seconds=60) as lock:
 
 
 @pytest.mark.integration
-def test_children_survive_although_several_threads_wait_in_grpc(server, key: str) -> None:
+def test_idle_client_works_with_multiprocessing_subprocess_and_ctrl_c(server, key: str) -> None:
     program = f"""
-import asyncio, os, time
-from kvserver.client import AsyncClient, Client
-watches = [Client({server.client_url!r}, timeout_seconds=60).watch({key!r}) for _ in range(6)]
-asyncio.run((etcd := AsyncClient({server.client_url!r}, timeout_seconds=60)).put({key!r}, ""))
-assert all(watch.get() for watch in watches)
-for _ in range(20):
-    if os.fork() == 0:
-        time.sleep(0.02)
-        os._exit(0)
-    assert os.wait()[1] == 0
-os._exit(0)
+import multiprocessing, os, signal, subprocess, threading
+def settings():
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    return dict(os.environ), handlers, threading.stack_size()
+signal.signal(signal.SIGINT, signal.default_int_handler)
+before = settings()
+from kvserver.client import Client, forks
+forks.STOP_SECONDS_MAX = 60
+etcd = Client({server.client_url!r}, timeout_seconds=60)
+def put(value):
+    etcd.put({key!r}, value)
+put("parent")
+with multiprocessing.get_context("fork").Pool(2) as pool:
+    pool.map(put, "abc")
+try:
+    with etcd.lock({key!r}, ttl_seconds=600) as lock:
+        subprocess.run(["true"], check=True)
+        signal.raise_signal(signal.SIGINT)
+except KeyboardInterrupt:
+    assert etcd.get({key!r}).version == 4
+etcd.close()
+assert settings() == before
 """
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
-
-
-@pytest.mark.integration
-def test_thread_that_starts_during_a_fork_has_a_full_stack(server, key: str) -> None:
-    program = f"""
-import ctypes, os
-libc, attributes, size, sizes = ctypes.CDLL(None), (ctypes.c_uint64 * 16)(), ctypes.c_size_t(), []
-def measure():
-    libc.pthread_getattr_default_np(attributes)
-    libc.pthread_attr_getstacksize(attributes, ctypes.byref(size))
-    sizes.append(size.value)
-os.register_at_fork(before=measure)
-from kvserver.client import Client
-with Client({server.client_url!r}, timeout_seconds=60) as etcd, etcd.watch({key!r}):
-    measure()
-    if os.fork() == 0:
-        os._exit(0)
-    measure()
-assert sizes[0] == sizes[2] <= sizes[1]
-"""
-    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
+    with Client(server.client_url, timeout_seconds=SECONDS_MAX) as etcd:
+        assert etcd.range(f"{key}/", prefix=True).count == 0
 
 
 def test_master_of_uwsgi_gets_no_lock_lease_or_watch(server, key: str, monkeypatch) -> None:
@@ -517,51 +509,10 @@ def test_master_of_uwsgi_gets_no_lock_lease_or_watch(server, key: str, monkeypat
 
 def test_child_works_if_only_its_own_fork_hook_is_called(server, key: str) -> None:
     program = f"""
-from kvserver.client import Client, transport
+from kvserver.client import Client, forks
 etcd = Client({server.client_url!r}, timeout_seconds=60)
-transport._after_fork()
+forks._after_fork_in_child()
 etcd.put({key!r}, "")
-"""
-    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
-
-
-def test_fork_waits_for_calls_of_other_threads(server, key: str) -> None:
-    """The call ends only once the fork has begun, and the next one begins only after it."""
-    program = f"""
-import os, threading, time
-from kvserver.client import Client, transport, waiting
-transport.FORK_SECONDS_MAX = waiting.FORK_SECONDS_MAX = 60
-etcd, began, steps = Client({server.client_url!r}, timeout_seconds=60), threading.Event(), []
-def select(stubs):
-    began.set()
-    while not steps and not waiting.forks:
-        time.sleep(0.01)
-    steps.append(bool(waiting.forks))
-    return stubs.kv.Range
-def work():
-    etcd.read(select, transport.rpc_pb2.RangeRequest(key=b"k"))
-    etcd.put({key!r}, "parent")
-(thread := threading.Thread(target=work)).start()
-began.wait()
-if os.fork() == 0:
-    etcd.put({key!r}, "child")
-    os._exit(0 if steps else 1)
-assert os.wait()[1] == 0
-thread.join()
-assert etcd.get({key!r}).version == 2
-"""
-    subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
-
-
-@pytest.mark.parametrize(("is_waiting", "seconds"), [(True, 0.5), (False, 10)])
-@pytest.mark.integration
-def test_fork_that_waits_holds_back_a_call_only_briefly(is_waiting: bool, seconds: float) -> None:
-    program = f"""
-from itertools import count
-from kvserver.client import waiting
-waiting.monotonic, waiting.forks[0] = count(0, 0.25).__next__, {is_waiting}
-waiting.run(waiting.Inbox().wait(-1))
-assert waiting.monotonic() == {seconds} + 0.5
 """
     subprocess.run([sys.executable, "-c", program], timeout=SECONDS_MAX, check=True)
 

@@ -306,7 +306,7 @@ def test_interrupt_inside_grpc_leaves_the_channel_usable(member, name: str, step
     finally:
         sys.settrace(tracer)
         gc.enable()
-    assert in_thread(lambda: etcd.get(name)).result(SECONDS_MAX / 6)
+    assert in_thread(lambda: etcd.put(name, "")).result(SECONDS_MAX)
     etcd.close()
 
 

@@ -1,0 +1,85 @@
+"""Lets a process fork while its clients are idle, as gunicorn and `multiprocessing` do.
+
+gRPC skips its own preparation for a fork while any thread is in a call, and in older releases an
+inherited connection can break the child's connections. So idle clients end their threads and close
+their channels first. If a client is in use, the fork proceeds, and calls in the child raise."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import weakref
+from functools import cache
+from inspect import unwrap
+from typing import Protocol
+
+import grpc
+
+from kvserver.client.waiting import THREAD_NAME, monotonic
+
+STOP_SECONDS_MAX = 5.0
+"""How long a fork waits for the threads and channels of idle clients to end."""
+
+
+class Forkable(Protocol):
+    """The part of `Transport` that a fork needs."""
+
+    @property
+    def has_channels(self) -> bool: ...
+    @property
+    def has_shared_parts(self) -> bool: ...
+    def stop_if_idle(self) -> bool: ...
+    def begin_in_child(self) -> object: ...
+
+
+is_grpc_usable = True
+_transports = weakref.WeakSet[Forkable]()
+_is_prepared = False
+"""Whether `_before_fork` has run. uWSGI may call only the child's hook."""
+_inherited: list[object] = []
+"""The parent's channels and streams. A child keeps them, because closing them hangs."""
+
+
+def register(transport: Forkable) -> None:
+    _transports.add(transport)
+
+
+@cache
+def keep_grpc_initialized() -> object:
+    """Open a channel that never connects or closes. After its last channel gRPC shuts down in the
+    background, and a fork during that time crashes or hangs older releases."""
+    gevent = sys.modules.get("gevent.monkey")
+    if gevent and gevent.is_module_patched("threading"):
+        return None  # gRPC's greenlet would keep running, and a forked worker would never exit
+    return unwrap(grpc.insecure_channel)("127.0.0.1:1")
+
+
+def _before_fork() -> None:
+    global _is_prepared
+    _is_prepared = True
+    deadline = monotonic() + STOP_SECONDS_MAX
+    while is_grpc_usable and monotonic() < deadline:
+        transports = [*_transports]
+        if not all(transport.stop_if_idle() for transport in transports):
+            return
+        has_channels = any(transport.has_channels for transport in transports)
+        if not has_channels and all(thread.name != THREAD_NAME for thread in threading.enumerate()):
+            return
+        threading.Event().wait(0.002)
+
+
+def _after_fork_in_child() -> None:
+    global is_grpc_usable
+    if _is_prepared:
+        was_in_use = any(transport.has_channels for transport in _transports)
+    else:
+        was_in_use = any(transport.has_shared_parts for transport in _transports)
+    if was_in_use:
+        is_grpc_usable = False
+    for transport in _transports:
+        _inherited.append(transport.begin_in_child())
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)
