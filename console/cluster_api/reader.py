@@ -159,32 +159,48 @@ class Reader:
             return kept, newest
 
     def keys_at(self, keys: Sequence[bytes], revision: int) -> list[Key | None]:
-        """Read several keys at one revision in a read-only transaction (spec/kv.md T6). If the
-        response is too large, several smaller transactions are used. If the cluster rejects
-        transactions because it is full (spec/kv.md L4), the keys are read one by one."""
-        if not keys:
+        """Read several keys at one revision."""
+        return self._get_all([rpc_pb2.RangeRequest(key=key, revision=revision) for key in keys])
+
+    def keys_before(self, events: Sequence[Event]) -> list[Key | None]:
+        """Read the versions that the events replaced. Deleted keys may lack their values."""
+        gets = []
+        for event in events:
+            get = rpc_pb2.RangeRequest(key=event.key, revision=event.revision - 1)
+            if event.is_delete:
+                get.keys_only = True
+                get.sort_target = get.VALUE  # or the lease is omitted (spec/kv.md R11)
+            gets.append(get)
+        return self._get_all(gets)
+
+    def _get_all(self, gets: Sequence[rpc_pb2.RangeRequest]) -> list[Key | None]:
+        """Read single keys in a read-only transaction (spec/kv.md T6). If the response is too
+        large, several smaller transactions are used. If the cluster rejects transactions because
+        it is full (spec/kv.md L4), the keys are read one by one."""
+        if not gets:
             return []
         request = rpc_pb2.TxnRequest()  # the client's `Get` has no revision
-        for key in keys:
-            get = rpc_pb2.RangeRequest(
-                key=key, revision=revision, serializable=self.is_serializable
-            )
+        for get in gets:
+            get.serializable = self.is_serializable
             request.success.add(request_range=get)
         try:
             answer = self._read_values(
-                keys[0], lambda client: client.read(lambda stubs: stubs.kv.Txn, request)
+                gets[0].key, lambda client: client.read(lambda stubs: stubs.kv.Txn, request)
             )
         except TooLarge:
-            if len(keys) == 1:
+            if len(gets) == 1:
                 raise
-            half = len(keys) // 2
-            return self.keys_at(keys[:half], revision) + self.keys_at(keys[half:], revision)
+            half = len(gets) // 2
+            return self._get_all(gets[:half]) + self._get_all(gets[half:])
         except ClusterError as error:
             if not error.is_database_full:
                 raise
-            return [self.key(key, revision)[0] for key in keys]
+            return [self.key(get.key, get.revision)[0] for get in gets]
         found = [response.response_range.kvs for response in answer.responses]
-        return [conversion.key(kvs[0], has_value=True) if kvs else None for kvs in found]
+        return [
+            conversion.key(kvs[0], has_value=not get.keys_only) if kvs else None
+            for get, kvs in zip(gets, found, strict=True)
+        ]
 
     def newest_revision(self, keys: KeyRange) -> int:
         """Return the cluster's newest revision. The user needs read permission on the range

@@ -5,14 +5,18 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
 
-from console.cluster_api import Reader
+from console.cluster_api import Compacted, Reader
 from console.cluster_api.events import BYTES_MAX
+from console.domain.history.changes import COMPARED_BYTES_MAX
 from console.domain.history.timeline import TimelineEntry, entries_of
-from console.domain.records import Event
+from console.domain.records import Event, Key
 from kvserver.admin.history.changes import Window, WindowTooLarge, replay_backwards
 from kvserver.client.key_ranges import KeyRange
 
+KEYS_PER_READ = 50
 SEARCH_SECONDS = 2.0
 """The time limit for starting to read another window."""
 
@@ -57,3 +61,42 @@ def _newest_entries(start: int, events: Iterator[Event]) -> tuple[int, list[Time
             kept_bytes -= kept[0].size_bytes
             start = kept.popleft().revision + 1
     return start, list(reversed(kept))
+
+
+def with_previous(reader: Reader, entries: list[TimelineEntry]) -> Iterator[TimelineEntry]:
+    """Yield the entries, adding the previous version where their rows need it.
+
+    Windows are replayed without previous values, which can take minutes on etcd. Most are in older
+    entries, and the others are read when they are reached."""
+    previous = _previous_versions(entries)
+    missing = [
+        entry.sample[0]
+        for entry in entries
+        if entry.revision not in previous and _needs_previous(entry)
+    ]
+    for entry in entries:
+        if missing and missing[0].revision == entry.revision:
+            events = missing[:KEYS_PER_READ]
+            del missing[:KEYS_PER_READ]
+            with suppress(Compacted):
+                for event, key in zip(events, reader.keys_before(events), strict=True):
+                    previous[event.revision] = key
+        first = replace(entry.sample[0], prev=previous.pop(entry.revision, None))
+        yield replace(entry, sample=[first, *entry.sample[1:]])
+
+
+def _previous_versions(entries: list[TimelineEntry]) -> dict[int, Key | None]:
+    """By revision, the version that each entry's first put replaced, if another entry has it."""
+    written = [key for entry in entries if (key := entry.sample[0].now)]
+    versions = {(key.key, key.create_revision, key.version): key for key in written}
+    return {
+        key.mod_revision: older
+        for key in written
+        if (older := versions.get((key.key, key.create_revision, key.version - 1)))
+    }
+
+
+def _needs_previous(entry: TimelineEntry) -> bool:
+    if entry.verb == "changed":
+        return entry.is_one_key and entry.sample[0].size_bytes <= COMPARED_BYTES_MAX
+    return entry.verb == "deleted"

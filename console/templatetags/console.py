@@ -144,6 +144,7 @@ def preview(value: bytes) -> SafeString:
     return summary_html(summary_of(value))
 
 
+@register.filter
 def summary_html(summary: Summary) -> SafeString:
     return mark_safe(mark_invisible(escape(summary.text) + " " * summary.has_trailing_space))
 

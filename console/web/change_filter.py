@@ -18,18 +18,22 @@ class ChangeFilter:
     hidden_keys: tuple[bytes, ...] = ()
     hidden_prefixes: tuple[bytes, ...] = ()
     folds: bool = True
+    text: bytes = b""
 
     @classmethod
     def of(cls, query: QueryDict) -> ChangeFilter:
-        """Read the parameters `hide`, `hide_prefix` and `fold`. Raises BadAddress."""
+        """Read the parameters `hide`, `hide_prefix`, `fold` and `text`. Raises BadAddress."""
 
         def keys(name: str) -> tuple[bytes, ...]:
             return tuple(bytes_of(text) for text in dict.fromkeys(query.getlist(name)) if text)
 
-        return cls(keys("hide"), keys("hide_prefix"), query.get("fold") != "off")
+        text = bytes_of(query.get("text", ""))
+        return cls(keys("hide"), keys("hide_prefix"), query.get("fold") != "off", text)
 
     def shows(self, key: bytes) -> bool:
-        return key not in self.hidden_keys and not key.startswith(self.hidden_prefixes)
+        """Whether the key isn't hidden and contains `text`, ignoring ASCII case."""
+        is_hidden = key in self.hidden_keys or key.startswith(self.hidden_prefixes)
+        return not is_hidden and self.text.lower() in key.lower()
 
     @property
     def hidden_pairs(self) -> Pairs:
@@ -38,7 +42,12 @@ class ChangeFilter:
 
     @property
     def pairs(self) -> Pairs:
-        return self.hidden_pairs if self.folds else [*self.hidden_pairs, UNFOLDED]
+        pairs = self.hidden_pairs
+        if self.text:
+            pairs.append(("text", show(self.text)))
+        if not self.folds:
+            pairs.append(UNFOLDED)
+        return pairs
 
     def context(self, path: str, address: Pairs) -> dict[str, Any]:
         """The context of history/_filter.html. `address` has all parameters of the page."""

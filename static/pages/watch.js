@@ -42,9 +42,10 @@
     first.querySelector(".live-text").textContent = label;
   }
 
-  // A new row replaces the earlier one of its key, unless that is open. While the user points at the
-  // list, the row keeps its place, so that a click doesn't hit another key.
-  function foldRows() {
+  // The server sends a row again when it has folded more changes into it. The new row replaces the
+  // earlier one, unless that is open. While the user points at the list, the row keeps its place,
+  // so that a click doesn't hit another key.
+  function replaceRows() {
     const keepsPlaces = rows().matches(":hover");
     const newest = new Map();
     for (const row of all("#watch-rows > [data-fold]")) {
@@ -52,8 +53,6 @@
       if (!newer) {
         newest.set(row.dataset.fold, row);
       } else if (!row.matches(":has([open]), :focus-within")) {
-        newer.dataset.times = Number(newer.dataset.times) + Number(row.dataset.times);
-        newer.querySelector(".times").textContent = `last of ${newer.dataset.times}`;
         if (keepsPlaces) row.replaceWith(newer);
         else row.remove();
       }
@@ -104,7 +103,7 @@
     if (!isWatchEvent(event)) return;
     isFull = false;
     lastPosition = counts().dataset.position;
-    foldRows();
+    replaceRows();
     // A full list keeps the note that says how many events didn't fit.
     const kept = rows().children[ROWS_MAX]?.matches(".note") ? ROWS_MAX + 1 : ROWS_MAX;
     while (rows().children.length > kept) rows().lastElementChild.remove();
@@ -122,7 +121,10 @@
   document.addEventListener("click", (event) => {
     const target = event.target instanceof Element ? event.target : null;
     const pause = target && target.closest("[data-watch-pause]");
-    if (target && target.closest("[data-watch-clear]")) rows().replaceChildren();
+    if (target && target.closest("[data-watch-clear]")) {
+      rows().replaceChildren();
+      socket?.send('{"clear": 1}');
+    }
     if (!pause) return;
     const paused = !isPaused();
     pause.setAttribute("aria-pressed", String(paused));

@@ -1,9 +1,86 @@
-"""Computes how a watch event changed a key's value, as a diff."""
+"""Describes how an event changed a key's value: as the lines of a list, or as a whole diff."""
 
 from __future__ import annotations
 
+import re
+from dataclasses import dataclass, replace
+
 from console.domain.records import Event
 from console.domain.values.diff import Diff, compare_bytes
+from console.domain.values.masking import masked_pair
+from console.domain.values.value_summary import Summary, summary_of
+from kvserver.admin.values.change_summary import summarize
+from kvserver.admin.values.value_diff import Difference
+
+COMPARED_BYTES_MAX = 64 * 1024
+"""The largest value that is compared for a list."""
+DIFFERENCES_MAX = 100
+KEPT_CHARACTERS_MAX = 200
+"""Lists show only the beginning of a changed field, so the rest isn't kept in memory."""
+LIST_INDEX = re.compile(r"\[\d+\]\Z")
+HAD_LEASE = "Had a lease, which may have expired"
+"""An event doesn't say whether a lease expired or was revoked, or a client deleted the key."""
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """One fact about a change: a `difference`, a `remark`, or the `preview` of a whole value.
+    `times` counts this change and the older ones to the same `place` that it stands for."""
+
+    key: bytes
+    revision: int
+    difference: Difference | None = None
+    remark: str = ""
+    preview: Summary | None = None
+    times: int = 1
+
+    @property
+    def place(self) -> tuple[object, ...]:
+        """Identifies the changed field or word. An added or removed word or unnamed item is also
+        identified by its text, because different ones can have the same position."""
+        found = self.difference
+        if found is None:
+            return self.key, self.remark
+        is_word = bool(found.position or found.trail) or not found.path
+        is_named = not is_word and not LIST_INDEX.search(found.path)
+        if is_named or (found.old and found.new):
+            return self.key, found.path, found.position
+        return self.key, found.path, found.position, found.old, found.new
+
+
+def lines_of(event: Event) -> list[Line]:
+    """Describe an event, with secrets masked. There is at least one line."""
+    line = Line(event.key, event.revision)
+    if event.now is None:
+        if event.prev and event.prev.lease:
+            return [replace(line, remark=HAD_LEASE)]
+        return [line]
+    value = event.now.value
+    if not value:
+        return [replace(line, remark="Empty value")]
+    before = event.prev.value if event.prev else None
+    if before == value:
+        return [replace(line, remark="Same value")]
+    if event.kind == "put" and max(len(value), len(before or b"")) > COMPARED_BYTES_MAX:
+        return [replace(line, remark="Too large to compare here")]
+    if before:
+        summary = summarize(before, value, masked_pair)
+        if summary.is_formatting:
+            return [replace(line, remark="Only the formatting changed")]
+        if summary.differences:
+            return _difference_lines(line, summary.differences)
+    return [replace(line, preview=summary_of(value))]
+
+
+def _difference_lines(line: Line, differences: tuple[Difference, ...]) -> list[Line]:
+    lines = []
+    for found in differences[:DIFFERENCES_MAX]:
+        old = found.old[:KEPT_CHARACTERS_MAX]
+        new = found.new[:KEPT_CHARACTERS_MAX]
+        lines.append(replace(line, difference=replace(found, old=old, new=new)))
+    if more := len(differences) - len(lines):
+        lines.append(replace(line, remark=f"{more} more in revision {line.revision}"))
+    return lines
 
 
 def describe(event: Event, bytes_max: int) -> Diff | None:

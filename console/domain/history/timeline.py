@@ -1,4 +1,4 @@
-"""The rows of the timeline: one summary for each revision, that is, for each request."""
+"""The entries of the timeline: one summary for each revision, that is, for each request."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ VERBS = {"create": "created", "put": "changed", "delete": "deleted"}
 @dataclass(slots=True)
 class TimelineEntry:
     """What one revision did to the keys from `first` to `last`. `sample` has its first events,
-    and `deletions` its first deletions. `times` counts it and the older entries folded into it."""
+    and `deletions` its first deletions."""
 
     revision: int
     first: bytes
@@ -28,7 +28,6 @@ class TimelineEntry:
     kinds: Counter[str] = field(default_factory=Counter)
     sample: list[Event] = field(default_factory=list)
     deletions: list[Event] = field(default_factory=list)
-    times: int = 1
 
     def add(self, event: Event) -> None:
         self.first, self.last = min(self.first, event.key), max(self.last, event.key)
@@ -57,7 +56,7 @@ class TimelineEntry:
 
     @property
     def verb(self) -> str:
-        return VERBS[self.sample[0].kind if len(self.kinds) == 1 else "put"]
+        return VERBS[next(iter(self.kinds)) if len(self.kinds) == 1 else "put"]
 
     @property
     def size_bytes(self) -> int:
@@ -73,28 +72,3 @@ def entries_of(events: Iterable[Event]) -> Iterator[TimelineEntry]:
             entry.add(event)
         assert entry is not None
         yield entry
-
-
-class Timeline:
-    """Collects up to `rows_max` entries, newest first. With `folds`, entries that do the same to
-    the same key share the row of the newest one."""
-
-    def __init__(self, rows_max: int, *, folds: bool) -> None:
-        self._rows_max, self._folds = rows_max, folds
-        self._rows: dict[object, TimelineEntry] = {}
-
-    @property
-    def entries(self) -> list[TimelineEntry]:
-        return list(self._rows.values())
-
-    def extend(self, entries: Iterable[TimelineEntry]) -> int:
-        """Add older entries. Return the revision of the first that doesn't fit, or 0."""
-        for entry in entries:
-            name = (entry.first, entry.verb) if self._folds and entry.is_one_key else entry.revision
-            if name in self._rows:
-                self._rows[name].times += 1
-            elif len(self._rows) < self._rows_max:
-                self._rows[name] = entry
-            else:
-                return entry.revision
-        return 0

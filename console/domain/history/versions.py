@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from console.domain.history.changes import describe
+from console.domain.history.changes import Line, lines_of
 from console.domain.records import Event, Key
-from console.domain.values.diff import Diff
 
 BAR_WIDTH = 1000
 COMPACTED_WIDTH = 120
 """The width of the section for compacted revisions in the history page's timeline bar."""
 TICKS_MAX = 400
-DIFF_BYTES_MAX = 32 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +36,7 @@ class Version:
     kv: Key | None
     older: int
     """The revision of the previous version; 0 if it is unknown."""
-    diff: Diff | None
+    lines: list[Line]
 
 
 def versions(page: KeyVersions, current: Key | None, compacted: int) -> list[Version]:
@@ -50,8 +48,7 @@ def versions(page: KeyVersions, current: Key | None, compacted: int) -> list[Ver
         if current and current.mod_revision == event.revision:
             state = "current"
         kind = "kept" if event.revision <= compacted else event.kind
-        diff = describe(event, DIFF_BYTES_MAX) if event.prev and event.now else None
-        rows.append(Version(event.revision, kind, state, event.now, older, diff))
+        rows.append(Version(event.revision, kind, state, event.now, older, lines_of(event)))
         older = event.revision
     return rows[::-1]
 

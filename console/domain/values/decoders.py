@@ -38,9 +38,9 @@ YAML_BYTES_MAX = 64 * 1024
 """The maximum size of a value that is tried as YAML, because the parser is slow."""
 
 MANAGED_FIELDS = (
-    re.compile(r'^(  <span class="nt">managedFields</span>:\n)((?:  [- ] .*\n)+)', re.MULTILINE),
+    re.compile(r'^(  <span class="nt">managedFields</span>:)\n((?:  [- ] .*\n)+)', re.MULTILINE),
     re.compile(
-        r'^(<span class="w"> {4}</span><span class="nt">(?:"|&quot;)managedFields\b.*\n)'
+        r'^(<span class="w"> {4}</span><span class="nt">(?:"|&quot;)managedFields\b.*)\n'
         r'((?:<span class="w"> {6}.*\n)+)',
         re.MULTILINE,
     ),
@@ -157,7 +157,9 @@ def decode_json(value: bytes) -> Decoded:
 def _collapsed(html: str) -> str:
     """Collapse Kubernetes' `managedFields`, which can fill the screen. They are still copied."""
     for pattern in MANAGED_FIELDS:
-        html = pattern.sub(r"<details><summary>\1</summary>\2</details>", html)
+        html = pattern.sub(
+            r"<details><summary>\1<span hidden>\n</span></summary>\2</details>", html
+        )
     return html
 
 

@@ -3,33 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from django.utils.timezone import now
 
 from console.audit_log import etcdctl_for
-from console.cluster_api import Compacted, Reader
-from console.cluster_api.timeline import windows
+from console.cluster_api.timeline import windows, with_previous
 from console.domain.byte_text import show
-from console.domain.history.changes import describe
-from console.domain.history.timeline import Timeline, TimelineEntry
+from console.domain.history.folding import Fold, Timeline
+from console.domain.history.timeline import TimelineEntry
 from console.domain.history.versions import window
-from console.domain.values.diff import Diff
 from console.models import Cluster
-from console.monitoring.authors import Change, changes_of
+from console.monitoring.authors import changes_of
 from console.monitoring.time_lookup import revision_bounds
 from console.pages.history.older import address_of, is_asked, older_search
 from console.web.access import ConsoleRequest
 from console.web.change_filter import ChangeFilter
+from console.web.change_rows import Row
 from console.web.key_urls import BadAddress, number_of, page_url, pairs_url, query_url
 from console.web.revision_field import time_of
 from kvserver.admin.history.replay_limit import RECENT_REVISIONS, UNMEASURED_REVISIONS
 from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
-DIFF_BYTES_MAX = 64 * 1024
-FILTERS = ("author", "since", "until", "hide", "hide_prefix")
+FILTERS = ("text", "author", "since", "until", "hide", "hide_prefix")
 PERIODS = (
     ("", "All"),
     ("1 hour ago", "1 hour"),
@@ -38,47 +36,21 @@ PERIODS = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Row:
-    """An entry with its time and author. `restore_url` leads to the preview that undoes it."""
-
-    entry: TimelineEntry
-    change: Change
-    restore_url: str
-    diff: Diff | None = None
-
-
-def _diff_of(reader: Reader, entry: TimelineEntry) -> Diff | None:
-    """What changed, if one value was replaced."""
-    event = entry.sample[0]
-    if not entry.is_one_key or event.kind != "put" or event.size_bytes > DIFF_BYTES_MAX:
-        return None
-    try:
-        previous, _ = reader.key(event.key, event.revision - 1)
-    except Compacted:
-        return None
-    return describe(replace(event, prev=previous), DIFF_BYTES_MAX)
-
-
 def rows_of(cluster: Cluster, entries: Iterable[TimelineEntry], **options: object) -> list[Row]:
-    """Look up the authors of entries. `options` are parameters of `restore_url`."""
-    entries = list(entries)
-    changes = changes_of(cluster, (entry.sample[0] for entry in entries))
+    """Return a row without lines for each entry. `options` are parameters of `restore_url`."""
+    return _rows(cluster, [Fold(entry, {}, entry.revision) for entry in entries], **options)
+
+
+def _rows(cluster: Cluster, folds: list[Fold], **options: object) -> list[Row]:
+    changes = changes_of(cluster, (fold.entry.sample[0] for fold in folds))
     path = page_url(cluster, "restore_previous")
-    return [
-        Row(
-            entry,
-            changes[entry.revision],
-            query_url(
-                path,
-                revision=entry.revision,
-                start=show(entry.first),
-                end=show(after(entry.last)),
-                **options,
-            ),
-        )
-        for entry in entries
-    ]
+    rows = []
+    for fold in folds:
+        entry = fold.entry
+        keys = {"start": show(entry.first), "end": show(after(entry.last))}
+        restore_url = query_url(path, revision=entry.revision, **keys, **options)
+        rows.append(Row(fold, changes[entry.revision], restore_url))
+    return rows
 
 
 def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
@@ -86,23 +58,23 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
     change_filter = ChangeFilter.of(request.GET)
     search = Search(request, keys, position)
     author = request.GET.get("author", "").strip().casefold()
-    found = Timeline(ROWS_MAX, folds=change_filter.folds)
+    found = Timeline(ROWS_MAX, folds=change_filter.folds, folds_folders=True)
     authors: set[str] = set()
     for entries in search.batches(change_filter.shows):
         if author:
             changes = changes_of(request.cluster, (entry.sample[0] for entry in entries))
             authors.update(change.author for change in changes.values())
             entries = [one for one in entries if changes[one.revision].author.casefold() == author]
-        if left_over := found.extend(entries):
+        if left_over := found.extend(with_previous(request.reader, entries)):
             search.unread = left_over
             break
-    rows = rows_of(request.cluster, found.entries)
+    rows = _rows(request.cluster, found.rows)
     authors.update(row.change.author for row in rows)
     any_time = address_of(request, "since", "until", "at", "older")
     return {
         **search.context(has_found=bool(rows)),
         **change_filter.context(request.path, address_of(request)),
-        "rows": [replace(row, diff=_diff_of(request.reader, row.entry)) for row in rows],
+        "rows": rows,
         "authors": sorted(authors - {""}),
         "has_unknown_authors": "" in authors,
         "is_filtered": any(request.GET.get(name) for name in FILTERS),

@@ -24,6 +24,7 @@ from console.domain.values import masking
 from console.pages.watch.context import (
     ROWS_MAX,
     Counts,
+    SentRows,
     chips_html,
     counts_html,
     export_url,
@@ -65,6 +66,7 @@ class WatchConsumer(LiveConsumer):
         self._may_send = asyncio.Event()
         self._is_paused = False
         self._live_from = 0
+        self._sent_rows = SentRows()
         await super().connect()
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
@@ -72,7 +74,8 @@ class WatchConsumer(LiveConsumer):
 
         The first message says where to resume: `page` is the watch position when the page was
         rendered, and `had` is the last position received before a reconnect. Later, `{"ack": 1}`
-        acknowledges a message and `{"pause": true}` pauses the event list."""
+        acknowledges a message, `{"pause": true}` pauses the event list, and `{"clear": 1}` reports
+        that the user has emptied it."""
         if not text_data or len(text_data) > MESSAGE_BYTES_MAX:
             return
         try:
@@ -89,6 +92,8 @@ class WatchConsumer(LiveConsumer):
             return
         if "pause" in message:
             self._is_paused = message["pause"] is True
+        if "clear" in message:
+            self._sent_rows = SentRows()
         if "ack" in message:
             self._may_send.set()
 
@@ -153,7 +158,7 @@ class WatchConsumer(LiveConsumer):
             deletes=scope.has_deletes,
             # A watch that is still at its start may wait for a future revision.
             reached=max(one.last * (one.last >= one.since) for one in (page, received)),
-            wants=scope.wants_key,
+            wants=scope.change_filter.shows,
             is_new=lambda key, revision: not was_seen(key, revision, received.cursors),
             kept_max=ROWS_MAX,
         )
@@ -173,7 +178,7 @@ class WatchConsumer(LiveConsumer):
         with masking.request_scope():
             if request.GET.get("reveal"):
                 reveal(request, request.GET.get("key") or request.GET.get("prefix") or "watch")
-            html = rows_html(self.cluster, scope, batch, self._live_from)
+            html = rows_html(self.cluster, scope, batch, self._live_from, self._sent_rows)
             return html + reveal_html(self.cluster, scope) if masking.current().has_masked else html
 
     async def _show(

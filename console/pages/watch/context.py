@@ -5,23 +5,22 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from itertools import islice
 from typing import Any
 
 from django.template.loader import render_to_string
 from django.urls import reverse
 
 from console.cluster_api.feed import Connection, EventBatch, Feed
-from console.domain.byte_text import show
 from console.domain.history.changes import describe
 from console.domain.history.cursors import Cursor, Position, pack
+from console.domain.history.folding import Fold, Timeline
+from console.domain.history.timeline import entries_of
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event
-from console.domain.transfer.prefixes import common_folder
-from console.domain.values.diff import Diff
 from console.models import Cluster
 from console.monitoring.authors import changes_of
 from console.pages.watch.scope import Scope, label
+from console.web.change_rows import Row
 from console.web.key_urls import pairs_url
 
 ROWS_MAX = 300
@@ -33,30 +32,28 @@ DIFF_BYTES_PER_FRAME = 256 * 1024
 ROWS_HTML_BYTES_MAX = 768 * 1024
 """daphne sends no message above 1 MiB, and a message also has the counters and the position."""
 
-KEY_BYTES_MAX = 2 * 1024
+CONTINUED_LINES_MAX = 100
+"""A row with more lines isn't sent again. The next change of its key begins a new row."""
 
 WORST_FIRST = ("stopped", "resuming", "connecting", "live")
 
 
-@dataclass(frozen=True, slots=True)
-class Row:
-    event: Event
-    diff: Diff | None
-    times: int
+class SentRows:
+    """The newest rows that one socket has sent, so that later changes can be folded into them."""
 
-    @property
-    def is_long(self) -> bool:
-        """Whether the event's key is too long to be repeated in the row's links and labels."""
-        return len(self.event.key) > KEY_BYTES_MAX
+    def __init__(self) -> None:
+        self._folds: dict[tuple[bytes, str], Fold] = {}
 
-    @property
-    def folder(self) -> bytes:
-        return common_folder(self.event.key, self.event.key)
-
-    @property
-    def name(self) -> str:
-        key = self.event.key
-        return f"{show(key[:KEY_BYTES_MAX])}…" if self.is_long else show(key)
+    def continue_in(self, fold: Fold) -> None:
+        """Add the earlier changes of the same row to `fold`, and remember the result."""
+        name = (fold.entry.first, fold.entry.verb)
+        if earlier := self._folds.pop(name, None):
+            fold.absorb(earlier)
+        if len(fold.places) <= CONTINUED_LINES_MAX:
+            without_values = replace(fold.entry, sample=[], deletions=[])
+            self._folds[name] = replace(fold, entry=without_values)
+        if len(self._folds) > ROWS_MAX:
+            del self._folds[next(iter(self._folds))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,49 +73,58 @@ class ListedRange:
     refusal: str = ""
 
 
-def rows_of(events: Sequence[Event], *, folds: bool, rows_max: int = ROWS_MAX) -> list[Row]:
-    """Return the list rows for the events, newest first. With `folds`, events that do the same to
-    the same key share the row of the newest one."""
-    groups: dict[object, list[Event]] = {}
-    for event in reversed(events):
-        name = (event.key, event.kind if folds else event.revision)
-        groups.setdefault(name, []).append(event)
+def rows_of(
+    cluster: Cluster, events: Sequence[Event], *, folds: bool, rows_max: int = ROWS_MAX
+) -> list[Row]:
+    """Return the rows for the events, newest first. Each key of a transaction gets a row."""
+    timeline = Timeline(rows_max, folds=folds)
+    timeline.extend(entry for event in reversed(events) for entry in entries_of([event]))
+    changes = changes_of(cluster, (fold.entry.sample[0] for fold in timeline.rows))
     rows: list[Row] = []
     budget_bytes = DIFF_BYTES_PER_FRAME
-    for group in islice(groups.values(), rows_max):
-        diff = describe(group[0], min(budget_bytes, DIFF_BYTES_MAX))
-        rows.append(Row(group[0], diff, len(group)))
+    for fold in timeline.rows:
+        event = fold.entry.sample[0]
+        diff = describe(event, min(budget_bytes, DIFF_BYTES_MAX))
+        rows.append(Row(fold, changes[event.revision], diff=diff))
         if diff:
-            budget_bytes -= group[0].size_bytes
+            budget_bytes -= event.size_bytes
     return rows
 
 
-def rows_html(cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int) -> str:
+def _with_arrival(row: Row, batch: EventBatch, live_from: int) -> Row:
+    if row.entry.revision < live_from or row.change.precision == "exact":
+        return row
+    arrival = datetime.fromtimestamp(batch.arrived_at[row.entry.revision], UTC)
+    return replace(row, change=replace(row.change, since=arrival, until=arrival))
+
+
+def rows_html(
+    cluster: Cluster, scope: Scope, batch: EventBatch, live_from: int, sent: SentRows
+) -> str:
     """Render a batch of watch events as HTML rows for the top of the event list. Revisions from
     `live_from` on were written during the watch, so their arrival gives their time."""
-    rows = rows_of(batch.events, folds=scope.folds)
-    changes = changes_of(cluster, (row.event for row in rows))
-    for revision, change in changes.items():
-        if revision >= live_from and change.precision != "exact":
-            arrival = datetime.fromtimestamp(batch.arrived_at[revision], UTC)
-            changes[revision] = replace(change, since=arrival, until=arrival)
+    rows = rows_of(cluster, batch.events, folds=scope.folds)
+    rows = [_with_arrival(row, batch, live_from) for row in rows]
+    event_counts = [row.fold.times for row in rows]
+    for row in rows:
+        if scope.folds and not row.is_long:
+            sent.continue_in(row.fold)
     context = {
         "cluster": cluster,
         "scope": scope,
-        "rows": rows,
-        "changes": changes,
         "left_out": batch.left_out,
         "gaps": [(gap, label(gap.keys)) for gap in batch.gaps],
         "oob": True,
     }
+    if batch.events:
+        context["revisions_read"] = (batch.events[0].revision, batch.events[-1].revision)
     while True:
+        context["rows"] = rows
+        context["unshown"] = len(batch.events) - sum(event_counts[: len(rows)])
         html = render_to_string("watch/_rows.html", context)
         if len(html.encode()) <= ROWS_HTML_BYTES_MAX or not rows:
             return html
         rows = _shortened(rows)
-        context["rows"] = rows
-        context["unshown"] = len(batch.events) - sum(row.times for row in rows)
-        context["revisions_read"] = (batch.events[0].revision, batch.events[-1].revision)
 
 
 def _shortened(rows: list[Row]) -> list[Row]:

@@ -39,7 +39,6 @@ class Scope:
 
     requested: tuple[KeyRange, ...] = ()
     kind: str = "all"
-    text: bytes = b""
     start: int = 0
     change_filter: ChangeFilter = field(default_factory=ChangeFilter)
     errors: tuple[str, ...] = ()
@@ -68,19 +67,13 @@ class Scope:
 
     def wants(self, event: Event) -> bool:
         kind = self.has_deletes if event.is_delete else self.has_puts
-        return kind and self.wants_key(event.key)
-
-    def wants_key(self, key: bytes) -> bool:
-        """Whether the key isn't hidden and contains the filter text, ignoring ASCII case."""
-        return self.change_filter.shows(key) and self.text.lower() in key.lower()
+        return kind and self.change_filter.shows(event.key)
 
     def query(self, *, without: KeyRange | None = None, start: bool = True) -> Pairs:
         """Return the query parameters that describe this watch."""
         pairs = [pair for keys in self.requested if keys != without for pair in pairs_of(keys)]
         if self.kind != "all":
             pairs.append(("show", self.kind))
-        if self.text:
-            pairs.append(("text", show(self.text)))
         if start and self.start:
             pairs.append(("rev", str(self.start)))
         return pairs + self.change_filter.pairs
@@ -119,7 +112,6 @@ def scope_of(query: QueryDict) -> Scope:
     return Scope(
         ranges[:RANGES_MAX],
         parser(lambda: _kind(query.get("show", "all")), "all"),
-        parser(lambda: bytes_of(query.get("text", "")), b""),
         parser(lambda: number_of(query.get("rev", "").replace(" ", "")), 0),
         parser(lambda: ChangeFilter.of(query), ChangeFilter()),
         tuple(parser.errors),

@@ -14,12 +14,10 @@ from console.audit_log import etcdctl_for
 from console.cluster_api import Denied, Reader
 from console.cluster_api.limited_reader import LimitedReader, within_own_ranges
 from console.cluster_api.read_slots import read_slot
-from console.domain.byte_text import show
 from console.domain.history.cursors import Cursor, Position, pack
 from console.domain.paging import EVERYTHING
 from console.domain.records import History
 from console.domain.roles import Role
-from console.monitoring.authors import changes_of
 from console.pages.watch.context import export_url, listed_ranges, rows_of
 from console.pages.watch.scope import KINDS, RANGES_MAX, Scope, label, pairs_of, scope_of
 from console.web.access import ConsoleRequest, allow
@@ -53,13 +51,12 @@ def watch(request: ConsoleRequest) -> HttpResponse:
         **page_context("watch"),
         "scope": scope,
         "kinds": KINDS,
-        "text": show(scope.text),
         "hidden": [pair for keys in scope.requested for pair in pairs_of(keys)],
-        "typed": "",
+        "prefix_text": "",
         **scope.change_filter.context(request.path, scope.query()),
     }
     if scope.errors:
-        page["typed"] = (request.GET.getlist("prefix") or [""])[-1]
+        page["prefix_text"] = (request.GET.getlist("prefix") or [""])[-1]
         if not scope.requested:  # don't fall back to all keys after a typo
             return render(request, "watch/page.html", page, status=400)
     with attempt("Watching a range of keys", **page):
@@ -121,8 +118,8 @@ def _events_context(
     histories = [result.history for result in ranges if result.history]
     matching = (event for history in histories for event in history.events if scope.wants(event))
     events = sorted(matching, key=lambda event: event.revision)
-    rows = rows_of(events, folds=scope.folds, rows_max=ROWS_AT_FIRST)
-    unshown = len(events) - sum(row.times for row in rows)
+    rows = rows_of(request.cluster, events, folds=scope.folds, rows_max=ROWS_AT_FIRST)
+    unshown = len(events) - sum(row.fold.times for row in rows)
     recent = max(result.recent_start for result in ranges)
     newest = max(result.newest for result in ranges)
     read_to = min(history.read_to for history in histories)
@@ -136,7 +133,6 @@ def _events_context(
     return {
         "rows": rows,
         "skipped": (scope.start, first - 1) if 0 < scope.start < recent else None,
-        "changes": changes_of(request.cluster, (row.event for row in rows)),
         "unshown": unshown + sum(history.left_out for history in histories),
         "revisions_read": (first, read_to),
         "newest": newest,

@@ -303,7 +303,7 @@ def test_watch_is_started_paused_and_exported_by_keyboard(
     expect(page.locator("#watch-counts")).to_contain_text("Paused: 1 waiting")
     keys.press("p")
     expect(rows).to_have_count(3)
-    keys.unfold("/eye/a")
+    keys.unfold("Diff")
     expect(page.locator(".diff .add").first).to_have_text("+new")
     keys.to("link", "Export as NDJSON")
     with page.expect_download() as download:

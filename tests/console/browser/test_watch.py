@@ -90,14 +90,15 @@ def test_heartbeats_share_a_row_and_one_click_hides_them(tab: Visit, served_stor
     for beat in range(4):
         revision = served_store.put(b"/pg/members/pg1", shapes.patroni_member(beat))
         expect(rows.first).to_contain_text(f"rev {revision}")
-    expect(rows.locator(".times")).to_have_text(["last of 3", "", ""])
-    expect(rows.first.locator(".what-changed")).to_have_text("xlog_location: 2 → 3")
+    expect(rows).to_have_count(3)
+    expect(rows.locator("[data-fact=times]")).to_have_text(["3 changes"])
+    expect(rows.first.locator(".change-line > span")).to_have_text("xlog_location: 2 → 3")
     rows.first.get_by_role("button", name="Hide folder").click()
     expect(page).to_have_url(re.compile("hide_prefix="))
     expect(rows).to_have_count(1)
     served_store.put(b"/pg/members/pg1", shapes.patroni_member(9))
     served_store.put(b"/pg/config", shapes.patroni_config(200))
-    expect(rows.locator(".name")).to_have_text(["/pg/config"] * 2)
+    expect(rows.locator("[data-fact=key]")).to_have_text(["/pg/config"] * 2)
 
 
 def test_adding_and_removing_watch_ranges_keeps_the_event_list(tab: Visit, served_store) -> None:

@@ -49,7 +49,7 @@ def version_rows(page: str) -> list[tuple[str, str, list[str], bool]]:
         (
             row["data-state"],
             row["data-kind"],
-            texts(row, "th :is(a, .muted), .n"),
+            texts(row, "th :is(a, .muted), [data-fact=size]"),
             bool(select(row, "a[href$='#compare']")),
         )
         for row in select(page, "table.version-rows tbody tr")
@@ -67,7 +67,7 @@ def test_key_history_lists_versions_before_and_after_a_deletion(
     text = get(as_viewer, prefix)
     assert version_rows(text) == [
         ("current", "create", ["1", "5 B"], True),
-        ("deleted", "delete", ["–", "–"], True),
+        ("deleted", "delete", ["–"], True),
         ("old", "put", ["2", "3 B"], True),
         ("old", "create", ["1", "3 B"], False),
     ]
@@ -115,7 +115,7 @@ def test_key_deleted_before_the_compaction_has_no_history(as_viewer, store, pref
 def test_deleted_key_has_a_history(as_viewer, as_editor, store, prefix) -> None:
     store.put(prefix, b"one")
     store.delete(prefix)
-    assert version_rows(get(as_viewer, prefix))[0] == ("deleted", "delete", ["–", "–"], True)
+    assert version_rows(get(as_viewer, prefix))[0] == ("deleted", "delete", ["–"], True)
     assert "Restore…" in get(as_editor, prefix)
     assert "Restore…" not in get(as_viewer, prefix)
 

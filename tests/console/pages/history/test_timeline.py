@@ -23,6 +23,7 @@ from tests.console.support.pages import (
 )
 from tests.console.support.previews import apply, effect, follow, press
 from tests.console.support.store import CALL_SECONDS_MAX, Store
+from tests.support.recorded_writes import replay
 
 pytestmark = pytest.mark.also_on_etcd
 
@@ -105,8 +106,8 @@ def test_changed_settings_are_on_the_first_page_despite_heartbeats(
         store.put(prefix + b"members/pg1", shapes.patroni_member(beat))
         store.put(prefix + b"leases/node-1", shapes.node_lease(beat))
     page = history(as_viewer, prefix)
-    assert texts(page, "[data-fact=times]") == ["last of 59"] * 2
-    assert texts(page, "[data-state=changed] .what-changed")[1:] == [
+    assert texts(page, "[data-fact=times]") == ["59 changes"] * 2
+    assert texts(page, "[data-state=changed] .change-line > span")[1:] == [
         "xlog_location: 58 → 59",
         "postgresql.parameters.max_connections: 3 → 5",
         "spec.replicas: 3 → 5",
@@ -117,7 +118,46 @@ def test_changed_settings_are_on_the_first_page_despite_heartbeats(
     page = history(as_viewer, prefix, hide=key, hide_prefix=folder)
     assert texts(page, ".revision")[0] == f"rev {changed}"
     show_again = select(page, "#hide .range a")[0]["href"]
-    assert texts(as_viewer.get(show_again), "[data-fact=times]") == ["last of 59"]
+    assert texts(as_viewer.get(show_again), "[data-fact=times]") == ["59 changes"]
+
+
+def test_edits_are_visible_five_minutes_after_a_real_rollout(as_viewer, store, prefix) -> None:
+    replay(store.client, prefix, idle_seconds=300)
+    page = history(as_viewer, prefix)
+    assert set(texts(page, "div > .what-changed > .change-line > span")) >= {
+        "spec.replicas: 3 → 5",
+        'spec.template.spec.containers[shop].image: "shop:1.4" → "shop:1.5"',
+        'spec.template.spec.containers[shop].env[LOG_LEVEL].value: "info" → "debug"',
+        'postgresql.parameters.work_mem: "4MB" → "64MB"',
+        "ttl: 30 → 60",
+        'role: "replica" → "primary"',
+    }
+
+
+def test_folded_row_compares_each_write_with_its_own_predecessor(as_editor, store, prefix) -> None:
+    store.put(prefix, b"a: 0\nb: 0\nc: 0")
+    store.put(prefix, b"a: 1\nb: 0\nc: 0")
+    store.put_all({prefix + b"other": b"", prefix: b"a: 1\nb: 1\nc: 0"})
+    store.put(prefix, b"a: 1\nb: 1\nc: 1")
+    row = select(history(as_editor, prefix), ".timeline > li")[0]
+    assert texts(row, ".change-line > span") == ["c: 0 → 1", "a: 0 → 1"]
+    assert not restore_links(row)  # it would undo only one of them
+
+
+def test_deletion_mentions_a_lease_only_if_the_key_had_one(as_viewer, store, prefix) -> None:
+    lease = store.grant_lease(600)
+    store.put(prefix + b"leased", b"v", lease)
+    store.put(prefix + b"plain", b"v")
+    store.client.revoke_lease(lease)
+    store.delete(prefix + b"plain")
+    notes = texts(history(as_viewer, prefix), "[data-state=deleted] .what-changed")
+    assert notes == ["", "Had a lease, which may have expired"]
+
+
+def test_timeline_is_filtered_by_a_part_of_the_key(as_viewer, store, prefix) -> None:
+    wanted = store.put(prefix + b"a/Orders", b"v")
+    store.put(prefix + b"a/users", b"v")
+    assert revisions(history(as_viewer, prefix, text="orders")) == [wanted]
 
 
 @pytest.mark.only_on_etcd

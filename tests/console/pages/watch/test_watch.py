@@ -416,8 +416,28 @@ async def test_reconnect_after_a_long_time_skips_old_revisions(
 def test_repeated_changes_are_folded_unless_one_key_is_watched(as_viewer, store, prefix) -> None:
     written = [store.put(prefix, b"%d" % number) for number in range(4)]
     folded = page(as_viewer, prefix=show(prefix), fold="on")
-    assert texts(folded, ".times") == ["last of 3", ""]
+    assert texts(folded, "[data-fact=times]") == ["3 changes"]
     assert revisions(page(as_viewer, key=show(prefix), fold="on").text) == written[::-1]
+
+
+async def test_live_row_keeps_earlier_fields_until_it_is_cleared(server, store, prefix) -> None:
+    async def lines_after(value: bytes) -> list[str]:
+        revision = await sync_to_async(store.put)(prefix, value)
+        while revision not in revisions(frame := await watch.frame()):
+            pass
+        return texts(frame, ".change-line > span")
+
+    await sync_to_async(store.put)(prefix, b"spec: 3\nstatus: {ready: 3}")
+    session = await viewer(server)
+    watch = await WatchClient(session, prefix, fold="on").open(await start_of(store))
+    await lines_after(b"spec: 5\nstatus: {ready: 3}")
+    lines = await lines_after(b"spec: 5\nstatus: {ready: 4}")
+    assert lines == ["spec: 3 → 5", "status.ready: 3 → 4"]
+    await watch.send({"clear": 1, "pause": True})
+    await watch.until(lambda w: "Paused" in w.text)
+    await watch.send({"pause": False})
+    assert await lines_after(b"spec: 5\nstatus: {ready: 5}") == ["status.ready: 4 → 5"]
+    await watch.close()
 
 
 async def test_paused_watch_buffers_events(server, store, prefix) -> None:

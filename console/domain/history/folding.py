@@ -1,0 +1,126 @@
+"""Folds repeated changes into the rows of History and Watch.
+
+Changes that do the same to the same key share a row. Every change is compared with the version
+before it, and the row has a line for each field that any of them changed. So a controller's status
+update never hides the edit that caused it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from console.domain.history.changes import Line, lines_of
+from console.domain.history.timeline import TimelineEntry
+
+RARE_TIMES_MAX = 3
+"""Fields that changed at most so often in a row are equally rare, and listed newest first."""
+HEARTBEAT_TIMES_MIN = 10
+REPORTED_FIELDS = ("status.", "metadata.")
+"""Fields that usually report the effects of a change. Only heartbeats are listed after them."""
+FOLDER_ROWS_MAX = 8
+LINES_MAX = 2000
+PROCESSOR_SECONDS_MAX = 2.0
+"""A list ends when it has taken this long, because a change is never folded without comparing."""
+
+
+@dataclass(slots=True)
+class Fold:
+    """One row. `entry` is the newest of its `times` changes, and `since` the revision of the
+    oldest. `places` has the newest line for each `Line.place`."""
+
+    entry: TimelineEntry
+    places: dict[object, Line]
+    since: int
+    times: int = 1
+
+    @classmethod
+    def of(cls, entry: TimelineEntry) -> Fold:
+        """Describe one entry. If it has several keys, only the lease of a deleted one is noted."""
+        lines = []
+        if entry.is_one_key:
+            lines = lines_of(entry.sample[0])
+        elif entry.verb == "deleted":
+            lines = [line for line in lines_of(entry.sample[0]) if line.remark]
+        return cls(entry, {line.place: line for line in lines}, entry.revision)
+
+    def absorb(self, older: Fold) -> None:
+        """Add the changes of a row with older changes to the same key, or with another key."""
+        self.times += older.times
+        self.since = min(self.since, older.since)
+        for place, line in older.places.items():
+            if newer := self.places.get(place):
+                self.places[place] = replace(newer, times=newer.times + line.times)
+            else:
+                self.places[place] = line
+
+    @property
+    def lines(self) -> list[Line]:
+        """All lines: the rare changes first, and heartbeats last."""
+        return sorted(self.places.values(), key=_rank)
+
+    @property
+    def key_count(self) -> int:
+        return max(self.entry.count, len({line.key for line in self.places.values()}))
+
+
+def _rank(line: Line) -> tuple[bool, bool, int, int]:
+    is_heartbeat = line.times >= HEARTBEAT_TIMES_MIN
+    is_reported = line.difference is not None and line.difference.path.startswith(REPORTED_FIELDS)
+    return is_heartbeat, is_reported, max(line.times, RARE_TIMES_MAX), -line.revision
+
+
+class Timeline:
+    """Collects up to `rows_max` rows, newest first, in one thread.
+
+    Without `folds`, each entry gets a row. With `folds_folders`, more than FOLDER_ROWS_MAX rows
+    that do the same in one folder become one, so that pods and their events don't fill a page."""
+
+    def __init__(self, rows_max: int, *, folds: bool, folds_folders: bool = False) -> None:
+        self.rows: list[Fold] = []
+        self._rows_max = rows_max
+        self._folds = folds
+        self._folds_folders = folds_folders
+        self._key_rows: dict[tuple[bytes, str], dict[bytes, Fold]] = defaultdict(dict)
+        self._folder_rows: dict[tuple[bytes, str], Fold] = {}
+        self._deadline = time.thread_time() + PROCESSOR_SECONDS_MAX
+
+    def extend(self, entries: Iterable[TimelineEntry]) -> int:
+        """Add older entries, whose events have their previous values. Return the revision of the
+        first that doesn't fit, or 0."""
+        for entry in entries:
+            if self.rows and self._is_exhausted():
+                return entry.revision
+            if row := self._row_for(entry):
+                row.absorb(Fold.of(entry))
+            elif len(self.rows) < self._rows_max:
+                self._append(Fold.of(entry))
+            else:
+                return entry.revision
+        return 0
+
+    def _is_exhausted(self) -> bool:
+        lines = sum(len(row.places) for row in self.rows)
+        return lines >= LINES_MAX or time.thread_time() > self._deadline
+
+    def _row_for(self, entry: TimelineEntry) -> Fold | None:
+        if not entry.is_one_key:
+            return None
+        group = (entry.folder, entry.verb)
+        return self._folder_rows.get(group) or self._key_rows[group].get(entry.first)
+
+    def _append(self, row: Fold) -> None:
+        self.rows.append(row)
+        if not self._folds or not row.entry.is_one_key:
+            return
+        group = (row.entry.folder, row.entry.verb)
+        siblings = self._key_rows[group]
+        siblings[row.entry.first] = row
+        if self._folds_folders and len(siblings) > FOLDER_ROWS_MAX:
+            newest, *others = siblings.values()
+            for other in others:
+                newest.absorb(other)
+                self.rows.remove(other)
+            self._folder_rows[group] = newest
