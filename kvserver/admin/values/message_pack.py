@@ -40,8 +40,8 @@ def _extension(code: int, data: bytes) -> str:
 def _text(item: Any) -> str:
     """Convert binary data or a timestamp to text."""
     if isinstance(item, msgpack.Timestamp):
-        return item.to_datetime().isoformat()
+        return str(item.to_datetime().isoformat())
     try:
-        return item.decode()
+        return bytes.decode(item)
     except UnicodeDecodeError:
         return f"0x{item.hex()}"
