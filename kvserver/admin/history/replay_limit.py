@@ -20,7 +20,7 @@ from kvserver.proto import changes_pb2, rpc_pb2
 
 RECENT_REVISIONS = 5_000
 RECENT_BYTES_MAX = 16 * 1024 * 1024
-EVENT_BYTES = 500
+EVENT_BYTES = 1000
 """Added to the size of each event, because many small events are slow to read too."""
 SMALL_DATABASE_BYTES = 2 * 1024 * 1024
 """A database up to this size needs no measuring."""
