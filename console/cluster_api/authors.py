@@ -57,7 +57,7 @@ def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> Around 
         seconds=SEARCH_CALL_SECONDS,
     )
     try:
-        return find_revision(ask, at, health.revision)
+        return find_revision(ask, at.timestamp(), health.revision)
     except CallFailed:
         return None
 

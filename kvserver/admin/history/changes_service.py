@@ -6,7 +6,6 @@ has its time and the client's address, so all members should be asked."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
@@ -62,10 +61,10 @@ def read_authors(ask: AskMembers, revisions: Iterable[int]) -> dict[int, changes
     raise by_code.get(Code.PERMISSION_DENIED) or by_code.get(Code.UNIMPLEMENTED) or failures[0]
 
 
-def find_revision(ask: AskMembers, at: datetime, newest: int) -> Around:
-    """Find the revision that was current at a time. Raises like `read_authors`."""
+def find_revision(ask: AskMembers, wall_seconds: float, newest: int) -> Around:
+    """Find the revision that was current at a Unix time. Raises like `read_authors`."""
     changes = range(EMPTY_REVISION + 1, newest + 1)
-    return changes_around(at.timestamp(), changes, partial(read_authors, ask))
+    return changes_around(wall_seconds, changes, partial(read_authors, ask))
 
 
 def best_authors(responses: Iterable[changes_pb2.AuthorsResponse]) -> dict[int, changes_pb2.Author]:

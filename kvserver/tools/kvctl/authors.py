@@ -87,7 +87,7 @@ def parse_moment(text: str, *, is_since: bool = False) -> datetime:
 
 def _search(members: Connection, moment: datetime) -> Around:
     with _asking(members) as ask:
-        return find_revision(ask, moment, members.client.revision())
+        return find_revision(ask, moment.timestamp(), members.client.revision())
 
 
 def _described(change: changes_pb2.Author) -> str:
