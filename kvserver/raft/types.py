@@ -2,6 +2,7 @@
 
 Nothing here changes after construction. Entry and Message are tuples because they are made by
 the hundred thousand a second: a tuple costs 0.13 us where a frozen dataclass costs 0.53 us.
+Read their fields by name: mypyc compiles `entry.data` to the same code as `entry[3]`.
 
 Field meanings by message type: spec/raft.md §4. Numbers: spec/raft-wire.md §1.
 """
@@ -91,7 +92,7 @@ ENTRY_OVERHEAD_BYTES: Final = 16
 
 def entries_bytes(entries: Sequence[Entry]) -> int:
     """Return the size of entries for size limits: their data plus a fixed overhead per entry."""
-    return sum([len(entry[3]) for entry in entries]) + ENTRY_OVERHEAD_BYTES * len(entries)
+    return sum([len(entry.data) for entry in entries]) + ENTRY_OVERHEAD_BYTES * len(entries)
 
 
 class HardState(NamedTuple):
