@@ -71,15 +71,19 @@ def _initial_cluster(
 
 
 def parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
-    """Parse `name=url,name=url`. A name may have several URLs, each in its own pair."""
-    found: dict[str, list[str]] = {}
-    for part in filter(None, (piece.strip() for piece in text.split(","))):
-        name, _, url = part.partition("=")
+    """Parse `name=url,name=url`. A name may have several URLs, each in its own pair. Raises
+    `ConfigError` for an invalid URL."""
+    urls_by_name: dict[str, list[str]] = {}
+    for part in text.split(","):
+        pair = part.strip()
+        if not pair:
+            continue
+        name, _, url = pair.partition("=")
         try:
-            found.setdefault(name, []).append(check_url(url))
+            urls_by_name.setdefault(name, []).append(check_url(url))
         except ValueError as error:
             raise ConfigError(f"error setting up initial cluster: {error}") from None
-    return {name: tuple(sorted(urls)) for name, urls in found.items()}
+    return {name: tuple(sorted(urls)) for name, urls in urls_by_name.items()}
 
 
 def _compaction(mode: str, retention: str) -> tuple[float, int]:

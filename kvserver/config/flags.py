@@ -74,6 +74,8 @@ def environment_name(flag: str) -> str:
 
 
 def _group(group: str, *rows: tuple[str, Kind, str, str] | tuple[str, Kind, str, str, str]) -> None:
+    """Add flags to `FLAGS`. A row has the name, the type, the default, the help text and,
+    optionally, the key in the config file."""
     for name, kind, default, text, *key in rows:
         warning = NO_EFFECT if text.endswith(" (no effect)") else ""
         flag = Flag(name, group, kind, default, text, key[0] if key else "", warning)
@@ -101,15 +103,20 @@ _group(
     ("listen-client-urls", URLS, "http://localhost:2379", "URLs to listen on for clients."),
     ("listen-client-http-urls", OPTIONAL_URLS, "",
      "URLs to listen on for HTTP clients; the client URLs then serve gRPC only."),
-    ("max-snapshots", UINT, "5", "Snapshot files kept; 0 keeps all."),
-    ("max-wals", UINT, "5", "Log segments kept; 0 keeps all."),
+    ("max-snapshots", UINT, "5",
+     "Number of snapshot files to keep; 0 keeps all."),
+    ("max-wals", UINT, "5",
+     "Number of write-ahead log files to keep; 0 keeps all."),
     ("author-log-bytes", UINT, "67108864",
-     "Size of the records of who wrote each revision, which kvctl blame reads; 0 keeps none."),
-    ("author-log-retention", DURATION, "0s", "Their maximum age; 0 means no limit."),
+     "Maximum size of the author log, which records who wrote each revision for kvctl blame; 0 "
+     "disables the log."),
+    ("author-log-retention", DURATION, "0s",
+     "Maximum age of the records in the author log; 0 means no limit."),
     ("self-repair", BOOL, "true",
      "Replace damaged files with the data of the other members, instead of stopping."),
     ("auto-defrag", BOOL, "true",
-     "Defragment when most of the database is free or that resolves NOSPACE; clear that alarm."),
+     "Defragment automatically when most of the database is free space, or to resolve a NOSPACE "
+     "alarm. The alarm is then cleared."),
     ("scrub-interval", DURATION, "1h",
      "Time between two background checks of the whole database; 0 disables them."),
     ("memory-budget-bytes", UINT, "0",
@@ -170,7 +177,8 @@ _group(
     ("discovery-keepalive-time", DURATION, "2s",
      "Time between pings to the discovery endpoints, at least 10s.", _DISCOVERY + "keepalive-time"),
     ("discovery-keepalive-timeout", DURATION, "6s",
-     "Time to wait for the response to such a ping.", _DISCOVERY + "keepalive-timeout"),
+     "Time to wait for a discovery endpoint's response to a ping.",
+     _DISCOVERY + "keepalive-timeout"),
     ("discovery-insecure-transport", BOOL, "true",
      "Don't use TLS for discovery endpoints without a scheme.",
      _DISCOVERY + "secure.insecure-transport"),
@@ -192,15 +200,20 @@ _group(
     ("pre-vote", BOOL, "true", "Run a pre-vote before an election."),
     ("auto-compaction-retention", STRING, "0",
      "History to keep: hours, a duration such as 30m, or revisions; 0 disables compaction."),
-    ("auto-compaction-mode", STRING, "periodic", "periodic or revision."),
+    ("auto-compaction-mode", STRING, "periodic",
+     "How to read --auto-compaction-retention: periodic (a time) or revision (a number of "
+     "revisions)."),
     ("max-learners", INT, "1", "Maximum number of learners; must be the same on all members."),
     ("v2-deprecation",
      list_of("write-only", "write-only-skip-check", "write-only-drop-data", "gone"),
-     "write-only", "Any other value starts the member although keys of the v2 API get lost.",
+     "write-only",
+     "With write-only, the member refuses to start if its data has keys of the v2 API. With any "
+     "other value, it starts and those keys are lost.",
      NO_FILE_KEY),
 )  # fmt: skip
 
-_CLIENT, _PEER = "client-transport-security.", "peer-transport-security."
+_CLIENT = "client-transport-security."
+_PEER = "peer-transport-security."
 _group(
     SECURITY,
     ("cert-file", STRING, "", "Server certificate for clients.", _CLIENT + "cert-file"),
@@ -210,7 +223,9 @@ _group(
     ("client-cert-file", STRING, "",
      "Client certificate of etcd's gateway. Keydeck checks the file but doesn't need it.",
      _CLIENT + "client-cert-file"),
-    ("client-key-file", STRING, "", "Key of this certificate.", _CLIENT + "client-key-file"),
+    ("client-key-file", STRING, "",
+     "Key of the certificate in --client-cert-file.",
+     _CLIENT + "client-key-file"),
     ("client-crl-file", STRING, "",
      "Revoked client certificates, a CRL in PEM or DER format.", _CLIENT + "crl-file"),
     ("client-cert-allowed-hostname", STRINGS, "", "Host names allowed in client certificates.",
@@ -229,7 +244,9 @@ _group(
      _PEER + "client-cert-auth"),
     ("peer-client-cert-file", STRING, "", "Client certificate for outgoing peer connections.",
      _PEER + "client-cert-file"),
-    ("peer-client-key-file", STRING, "", "Key of this certificate.", _PEER + "client-key-file"),
+    ("peer-client-key-file", STRING, "",
+     "Key of the certificate in --peer-client-cert-file.",
+     _PEER + "client-key-file"),
     ("peer-trusted-ca-file", STRING, "", "CA certificates for members.", _PEER + "trusted-ca-file"),
     ("peer-crl-file", STRING, "",
      "Revoked peer certificates, a CRL in PEM or DER format.", _PEER + "crl-file"),
@@ -245,15 +262,17 @@ _group(
     ("self-signed-cert-validity", UINT, "1", "Validity of generated certificates in years."),
     ("cipher-suites", STRINGS, "",
      "TLS 1.2 cipher suites, IANA names; empty means OpenSSL's default."),
-    ("tls-min-version", STRING, "TLS1.2", "TLS1.2 or TLS1.3."),
-    ("tls-max-version", STRING, "", "TLS1.2 or TLS1.3; empty means the newest."),
+    ("tls-min-version", STRING, "TLS1.2",
+     "Minimum TLS version: TLS1.2 or TLS1.3."),
+    ("tls-max-version", STRING, "",
+     "Maximum TLS version: TLS1.2 or TLS1.3; empty means the newest."),
     ("cors", ORIGINS, "*", "Web origins that may use the JSON gateway."),
     ("host-whitelist", STRINGS, "*", "Host names accepted in HTTP requests without TLS."),
 )  # fmt: skip
 
 _group(
     AUTH,
-    ("auth-token", STRING, "simple", "simple, or jwt,option=value,…"),
+    ("auth-token", STRING, "simple", "Type of auth tokens: simple, or jwt,option=value,…"),
     ("bcrypt-cost", UINT, "10", "Cost of password hashes, 4 to 31."),
     ("auth-token-ttl", UINT, "300", "Seconds until an unused simple token expires."),
 )
@@ -262,22 +281,26 @@ _group(
     OBSERVABILITY,
     ("enable-pprof", BOOL, "false",
      "Has no effect. Profile a member with py-spy."),
-    ("metrics", STRING, "basic", "basic, or extensive with a latency histogram for each method."),
+    ("metrics", STRING, "basic",
+     "Detail of the metrics: basic, or extensive to add a latency histogram for each method."),
     ("listen-metrics-urls", OPTIONAL_URLS, "",
      "Additional URLs to listen on that serve only metrics and health."),
-    ("logger", STRING, "zap", "Only zap."),
-    ("log-outputs", STRINGS, "default", "default, stdout, stderr, systemd/journal or file paths."),
-    ("log-level", STRING, "info", "debug, info, warn, error, panic or fatal."),
-    ("log-format", STRING, "json", "json or console."),
+    ("logger", STRING, "zap", "Logger to use; only zap is supported."),
+    ("log-outputs", STRINGS, "default",
+     "Where to write the log: default, stdout, stderr, systemd/journal or file paths."),
+    ("log-level", STRING, "info", "Minimum log level: debug, info, warn, error, panic or fatal."),
+    ("log-format", STRING, "json", "Format of the log: json or console."),
     ("enable-log-rotation", BOOL, "false",
-     "Rotate the log file; needs a single one in --log-outputs."),
+     "Rotate the log file; --log-outputs must contain exactly one file."),
     ("log-rotation-config-json", STRING,
      '{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}',
      "When to rotate the log file; maxsize in MB, maxage in days."),
-    ("warning-unary-request-duration", DURATION, "300ms", "Log requests that take longer."),
-    ("warning-apply-duration", DURATION, "100ms", "Log entries that take longer to apply."),
+    ("warning-unary-request-duration", DURATION, "300ms",
+     "Log a warning if a request takes longer than this."),
+    ("warning-apply-duration", DURATION, "100ms",
+     "Log a warning if applying an entry takes longer than this."),
     ("enable-distributed-tracing", BOOL, "false",
-     "Send OpenTelemetry traces; needs the extra 'tracing'."),
+     "Send OpenTelemetry traces; Keydeck must be installed with the 'tracing' extra."),
     ("distributed-tracing-address", STRING, "localhost:4317",
      "Address of the collector, OTLP over gRPC."),
     ("distributed-tracing-service-name", STRING, "etcd", "Service name in traces."),
@@ -294,10 +317,10 @@ _group(
     ("compaction-batch-limit", INT, "1000",
      "Number of revisions that a compaction deletes in one batch."),
     ("compaction-sleep-interval", DURATION, "10ms",
-     "Time from one batch to the next; at least half of it is a pause."),
+     "Interval between two batches of a compaction; at least half of it is a pause."),
     ("watch-progress-notify-interval", DURATION, "10m", "Interval between progress notifications."),
     ("bootstrap-defrag-threshold-megabytes", UINT, "0",
-     "Defragment at start if this frees at least as many MB; 0 disables it."),
+     "Defragment at start if this frees at least this many MB; 0 disables it."),
     ("downgrade-check-time", DURATION, "5s",
      "Interval between checks whether a downgrade is complete."),
     ("config-file", STRING, "",
@@ -313,7 +336,7 @@ _group(
      "Don't sync files; a power failure can lose acknowledged data."),
 )  # fmt: skip
 
-_SAME = (
+_FORMERLY_EXPERIMENTAL = (
     "compact-hash-check-time", "corrupt-check-time", "compaction-batch-limit",
     "compaction-sleep-interval", "peer-skip-client-san-verification",
     "watch-progress-notify-interval", "warning-apply-duration", "warning-unary-request-duration",
@@ -322,7 +345,7 @@ _SAME = (
     "distributed-tracing-service-name", "distributed-tracing-instance-id",
     "backend-bbolt-freelist-type",
 )  # fmt: skip
-ALIASES = {f"experimental-{name}": name for name in _SAME} | {
+ALIASES = {f"experimental-{name}": name for name in _FORMERLY_EXPERIMENTAL} | {
     "experimental-snapshot-catch-up-entries": "snapshot-catchup-entries",
     "experimental-distributed-tracing-sampling-rate": "distributed-tracing-sampling-rate",
     "experimental-max-learners": "max-learners",

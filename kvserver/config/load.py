@@ -69,7 +69,7 @@ def load(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[Conf
 
 def add_other_sources(options: Options, environment: Mapping[str, str]) -> Options:
     """Add the environment variables' values to the command-line `options`. If a config file is
-    specified, return only that file's options instead."""
+    specified, return only that file's options instead. Raises `ConfigError`."""
     path = options.values.get("config-file") or environment.get("ETCD_CONFIG_FILE", "")
     if not path:
         add_environment(options, environment)

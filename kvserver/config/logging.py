@@ -48,33 +48,35 @@ def _sink(output: str, rotation: Rotation) -> Sink:
 def _rotation(config: Config) -> Rotation:
     if not config.enable_log_rotation:
         return Rotation()
-    files = [o for o in config.log_outputs if o not in STREAMS and o not in (NOTHING, JOURNAL)]
+    files = [
+        output
+        for output in config.log_outputs
+        if output not in STREAMS and output not in (NOTHING, JOURNAL)
+    ]
     if len(files) != 1:
         raise ConfigError(
             "--log-outputs requires a single file path when --log-rotate-config-json is defined"
         )
     try:
-        found = json.loads(config.log_rotation_config_json)
+        settings = json.loads(config.log_rotation_config_json)
     except json.JSONDecodeError as error:
-        ended = error.pos >= len(error.doc.rstrip())
-        reason = "unexpected end of JSON input" if ended else str(error)
+        is_truncated = error.pos >= len(error.doc.rstrip())
+        reason = "unexpected end of JSON input" if is_truncated else str(error)
         raise ConfigError(f"improperly formatted log rotation config: {reason}") from None
-    if not isinstance(found, dict):
-        _reject_json(found, "value of type embed.logRotationConfig")
-    for name, value in found.items():
+    if not isinstance(settings, dict):
+        _reject_json(settings, "value of type embed.logRotationConfig")
+    for name, value in settings.items():
         expected = _ROTATION_TYPES.get(name)
-        if expected and (
-            not isinstance(value, expected) or isinstance(value, bool) is not (expected is bool)
-        ):
+        if expected and type(value) is not expected:
             _reject_json(
                 value, f"struct field logRotationConfig.Logger.{name} of type {expected.__name__}"
             )
     return Rotation(
-        bytes_max=(found.get("maxsize") or MEGABYTES_MAX) * _MEGABYTE,
-        days_max=max(found.get("maxage", 0), 0),
-        backups_max=max(found.get("maxbackups", 0), 0),
-        is_local_time=found.get("localtime", False),
-        is_compressed=found.get("compress", False),
+        bytes_max=(settings.get("maxsize") or MEGABYTES_MAX) * _MEGABYTE,
+        days_max=max(settings.get("maxage", 0), 0),
+        backups_max=max(settings.get("maxbackups", 0), 0),
+        is_local_time=settings.get("localtime", False),
+        is_compressed=settings.get("compress", False),
     )
 
 

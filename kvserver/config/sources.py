@@ -52,7 +52,10 @@ class Options:
 
 def read_arguments(arguments: Sequence[str]) -> Options:
     """Parse command-line flags in the forms `--flag=value`, `--flag value` and `-flag value`. If a
-    flag is repeated, its last value is used."""
+    flag is repeated, its last value is used.
+
+    Raises `UsageError` for an unknown flag or an invalid value, and `ConfigError` for an argument
+    that isn't a flag."""
     options = Options()
     rest = list(arguments)
     while rest:
@@ -99,7 +102,8 @@ def _parse_argument(flag: Flag, text: str) -> Any:
 
 
 def add_environment(options: Options, environment: Mapping[str, str]) -> None:
-    """Add `ETCD_*` variables to `options`. Raises `ConfigError` if the same flag is set already."""
+    """Add `ETCD_*` variables to `options`. Raises `ConfigError` if a value is invalid, or if the
+    command line has set the same flag."""
     names = {environment_name(name): name for name in option_names()}
     for variable, text in sorted(environment.items()):
         if not variable.startswith(ENVIRONMENT_PREFIX) or not text:
@@ -131,25 +135,27 @@ def add_environment(options: Options, environment: Mapping[str, str]) -> None:
 
 
 def redacted_arguments(arguments: Sequence[str]) -> list[str]:
-    """A command line without the values of password flags."""
+    """Return the command line with `***` instead of the values of password flags."""
     redacted: list[str] = []
+    previous = ""
     for text in arguments:
         name, equals, _ = text.partition("=")
-        if name.startswith("-") and "password" in name and equals:
+        if equals and _is_password_flag(name):
             text = f"{name}=***"
-        elif (
-            redacted
-            and redacted[-1].startswith("-")
-            and "password" in redacted[-1]
-            and "=" not in redacted[-1]
-        ):
+        elif _is_password_flag(previous) and "=" not in previous:
             text = "***"
         redacted.append(text)
+        previous = text
     return redacted
 
 
+def _is_password_flag(argument: str) -> bool:
+    return argument.startswith("-") and "password" in argument
+
+
 def read_file(path: str) -> Options:
-    """Read a YAML or JSON file. Unknown keys cause a warning."""
+    """Read a YAML or JSON file. Unknown keys cause a warning. Raises `ConfigError` if the file
+    can't be read or has an invalid value."""
     import yaml  # takes a while, and few members have a file
 
     from kvserver.platform.yaml_values import YamlLoader
@@ -191,11 +197,12 @@ def read_file(path: str) -> Options:
 
 
 def _find(document: Mapping[Any, Any], key: str) -> Any:
+    """Return the value at a dotted key such as `socket-options.reuse-port`, or None."""
     value: Any = document
     path: list[str] = []
     for part in key.split("."):
         if not isinstance(value, Mapping):
-            raise ConfigError(f"invalid {'.'.join(path)}")
+            raise ConfigError(f"invalid {'.'.join(path)}: expected a mapping of keys to values")
         path.append(part)
         value = value.get(part)
         if value is None:
@@ -207,12 +214,13 @@ def _file_value(flag: Flag, value: Any) -> Any:
     kind = flag.kind
     if isinstance(value, float) and value.is_integer() and kind is not STRING:
         value = int(value)  # Templates write large numbers as 8.589934592e+09.
-    has_valid_type = isinstance(value, str) or (
-        isinstance(value, kind.file_types) and (not isinstance(value, bool) or kind is BOOL)
-    )
+    if isinstance(value, bool):  # a bool would also pass as an int
+        has_valid_type = kind is BOOL
+    else:
+        has_valid_type = isinstance(value, (str, *kind.file_types))
     if not has_valid_type:
         raise ConfigError(
-            f"invalid value for {flag.file_key}: {value!r} is not a {kind.name or 'bool'}"
+            f"invalid value for {flag.file_key}: expected {kind.name or 'bool'}, got {value!r}"
         )
     if kind is STRINGS and isinstance(value, list):
         return tuple(str(item) for item in value)

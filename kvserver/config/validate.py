@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 
 from kvserver.config.config import Config
 from kvserver.config.errors import ConfigError
-from kvserver.config.values import URL_SCHEMES
 from kvserver.limits import MEMORY_BUDGET_BYTES_MIN
 from kvserver.observability.logs import LEVELS
 from kvserver.platform.durations import format_duration
@@ -93,8 +92,9 @@ def _check_binding(url: str) -> None:
 
 
 def _empty_host(url: str) -> str:
+    """Return an error message if the URL needs a host but has none, otherwise ""."""
     parts = urlsplit(url)
-    if parts.scheme in URL_SCHEMES[2:] or parts.hostname:
+    if parts.scheme in ("unix", "unixs") or parts.hostname:
         return ""
     return f"unexpected empty host ({url})"
 
@@ -106,7 +106,7 @@ def _check_bootstrap(config: Config) -> None:
         bool(config.discovery_endpoints),
     ]
     _reject_if(
-        sum(bootstrap_modes) > 1,
+        bootstrap_modes.count(True) > 1,
         'multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", '
         '"discovery-endpoints" or "discovery-srv"',
     )
@@ -121,7 +121,8 @@ def _check_bootstrap(config: Config) -> None:
 
 
 def _check_timing(config: Config) -> None:
-    heartbeat, election = config.heartbeat_interval, config.election_timeout
+    heartbeat = config.heartbeat_interval
+    election = config.election_timeout
     _reject_if(heartbeat == 0, f"--heartbeat-interval must be >0 (set to {heartbeat}ms)")
     _reject_if(election == 0, f"--election-timeout must be >0 (set to {election}ms)")
     _reject_if(
@@ -142,7 +143,8 @@ def _check_timing(config: Config) -> None:
 
 
 def _check_tls(config: Config) -> None:
-    version_min, version_max = config.tls_min_version, config.tls_max_version
+    version_min = config.tls_min_version
+    version_max = config.tls_max_version
     for version in filter(None, (version_min, version_max)):
         _reject_if(
             version not in TLS_VERSIONS,
@@ -247,7 +249,7 @@ def warnings(config: Config) -> Iterator[tuple[str, dict[str, object]]]:
         yield "exceeded recommended request limit", {"max_request_bytes": config.max_request_bytes}
     if config.bcrypt_cost not in BCRYPT_COSTS:
         fields: dict[str, object] = {"given_cost": config.bcrypt_cost}
-        yield "the cost of bcrypt is out of range, using the default", fields
+        yield "--bcrypt-cost must be between 4 and 31; using the default", fields
     if not config.is_explicit("data-dir"):
         yield "'data-dir' was empty; using default", {"data_dir": config.data_dir}
     yield from _ignored_tls(

@@ -55,7 +55,8 @@ _INTEGER = re.compile(r"(?P<sign>[+-]?)(?:(?P<octal>0_?[0-7][0-7_]*)|(?P<other>\
 def _integer(text: str, minimum: int, limit: int) -> int:
     """Parse a number like Go: a leading 0 means octal, 0x hexadecimal."""
     match = _INTEGER.fullmatch(text)
-    if match is None or (match["sign"] and not minimum):
+    is_unsigned = minimum == 0
+    if match is None or (match["sign"] and is_unsigned):
         raise ValueError("parse error")
     try:
         value = int(match["octal"], 8) if match["octal"] else int(match["other"], 0)
@@ -81,7 +82,8 @@ def _strings(text: str) -> tuple[str, ...]:
 
 
 def parse_urls(text: str) -> tuple[str, ...]:
-    """Parse and sort a comma-separated list of URLs (spec/config.md §1)."""
+    """Parse and sort a comma-separated list of URLs (spec/config.md §1). Raises ValueError if the
+    list is empty or a URL is invalid."""
     parts = [part.strip() for part in text.split(",")]
     if not any(parts):
         raise ValueError("no valid URLs given")
@@ -89,6 +91,8 @@ def parse_urls(text: str) -> tuple[str, ...]:
 
 
 def check_url(text: str, *, is_port_optional: bool = False) -> str:
+    """Return `text` if it is `http(s)://host:port` or the URL of a Unix socket. Raises ValueError
+    otherwise."""
     try:
         parts = urlsplit(text)
         port = parts.port
@@ -109,7 +113,9 @@ def check_url(text: str, *, is_port_optional: bool = False) -> str:
 
 def _go_message(text: str, error: ValueError) -> str:
     """Return the error message for the invalid URL `text`."""
-    _, colon, port = urlsplit(text).netloc.rpartition(":") if "[" not in text else ("", "", "")
+    if "[" in text:  # an IPv6 address, which has colons itself
+        return str(error)
+    _, colon, port = urlsplit(text).netloc.rpartition(":")
     return f'invalid port ":{port}" after host' if colon else str(error)
 
 
@@ -126,7 +132,7 @@ def _optional_urls(text: str) -> tuple[str, ...]:
 
 
 def _gates(text: str) -> dict[str, bool]:
-    found: dict[str, bool] = {}
+    gates: dict[str, bool] = {}
     for part in _strings(text):
         name, separator, value = part.partition("=")
         if name not in GATES and name not in META_GATES:
@@ -135,8 +141,8 @@ def _gates(text: str) -> dict[str, bool]:
             raise ValueError(f"missing bool value for {name}")
         if value not in _BOOLS:
             raise ValueError(f"invalid value of {name}={value}, err: parse error")
-        found[name] = _BOOLS[value]
-    return found
+        gates[name] = _BOOLS[value]
+    return gates
 
 
 def resolve_gates(given: dict[str, bool]) -> dict[str, bool]:
@@ -150,6 +156,8 @@ def resolve_gates(given: dict[str, bool]) -> dict[str, bool]:
 
 
 def one_of(*choices: str) -> Kind:
+    """Build a flag type that accepts exactly one of the given choices."""
+
     def parse(text: str) -> str:
         if text not in choices:
             raise ValueError("invalid value")
