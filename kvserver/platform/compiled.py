@@ -105,12 +105,14 @@ def source_files() -> list[Path]:
 
 
 def cache_directory() -> Path:
-    """Return the directory for mypyc-compiled modules. Its name depends on the Python version and
-    on a hash of all sources that they may import, because constants of those are compiled in."""
+    """Return the directory for mypyc-compiled modules. Its name is a hash of the Python version and
+    of all sources that these modules may import, because imported constants are compiled in."""
     digest = hashlib.sha256(EXTENSION_SUFFIXES[0].encode())
     digest.update((PACKAGE / "tools" / "compile.py").read_bytes())
     for folder, folders, names in os.walk(PACKAGE):  # half of the time that Path.rglob takes
-        folders[:] = sorted(set(folders) - INDEPENDENT if folder == str(PACKAGE) else folders)
+        if folder == str(PACKAGE):
+            folders[:] = set(folders) - INDEPENDENT
+        folders.sort()
         for name in sorted(names):
             if name.endswith(".py"):
                 with open(f"{folder}/{name}", "rb", buffering=0) as file:
@@ -123,9 +125,9 @@ def compiled_directory() -> Path | None:
     """Return the directory of mypyc-compiled modules that match the current sources, or None. An
     optimized build is preferred."""
     directory = cache_directory()
-    for found in (directory, directory.with_name(f"{directory.name}{QUICK}")):
-        if found.is_dir():
-            return found
+    for candidate in (directory, directory.with_name(f"{directory.name}{QUICK}")):
+        if candidate.is_dir():
+            return candidate
     return None
 
 
@@ -133,12 +135,12 @@ class CompiledModuleFinder:
     """An import finder that prefers the extension modules in a directory to the sources."""
 
     def __init__(self, directory: Path) -> None:
-        self._files = {
-            str(file.relative_to(directory))
-            .removesuffix(EXTENSION_SUFFIXES[0])
-            .replace("/", "."): file
-            for file in directory.rglob(f"*{EXTENSION_SUFFIXES[0]}")
-        }
+        suffix = EXTENSION_SUFFIXES[0]
+        self._files: dict[str, Path] = {}
+        for file in directory.rglob(f"*{suffix}"):
+            relative_path = str(file.relative_to(directory))
+            module_name = relative_path.removesuffix(suffix).replace("/", ".")
+            self._files[module_name] = file
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None

@@ -20,21 +20,25 @@ _SECONDS = {
 
 def parse_duration(text: str) -> float:
     """Parse a Go duration into seconds. Raises ValueError with Go's message."""
-    sign, rest = 1.0, text
+    sign = 1.0
+    rest = text
     if rest[:1] in ("+", "-"):
-        sign, rest = (-1.0 if rest[0] == "-" else 1.0), rest[1:]
+        sign = -1.0 if rest[0] == "-" else 1.0
+        rest = rest[1:]
     if rest == "0":
         return 0.0
     if not rest:
         raise ValueError(f'time: invalid duration "{text}"')
     if _NUMBER.fullmatch(rest):
         raise ValueError(f'time: missing unit in duration "{text}"')
-    total, position = 0.0, 0
+    total = 0.0
+    position = 0
     while position < len(rest):
         part = _PART.match(rest, position)
         if part is None:
             raise ValueError(f'time: invalid duration "{text}"')
-        total += float(part[1]) * _SECONDS[part[2]]
+        number, unit = part.groups()
+        total += float(number) * _SECONDS[unit]
         position = part.end()
     return sign * round(total, 9)
 
@@ -42,7 +46,8 @@ def parse_duration(text: str) -> float:
 def parse_long_duration(text: str) -> float:
     """Like `parse_duration`, but the text may begin with days, as in `30d` or `1d12h`."""
     days, unit, rest = text.partition("d")
-    if not (unit and _NUMBER.fullmatch(days)) or rest.startswith(("+", "-")):
+    has_days = unit and _NUMBER.fullmatch(days)
+    if not has_days or rest.startswith(("+", "-")):
         return parse_duration(text)
     return float(days) * 86400 + parse_duration(rest or "0")
 

@@ -184,7 +184,8 @@ def arm(name: str, text: str) -> None:
     match = _TERM.match(text)
     if match is None:
         raise ValueError(f"failpoint: could not parse {text!r}")
-    action, argument = match["action"], match["text"] or match["number"] or ""
+    action = match["action"]
+    argument = match["text"] or match["number"] or ""
     if action == "sleep" and not (argument.isdigit() or _DURATION.fullmatch(argument)):
         raise ValueError(f"failpoint: could not parse {text!r}")
     if action == "off":
@@ -211,7 +212,8 @@ def disarm_all() -> None:
 
 
 def arm_from_variable(value: str) -> None:
-    """Arm the failpoints in the value of `GOFAIL_FAILPOINTS`: `name=term;name=term`."""
+    """Arm the failpoints in the value of `GOFAIL_FAILPOINTS`: `name=term;name=term`. Raises
+    ValueError for an unknown name or an invalid term."""
     for pair in filter(None, value.split(";")):
         name, _, text = pair.partition("=")
         arm(name.strip(), text)

@@ -1,7 +1,7 @@
 """Reads JSON objects that other members have written, as Go reads them into a struct.
 
 Names match in any case, a missing field or null is the zero value, and invalid Unicode becomes
-U+FFFD. Every error is a `ValueError`, also a field of another type and too deep nesting.
+U+FFFD. Invalid JSON, a field of the wrong type and too deep nesting all raise `ValueError`.
 """
 
 from __future__ import annotations
@@ -76,7 +76,9 @@ def _typed(value: object, kind: type[T]) -> T:
     if value is None:
         return kind()
     if type(value) is not kind:
-        raise ValueError(f"the JSON has a {type(value).__name__} instead of a {kind.__name__}")
+        raise ValueError(
+            f"wrong type in JSON: expected {kind.__name__}, got {type(value).__name__}"
+        )
     return value
 
 
@@ -87,5 +89,7 @@ def _text(value: object) -> str:
 def _number(value: object, allowed: range) -> int:
     number = _typed(value, int)
     if number not in allowed:
-        raise ValueError("a number of the JSON is out of range")
+        raise ValueError(
+            f"JSON number out of range: expected {allowed.start} to {allowed.stop - 1}"
+        )
     return number

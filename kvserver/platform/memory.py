@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import ctypes
 
-M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -2, -3, -8
-"""Parameters of mallopt(3)."""
+# Parameters of mallopt(3)
+M_TRIM_THRESHOLD = -1
+M_TOP_PAD = -2
+M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
+
 MMAP_BYTES_MIN = 8 * 1024 * 1024
 """Memory blocks of at least this size are returned to the operating system when they are freed."""
 FREE_BYTES_MAX = 64 * 1024 * 1024

@@ -51,12 +51,14 @@ def connections_max(limit: int) -> ConnectionsMax:
             f"limit {limit}, recommended more than {RESERVED}"
         )
     total = limit - RESERVED
-    peers, small = max(1, total // 8), max(1, total // 32)
-    return ConnectionsMax(max(1, total - peers - 2 * small), peers, small, small)
+    peers = max(1, total // 8)
+    metrics = forwarded = max(1, total // 32)
+    clients = max(1, total - peers - metrics - forwarded)
+    return ConnectionsMax(clients, peers, metrics, forwarded)
 
 
 def available_cores() -> int:
-    """Number of processors that this process may use, with regard to the limit of its container."""
+    """Number of processors that this process may use, within the limit of its container."""
     cores = system.processor_count()
     for names in CPU_LIMITS:
         try:
@@ -70,7 +72,7 @@ def available_cores() -> int:
 
 
 def available_memory_bytes() -> int:
-    """The memory that this process may use, with regard to the limit of its container."""
+    """The memory that this process may use, within the limit of its container."""
     size = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     for name in MEMORY_LIMITS:
         with contextlib.suppress(OSError, ValueError):  # another version of cgroups, or "max"

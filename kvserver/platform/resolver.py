@@ -1,4 +1,4 @@
-"""DNS lookups for the event loop, in which a name without a response delays no other name.
+"""DNS lookups for the event loop. A slow lookup doesn't delay the lookups of other names.
 
 A lookup can't be cancelled, and takes ten seconds or more without a response. The loop's own
 resolver runs only two at a time, so the retries for one dead member would block all others."""
@@ -70,9 +70,12 @@ class SystemResolver:
 
 
 def _addresses_of(name: str) -> list[str]:
-    found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV  # keeps the zone of an IPv6 address
-    return [socket.getnameinfo(cast(tuple[str, int], row[4]), flags)[0] for row in found]
+    addresses = []
+    for _, _, _, _, socket_address in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM):
+        address, _ = socket.getnameinfo(cast(tuple[str, int], socket_address), flags)
+        addresses.append(address)
+    return addresses
 
 
 def _names_of(address: str) -> list[str]:

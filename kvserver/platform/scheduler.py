@@ -150,7 +150,8 @@ class WorkQueue:
             self._before_turn()
             self._end = self.clock() + self._budget_seconds
             while waiting and not self.is_over:
-                waiting.popleft()()
+                step = waiting.popleft()
+                step()
                 self.check_clock()
             if waiting:
                 self._schedule()

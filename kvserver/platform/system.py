@@ -62,7 +62,7 @@ if sys.platform == "linux":
         except OSError as error:
             if error.errno not in NOT_SUPPORTED:
                 raise
-            os.ftruncate(handle, size_bytes)  # musl doesn't write the zeros itself, as glibc does
+            os.ftruncate(handle, size_bytes)  # unlike glibc, musl has no fallback
 
     def deallocate(handle: int, offset: int, size_bytes: int) -> bool:
         """Free the space of a part of a file. Return False if that isn't possible."""
@@ -90,7 +90,8 @@ if sys.platform == "linux":
 
     def open_files_max() -> int:
         """Return the highest value for this process's soft limit on open files."""
-        return resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return hard
 
     def ephemeral_ports() -> range:
         """Return the ports that the system gives to outgoing connections."""

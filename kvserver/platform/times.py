@@ -32,9 +32,10 @@ CLOCK = r"(\d\d?):(\d\d)(?::(\d\d)(?:[.,](\d+))?)?"
 OFFSET = r"[+-](?:0\d|1[0-4])(?::?[0-5]\d)?"
 DAY_AND_CLOCK = rf"(?:({DAY})(?:t|,? | at ))?{CLOCK} ?({OFFSET}|[a-z]{{1,5}})?"
 IN_FILE_NAME = r"\d{8}t\d{6}z"
+CLOCK_OR_DURATION = r"([01]?\d|2[0-4]) ?h( ?[0-5]?\d ?(m|min)( ?\d\d? ?s)?)?"  # such as 17h30m
 AMBIGUOUS = {
-    r"\d+": "a number has no unit (write Unix seconds as `@1772470980`)",
-    r"\d\d?\.\d\d?\.?": "it can be a date or a time of day",
+    r"\d+": "the number has no unit (write Unix seconds as `@1772470980`)",
+    r"\d\d?\.\d\d?\.?": "it could be a date or a time of day",
     r"\d\d?([/-]\d\d?|[/.-]\d\d?[/.-]\d*)( .*)?": "the order of day and month is ambiguous",
     r".*\d ?(months?|years?)( ago)?": "months and years differ in length",
     r"(.* )?\d\d?:\d\d-\d\d(:\d\d)?": "it can be a period (put a space before an offset)",
@@ -43,21 +44,25 @@ AMBIGUOUS = {
 
 
 class BadTime(ValueError):
-    """The text isn't exactly one time. The message says why, and shows accepted forms."""
+    """The text is not a valid time, or is ambiguous. The message says why, and shows accepted
+    forms."""
 
 
 def parse_time(
     text: str, now: datetime, zone: tzinfo | None, *, is_since: bool = False
 ) -> datetime:
-    """Return the time in UTC. A text that names no zone is in `zone`. Raises `BadTime`.
+    """Parse `text` and return the time in UTC. `zone` applies if the text names no zone. Raises
+    `BadTime`.
 
-    With `is_since`, the time begins a period, so a day means its start, and `2h` is a duration."""
+    Set `is_since` if the time is the start of a period. Then `yesterday` means 00:00 on that day,
+    and `2h` means two hours ago."""
     try:
         if re.search(r"\d\s*M(?![A-Za-z])", text):
             raise ValueError("M can mean minutes or months")
-        found = _parse(" ".join(text.lower().split()), now, zone, is_since).astimezone(UTC)
-        if found.timestamp() >= 0 and found < END:
-            return found
+        normalized = " ".join(text.lower().split())
+        moment = _parse(normalized, now, zone, is_since).astimezone(UTC)
+        if moment.timestamp() >= 0 and moment < END:
+            return moment
         reason = OUT_OF_RANGE
     except OverflowError:
         reason = OUT_OF_RANGE
@@ -70,7 +75,9 @@ def format_time(moment: datetime, zone: tzinfo | None) -> str:
     """Format a time for `parse_time`: with its offset only if the local time occurs twice."""
     local = moment.astimezone(zone).replace(microsecond=0)
     is_repeated = len(_occurrences(local.replace(tzinfo=None), zone)) > 1
-    return (local if is_repeated else local.replace(tzinfo=None)).isoformat(" ")
+    if not is_repeated:
+        local = local.replace(tzinfo=None)
+    return local.isoformat(" ")
 
 
 def _parse(text: str, now: datetime, zone: tzinfo | None, is_since: bool) -> datetime:
@@ -89,13 +96,10 @@ def _parse(text: str, now: datetime, zone: tzinfo | None, is_since: bool) -> dat
         if not is_since:
             raise ValueError("a day needs a time of day")
         text += " 00:00"
-    if found := re.fullmatch(DAY_AND_CLOCK, text):
-        return _day_and_clock(found, now, zone)
-    if (
-        re.fullmatch(r"([01]?\d|2[0-4]) ?h( ?[0-5]?\d ?(m|min)( ?\d\d? ?s)?)?", text)
-        and not is_since
-    ):
-        raise ValueError(f"it can be a time of day or `{text} ago`")
+    if match := re.fullmatch(DAY_AND_CLOCK, text):
+        return _day_and_clock(match, now, zone)
+    if re.fullmatch(CLOCK_OR_DURATION, text) and not is_since:
+        raise ValueError(f"it could be a time of day or `{text} ago`")
     return now.astimezone(UTC) - _duration(text.removesuffix(" ago"))
 
 
@@ -107,16 +111,17 @@ def _duration(text: str) -> timedelta:
     return timedelta(seconds=sum(int(count) * UNIT_SECONDS[unit] for count, unit in amounts))
 
 
-def _day_and_clock(found: re.Match[str], now: datetime, zone: tzinfo | None) -> datetime:
-    day_text, hour, minute, second, fraction, zone_text = found.groups("")
-    clock = time(int(hour), int(minute), int(second or 0), int(fraction[:6].ljust(6, "0")))
+def _day_and_clock(match: re.Match[str], now: datetime, zone: tzinfo | None) -> datetime:
+    day_text, hour, minute, second, fraction, zone_text = match.groups("")
+    microsecond = int(fraction[:6].ljust(6, "0"))
+    clock = time(int(hour), int(minute), int(second or 0), microsecond)
     day = _day(day_text, now.astimezone(zone).date())
     if not 1969 <= day.year <= END.year:
         raise ValueError(OUT_OF_RANGE)
-    if named := _fixed_zone(zone_text):
-        if day != _day(day_text, now.astimezone(named).date()):
-            raise ValueError("that zone has another date than yours now, so it needs a full date")
-        moment = datetime.combine(day, clock, named)
+    if fixed_zone := _fixed_zone(zone_text):
+        if day != _day(day_text, now.astimezone(fixed_zone).date()):
+            raise ValueError("the date in that zone differs from yours, so it needs a full date")
+        moment = datetime.combine(day, clock, fixed_zone)
     else:
         moment = _local_time(datetime.combine(day, clock), zone, zone_text.upper())
     # Taking yesterday instead would turn a typo or a wrong zone into an error of a whole day.
@@ -156,21 +161,23 @@ def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> date
 
     Abbreviations aren't unique: CST is used in Chicago, Havana and Shanghai. Only the abbreviation
     that `zone` has at that time is accepted, because the console prints it."""
-    found = _occurrences(naive, zone)
-    if not found:
+    moments = _occurrences(naive, zone)
+    if not moments:
         raise ValueError("the clocks skipped it in your zone, so it needs an offset such as +01:00")
     if zone is None:
-        _check_machine_zone(found[0])
-    found = [moment for moment in found if abbreviation in ("", (moment.tzname() or "").upper())]
-    if not found:
+        _check_machine_zone(moments[0])
+    moments = [
+        moment for moment in moments if abbreviation in ("", (moment.tzname() or "").upper())
+    ]
+    if not moments:
         raise ValueError(
             f"{abbreviation} isn't your zone at that time, and abbreviations aren't unique, so it "
             "needs UTC or an offset such as +01:00"
         )
-    if len(found) > 1:
-        choices = " or ".join(f"`{moment.isoformat(' ')}`" for moment in found)
+    if len(moments) > 1:
+        choices = " or ".join(f"`{moment.isoformat(' ')}`" for moment in moments)
         raise ValueError(f"it occurs twice in your zone, so it needs an offset: {choices}")
-    return found[0]
+    return moments[0]
 
 
 def _check_machine_zone(local: datetime) -> None:
@@ -181,10 +188,8 @@ def _check_machine_zone(local: datetime) -> None:
     name = os.environ.get("TZ", "")
     if not re.fullmatch(r":?[A-Za-z_/ -]+|[+-][0-9:]+", name) or local.utcoffset():
         return
-    if (
-        local.tzname() in ("", *re.findall(r"^:?([A-Za-z]+)", name))
-        and name.lstrip(":") not in AT_UTC
-    ):
+    fallback_names = ("", *re.findall(r"^:?([A-Za-z]+)", name))
+    if local.tzname() in fallback_names and name.lstrip(":") not in AT_UTC:
         raise ValueError(f"this machine doesn't know the zone TZ={name}, so it needs an offset")
 
 

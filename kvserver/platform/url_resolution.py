@@ -15,11 +15,15 @@ Resolve = Callable[[str], str]
 
 
 def resolve_host(name: str) -> str:
+    """Return the first address of a host name, or "" if the lookup fails."""
     try:
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        results = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except OSError:
         return ""
-    return str(found[0][4][0]) if found else ""
+    if not results:
+        return ""
+    _, _, _, _, socket_address = results[0]
+    return str(socket_address[0])
 
 
 def resolved_url(url: str, resolve: Resolve) -> str:
