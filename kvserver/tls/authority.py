@@ -57,9 +57,11 @@ def issue(
     ttl: float,
     renews: KeyPair | None = None,
 ) -> KeyPair:
-    """Create a certificate for a client and, with `hosts`, a server. It lasts `ttl` seconds.
+    """Create a client certificate that is valid for `ttl` seconds. If there are `hosts`, it is also
+    a server certificate for them.
 
-    It has the key of the intact pair that it `renews`, or else a new key."""
+    The certificate gets a new key, unless `renews` is given: then that pair's key is reused, and
+    must be intact."""
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     issuer_key = _private_key(authority)
     key = _private_key(renews) if renews else ec.generate_private_key(ec.SECP256R1())
@@ -80,20 +82,28 @@ def issue(
 def is_current(
     files: Mapping[str, bytes], authority: KeyPair, hosts: Sequence[str], now: float
 ) -> bool:
-    """Whether the files `ca.crt`, `tls.crt` and `tls.key` hold an intact certificate of `authority`
-    for `hosts` that has begun, and has more than a third of its lifetime left."""
-    found = load_certificate(KeyPair(files.get("tls.crt", b""), files.get("tls.key", b"")))
-    if found is None or files.get("ca.crt") != authority.certificate:
+    """Whether the certificate in `files` (`ca.crt`, `tls.crt` and `tls.key`) needs no renewal.
+
+    It must be intact, belong to `authority`, and name exactly `hosts`. It must also be valid
+    already, and have more than a third of its lifetime left."""
+    certificate = load_certificate(KeyPair(files.get("tls.crt", b""), files.get("tls.key", b"")))
+    if certificate is None or files.get("ca.crt") != authority.certificate:
         return False
-    values = (extension.value for extension in found.extensions)
-    names = next((list(v) for v in values if isinstance(v, x509.SubjectAlternativeName)), [])
-    start = found.not_valid_before_utc.timestamp()
-    lifetime = found.not_valid_after_utc.timestamp() - start
-    return names == list(map(general_name, hosts)) and start <= now < start + lifetime * 2 / 3
+    names: list[x509.GeneralName] = []
+    for extension in certificate.extensions:
+        if isinstance(extension.value, x509.SubjectAlternativeName):
+            names = list(extension.value)
+            break
+    start = certificate.not_valid_before_utc.timestamp()
+    lifetime = certificate.not_valid_after_utc.timestamp() - start
+    renewal_time = start + lifetime * 2 / 3
+    expected_names = [general_name(host) for host in hosts]
+    return names == expected_names and start <= now < renewal_time
 
 
 def load_certificate(pair: KeyPair) -> x509.Certificate | None:
-    """Return the certificate of a pair; None unless it is intact and has an EC key."""
+    """Return the certificate of a pair. Return None if the pair can't be parsed, or if its key
+    isn't the certificate's elliptic-curve key."""
     try:
         certificate = x509.load_pem_x509_certificate(pair.certificate)
         key = serialization.load_pem_private_key(pair.key, None)

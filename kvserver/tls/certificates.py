@@ -37,7 +37,7 @@ def is_for(leaf: Leaf, host: str) -> bool:
     certificate's common name is ignored."""
     host_address = parse_address(host)
     if host_address is not None:
-        return any(parse_address(found) == host_address for found in addresses(leaf))
+        return any(parse_address(address) == host_address for address in addresses(leaf))
     name = host.lower().rstrip(".")
     return any(_covers(pattern.lower().rstrip("."), name) for pattern in dns_names(leaf))
 
@@ -53,12 +53,12 @@ def _covers(pattern: str, name: str) -> bool:
 def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Parse an IP address, ignoring zone and brackets. IPv4-mapped addresses become IPv4."""
     try:
-        found = ipaddress.ip_address(text.strip("[]").partition("%")[0])
+        address = ipaddress.ip_address(text.strip("[]").partition("%")[0])
     except ValueError:
         return None
-    if isinstance(found, ipaddress.IPv6Address) and found.ipv4_mapped:
-        return found.ipv4_mapped
-    return found
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
+        return address.ipv4_mapped
+    return address
 
 
 def presented_serials(tls: ssl.SSLObject) -> list[int]:
@@ -84,11 +84,12 @@ def _serial(der: bytes) -> int:
 
 
 def _presented(tls: ssl.SSLObject) -> list[bytes]:
-    public = getattr(tls, "get_unverified_chain", None)  # from Python 3.13 on
-    if public is not None:
-        return list(public() or ())
-    private = getattr(getattr(tls, "_sslobj", None), "get_unverified_chain", None)
-    chain = private() if private is not None else None
+    """Return the certificate chain that the peer has sent, in DER, leaf first."""
+    public_getter = getattr(tls, "get_unverified_chain", None)  # from Python 3.13 on
+    if public_getter is not None:
+        return list(public_getter() or ())
+    private_getter = getattr(getattr(tls, "_sslobj", None), "get_unverified_chain", None)
+    chain = private_getter() if private_getter is not None else None
     if chain is not None:
         return [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in chain]
     leaf = tls.getpeercert(binary_form=True)
@@ -125,7 +126,8 @@ def refuse_revoked(tls: ssl.SSLObject, revoked: frozenset[int]) -> None:
 def name_is_allowed(leaf: Leaf, names: Iterable[str], hosts: Iterable[str]) -> bool:
     """Whether the certificate `leaf` has a common name in `names`, or is valid for one of `hosts`.
     If both lists are empty, every certificate is allowed."""
-    names, hosts = tuple(names), tuple(hosts)
+    names = tuple(names)
+    hosts = tuple(hosts)
     if not names and not hosts:
         return True
     return common_name(leaf) in names or any(is_for(leaf, host) for host in hosts)

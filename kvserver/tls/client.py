@@ -44,7 +44,8 @@ class ClientTls:
             except TlsRefused:
                 return False
         settings = self._settings
-        names, hosts = settings.allowed_cns, settings.allowed_hostnames
+        names = settings.allowed_cns
+        hosts = settings.allowed_hostnames
         if not names and not hosts:
             return True
         return name_is_allowed(tls.getpeercert() or {}, names, hosts)

@@ -24,19 +24,20 @@ def certificate_ends(settings: TlsSettings) -> dict[str, float]:
     ends = {}
     chain = _read(settings.cert_file)
     if chain:
-        ends["cert-file"] = min(one.end_seconds for one in chain)
+        ends["cert-file"] = min(cert.end_seconds for cert in chain)
     if client_chain := _read(settings.client_cert_file):
-        ends["client-cert-file"] = min(one.end_seconds for one in client_chain)
+        ends["client-cert-file"] = min(cert.end_seconds for cert in client_chain)
     if authorities := _read(settings.trusted_ca_file):
         # The file may also have a CA that is no longer used, or one that isn't used yet.
-        issuers = {one.issuer for one in chain}
-        used = [one for one in authorities if one.subject in issuers]
-        ends["trusted-ca-file"] = max(one.end_seconds for one in used or authorities)
+        issuers = {cert.issuer for cert in chain}
+        used = [cert for cert in authorities if cert.subject in issuers]
+        ends["trusted-ca-file"] = max(cert.end_seconds for cert in used or authorities)
     return ends
 
 
 def _read(path: str) -> list[_Certificate]:
-    """Return the certificates of a PEM file, or none. OpenSSL accepts more than this parser."""
+    """Return the certificates of a PEM file. Return an empty list on errors, because OpenSSL
+    accepts some files that this parser rejects."""
     from cryptography import x509
 
     if not path:
@@ -45,11 +46,11 @@ def _read(path: str) -> list[_Certificate]:
         with warnings.catch_warnings(action="ignore"):
             return [
                 _Certificate(
-                    one.subject.public_bytes(),
-                    one.issuer.public_bytes(),
-                    one.not_valid_after_utc.timestamp(),
+                    cert.subject.public_bytes(),
+                    cert.issuer.public_bytes(),
+                    cert.not_valid_after_utc.timestamp(),
                 )
-                for one in x509.load_pem_x509_certificates(Path(path).read_bytes())
+                for cert in x509.load_pem_x509_certificates(Path(path).read_bytes())
             ]
     except (OSError, ValueError, TypeError, KeyError, x509.InvalidVersion):
         return []

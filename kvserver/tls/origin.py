@@ -18,7 +18,8 @@ from kvserver.transport.tls import TlsRefused
 async def check_origin(leaf: Leaf, remote: str, resolver: Resolver) -> None:
     """Raise `TlsRefused` unless the certificate matches the IP address `remote`. A Unix socket ("")
     is always accepted."""
-    names, listed = dns_names(leaf), addresses(leaf)
+    names = dns_names(leaf)
+    listed = addresses(leaf)
     if not remote or (not names and not listed):
         return
     if listed and is_for(leaf, remote):
@@ -33,8 +34,10 @@ async def check_origin(leaf: Leaf, remote: str, resolver: Resolver) -> None:
 
 
 async def _resolves_to(remote: str, names: list[str], resolver: Resolver) -> bool:
-    """Try the names in order, wildcards last. A slow lookup continues next to the following ones,
-    because a certificate that all members share also has the names of those that are down."""
+    """Whether one of `names` resolves to the address `remote`.
+
+    Names are tried in order, wildcards last. If a lookup is slow, the next lookup starts in
+    parallel, because a certificate that all members share also names members that are down."""
     waiting = sorted(names, key=lambda name: name.startswith("*."))
     running: set[asyncio.Task[bool]] = set()
     try:
@@ -56,6 +59,6 @@ async def _matches(remote: str, name: str, resolver: Resolver) -> bool:
     with suppress(OSError):
         if name.startswith("*."):
             leaf = {"subjectAltName": [("DNS", name)]}
-            return any(is_for(leaf, found) for found in await resolver.names_of(remote))
+            return any(is_for(leaf, host) for host in await resolver.names_of(remote))
         return parse_address(remote) in map(parse_address, await resolver.addresses_of(name))
     return False

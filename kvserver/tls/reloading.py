@@ -25,14 +25,14 @@ class Reloading(Generic[T]):
         self._value = load()
 
     def value(self) -> T:
-        seen = self._signature()
-        if seen != self._last_signature:
-            self._last_signature = seen
+        signature = self._signature()
+        if signature != self._last_signature:
+            self._last_signature = signature
             try:
                 self._value = self._load()
-            except Exception as error:  # no content of a file may stop a running member
+            except Exception as error:  # an invalid file must not stop a running member
                 self._warn(
-                    "cannot use changed TLS files; going on with the former ones",
+                    "cannot load the changed TLS files; the previous ones stay in use",
                     files=list(self._paths),
                     error=str(error),
                 )
@@ -44,7 +44,7 @@ class Reloading(Generic[T]):
 
 def _signature_of(path: str) -> tuple[int, int, int, int] | None:
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except OSError:
         return None
-    return found.st_mtime_ns, found.st_ctime_ns, found.st_ino, found.st_size
+    return status.st_mtime_ns, status.st_ctime_ns, status.st_ino, status.st_size

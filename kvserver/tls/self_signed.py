@@ -30,10 +30,13 @@ def self_signed_pair(
 ) -> tuple[str, str]:
     """Return the paths of a self-signed certificate and its key in `directory`. Both are created if
     either is missing. `hosts` must not have ports. With `is_for_clients_too`, the certificate is
-    also valid as a client certificate."""
+    also valid as a client certificate.
+
+    Raises `TlsError` if `validity_years` isn't positive or the files can't be written."""
     if validity_years <= 0:
         raise TlsError("selfSignedCertValidity is invalid,it should be greater than 0")
-    cert_path, key_path = os.path.join(directory, "cert.pem"), os.path.join(directory, "key.pem")
+    cert_path = os.path.join(directory, "cert.pem")
+    key_path = os.path.join(directory, "key.pem")
     if os.path.exists(cert_path) and os.path.exists(key_path):
         return cert_path, key_path
     key = ec.generate_private_key(ec.SECP521R1())
@@ -49,7 +52,7 @@ def self_signed_pair(
         _write(key_path, private, 0o600)
         _write(cert_path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
     except OSError as error:
-        raise TlsError(f"cannot keep a self-signed certificate: {error}") from None
+        raise TlsError(f"cannot save the self-signed certificate: {error}") from None
     return cert_path, key_path
 
 

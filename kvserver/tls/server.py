@@ -80,8 +80,8 @@ class ServerTls:
         return context
 
     def certificate_ends(self) -> dict[str, float]:
-        """Return when the certificates in use expire. After a failed renewal, they are not those
-        in the files."""
+        """Return when the certificates in use expire. After a failed reload, these are the previous
+        certificates, not the ones in the files."""
         _, ends = self._loaded.value()
         return ends
 
@@ -112,7 +112,8 @@ class ServerTls:
         if isinstance(error, ssl.SSLError) and error.reason:
             reason = error.reason
             if _ALERT in reason:
-                alert = reason.partition(_ALERT)[2].replace("_", " ").lower()
+                _, _, alert_name = reason.partition(_ALERT)
+                alert = alert_name.replace("_", " ").lower()
                 return f"remote error: tls: {alert}"
             return _REASONS.get(reason, f"tls: {reason.replace('_', ' ').lower()}")
         return str(error) or type(error).__name__

@@ -92,19 +92,22 @@ class TlsSettings(NamedTuple):
 
     def client_context(self) -> ssl.SSLContext:
         """Create the context for connections to members. It offers no ALPN, because etcd would
-        accept h2 but still use HTTP/1.1 (spec/peer.md §8)."""
+        accept h2 but still use HTTP/1.1 (spec/peer.md §8). Raises `TlsError` for an invalid
+        file."""
         context = self._context(ssl.PROTOCOL_TLS_CLIENT)
         if self.is_self_signed:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
         else:
             self._load_authorities(context)
-        if self.client_pair[0]:
-            load_pair(context, *self.client_pair)
+        cert_file, key_file = self.client_pair
+        if cert_file:
+            load_pair(context, cert_file, key_file)
         return context
 
     @property
     def client_pair(self) -> tuple[str, str]:
+        """The certificate file and the key file for outgoing connections."""
         if self.client_cert_file:
             return self.client_cert_file, self.client_key_file
         return self.cert_file, self.key_file
