@@ -73,7 +73,8 @@ class ResponseQueue:
         """Remove the queued events and progress notifications of a failed watcher. Sending them
         would hide that earlier events are missing."""
         owns_id = watcher.stream.watchers.get(watcher.id) is watcher
-        queued, self.responses = self.responses, deque()
+        queued = self.responses
+        self.responses = deque()
         self._bytes = 0
         self._revisions.clear()
         for item in queued:
@@ -147,11 +148,12 @@ class DeletionSender:
 
     def encode(self) -> int:
         """Encode some events of one large deletion. Return the estimated cost in microseconds."""
-        deletion, count = self.encoding.popleft(), 0
+        deletion = self.encoding.popleft()
+        count = 0
         try:
             count = deletion.read()
             if not deletion.is_complete:
-                self.encoding.append(deletion)  # a short one doesn't wait for a long one
+                self.encoding.append(deletion)  # deletions take turns, so small ones finish early
                 return READ_WORK * count
         except Exception as error:
             for watcher in deletion.watchers:
@@ -164,8 +166,10 @@ class DeletionSender:
     def send_next(self, stream: StreamState) -> int | None:
         """Send a stream's oldest queued watch response. Return None if that isn't possible yet."""
         queue = self.queues.get(stream)
-        events = None if queue is None else queue.send_next()
-        if queue is not None and events is not None:
+        if queue is None:
+            return None
+        events = queue.send_next()
+        if events is not None:
             if queue.responses:
                 self.ready.append(stream)
             else:

@@ -37,7 +37,8 @@ def deliver(
         watchers = [watcher for watcher in watchers if watcher not in blocked]
     events_bytes = len(entries[0]) if len(entries) == 1 else sum(map(len, entries))
     response_bytes = len(header) + _ID_BYTES_MAX + events_bytes
-    if response_bytes > GROUP_BYTES_MAX or (len(entries) > 1 and response_bytes >= limit_bytes):
+    may_need_fragments = len(entries) > 1 and response_bytes >= limit_bytes
+    if response_bytes > GROUP_BYTES_MAX or may_need_fragments:
         for watcher in watchers:
             if watcher.stream.sink.writable and watcher.stream.sink.admit(events_bytes):
                 send_large(watcher.stream.sink, watcher, entries, header, limit_bytes, bodies)
@@ -91,7 +92,7 @@ def send_large(
     if watcher.wants_fragments and len(prefix) + size >= limit_bytes:
         for parts in fragments(prefix, entries, limit_bytes):
             sink.send_parts(parts)
-    elif size < _SHORT_EVENT_BYTES * len(entries):  # each stream would concatenate them
+    elif size < _SHORT_EVENT_BYTES * len(entries):  # join short events once for all streams
         if _JOINED not in bodies:
             bodies[_JOINED] = b"".join(entries)
         sink.send_parts([prefix, bodies[_JOINED]])
@@ -119,7 +120,7 @@ class CachedResponse:
         self.is_complete = True
         """False while a `LongRevision` is still adding encoded events to this response."""
         self.is_full = False
-        """Whether it ends at etcd's limit for the revisions in one response."""
+        """Whether the response has reached etcd's limit on the number of revisions."""
         self.next_revision = next_revision
         self.header = b""
         self.bodies: dict[int, bytes] = {}
@@ -129,4 +130,5 @@ class CachedResponse:
         if _JOINED not in self.bodies and (header != self.header or len(self.bodies) >= BODIES_MAX):
             self.header = header
             self.bodies = {}
-        return not deliver((watcher,), self.entries, header, limit_bytes, self.bodies)
+        blocked = deliver((watcher,), self.entries, header, limit_bytes, self.bodies)
+        return not blocked

@@ -43,12 +43,12 @@ class EncodedEvents:
     def select(self, positions: Iterable[int], options: int) -> list[bytes]:
         """Return the encoded events at `positions`, except those that a watcher's `options`
         filter."""
-        make = self._entry_with_prev if options & PREV_KV else self._entry
+        encode = self._entry_with_prev if options & PREV_KV else self._entry
         if not options & (NO_PUT | NO_DELETE):
-            return [make(position) for position in positions]
+            return [encode(position) for position in positions]
         events = self.events
         return [
-            make(position) for position in positions if not is_filtered(events[position], options)
+            encode(position) for position in positions if not is_filtered(events[position], options)
         ]
 
     def _entry(self, position: int) -> bytes:

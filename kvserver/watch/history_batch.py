@@ -43,13 +43,15 @@ class HistoryBatch:
         self._positions: dict[bytes, list[int]] = {}
         self._keys: list[bytes] = []
         self._encoded = EncodedEvents(self._events, history)
-        self._found: dict[tuple[bytes, bytes], list[int]] = {}
+        self._positions_by_range: dict[tuple[bytes, bytes], list[int]] = {}
 
     def read(self) -> int:
         """Read more events from the store into this batch, and return their number."""
-        main, sub = self.first, 0
+        main = self.first
+        sub = 0
         if self._events:
-            main, sub = self._events[-1].main, self._events[-1].sub + 1
+            main = self._events[-1].main
+            sub = self._events[-1].sub + 1
         events = self._history.events_from(main, sub, self.last, self._next_read)
         bytes_before = self._bytes
         self._add(events)
@@ -88,27 +90,32 @@ class HistoryBatch:
 
         It has the events of at most 1000 revisions, and never splits a revision (spec/watch.md
         V5)."""
-        found = self._positions_of(watcher.key, watcher.end)
+        positions = self._positions_of(watcher.key, watcher.end)
         revisions = self._revisions
-        begin = bisect_left(found, bisect_left(revisions, watcher.next_revision))
+        begin = bisect_left(positions, bisect_left(revisions, watcher.next_revision))
         next_revision = self.last + 1
-        stop = bisect_left(found, bisect_left(revisions, next_revision))
+        stop = bisect_left(positions, bisect_left(revisions, next_revision))
         is_full = False
         if stop - begin > WATCH_CATCH_UP_REVISIONS_MAX:
-            count = previous = 0
+            revision_count = 0
+            previous_main = 0
             for index in range(begin, stop):
-                main = revisions[found[index]]
-                if main != previous:
-                    previous = main
-                    count += 1
-                    if count > WATCH_CATCH_UP_REVISIONS_MAX:
-                        stop, next_revision, is_full = index, main, True
+                main = revisions[positions[index]]
+                if main != previous_main:
+                    previous_main = main
+                    revision_count += 1
+                    if revision_count > WATCH_CATCH_UP_REVISIONS_MAX:
+                        stop = index
+                        next_revision = main
+                        is_full = True
                         break
         bytes_max = min(watcher.stream.sink.batch_bytes_max, RESPONSE_BYTES_MAX)
         if watcher.options & PREV_KV or self._bytes > bytes_max // 2:
-            response = self._limited(found[begin:stop], watcher.options, next_revision, bytes_max)
+            response = self._limited(
+                positions[begin:stop], watcher.options, next_revision, bytes_max
+            )
         else:
-            entries = self._encoded.select(found[begin:stop], watcher.options)
+            entries = self._encoded.select(positions[begin:stop], watcher.options)
             response = CachedResponse(entries, next_revision)
         response.is_full = is_full and response.next_revision == next_revision
         return response
@@ -120,26 +127,32 @@ class HistoryBatch:
         if self._encoded.previous_bytes > 2 * self._limits.batch_bytes_max:
             self._encoded = EncodedEvents(self._events, self._history)
         entries: list[bytes] = []
-        size = revision = earlier = 0
+        size = 0
+        revision = 0
+        earlier_count = 0  # the number of entries before those of `revision`
         for position in positions:
             if self._revisions[position] != revision:
-                revision, earlier = self._revisions[position], len(entries)
+                revision = self._revisions[position]
+                earlier_count = len(entries)
             for entry in self._encoded.select((position,), options):
                 entries.append(entry)
                 size += len(entry)
-            if earlier and size > bytes_max:
-                return CachedResponse(entries[:earlier], revision)
+            if earlier_count and size > bytes_max:
+                return CachedResponse(entries[:earlier_count], revision)
         return CachedResponse(entries, end)
 
     def _positions_of(self, key: bytes, end: bytes) -> list[int]:
         """Return the ascending positions of this batch's events whose key is in [key, end)."""
         if not end:
             return self._positions.get(key, [])
-        found = self._found.get((key, end))
-        if found is None:
+        positions = self._positions_by_range.get((key, end))
+        if positions is None:
             low = bisect_left(self._keys, key)
             high = len(self._keys) if end == NUL else bisect_left(self._keys, end)
-            found = sorted(p for k in self._keys[low:high] for p in self._positions[k])
-            if len(self._found) < SHARED_RANGES_MAX:
-                self._found[key, end] = found
-        return found
+            positions = []
+            for changed_key in self._keys[low:high]:
+                positions.extend(self._positions[changed_key])
+            positions.sort()
+            if len(self._positions_by_range) < SHARED_RANGES_MAX:
+                self._positions_by_range[key, end] = positions
+        return positions

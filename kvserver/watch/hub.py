@@ -32,6 +32,9 @@ EXTRA_STEPS_MAX: Final = 10
 """Under heavy writes, the work limit for one step of sending past events is raised by up to this
 multiple of the normal limit."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
+# Indexes into an entry of `WatchHub._future`
+_START_REVISION: Final = 0
+_WATCHER: Final = 2
 
 
 class WatchHub:
@@ -66,6 +69,7 @@ class WatchHub:
         self._synced = SyncedWatchers()
         self._unsynced = UnsyncedWatchers(history, fragment_bytes, limits, self._advance)
         self._future: list[tuple[int, int, Watcher]] = []
+        """A heap of the watchers that start in the future: (start revision, sequence, watcher)."""
         self._future_max = 0
         """The size of `_future` at which its cancelled watchers are removed."""
         self._sequence = 0
@@ -85,7 +89,7 @@ class WatchHub:
     def notify(self, revision: int, events: Sequence[Event]) -> None:
         """Send the events of an applied revision to the synced watchers. Must be called for every
         revision, in order."""
-        assert revision == self.revision + 1, "the hub is told every revision once, in order"
+        assert revision == self.revision + 1, "revisions must arrive once each, in order"
         self.revision = revision
         if self._unsynced_count or self._deletions.encoding:
             self._events_since_step += len(events)
@@ -114,13 +118,13 @@ class WatchHub:
         compaction. Newer responses are queued behind them."""
         revision = deletion.revision
         self.notify(revision, ())
-        put = sorted([event.key for event in events if not event.is_delete])
+        put_keys = sorted([event.key for event in events if not event.is_delete])
         deleted = [*deleted, sorted([event.key for event in events if event.is_delete])]
-        found = dict.fromkeys(self._synced.watching_any(put, NO_PUT))
+        affected = dict.fromkeys(self._synced.watching_any(put_keys, NO_PUT))
         for keys in deleted:
-            found.update(dict.fromkeys(self._synced.watching_any(keys, NO_DELETE)))
+            affected.update(dict.fromkeys(self._synced.watching_any(keys, NO_DELETE)))
         watchers = []
-        for watcher in found:
+        for watcher in affected:
             if watcher.stream.sink.writable and watcher.stream.output.writable:
                 watchers.append(watcher)
             else:
@@ -166,8 +170,8 @@ class WatchHub:
     def history_replaced(self) -> None:
         """Mark all watchers as unsynced, because a newer snapshot has replaced the store.
 
-        Each continues from its next revision in the new store.
-        """
+        Each watcher continues from its next revision in the new store. Raises `FatalError` if the
+        new store has a lower revision."""
         next_revision = self.revision + 1
         if self._history.revision < self.revision:
             raise FatalError(
@@ -215,7 +219,8 @@ class WatchHub:
             self._sequence += 1  # breaks ties, so that watchers are never compared
             heappush(self._future, (start_revision, self._sequence, watcher))
             if len(self._future) > self._future_max:
-                self._future = sorted([e for e in self._future if e[2].phase is Phase.FUTURE])
+                waiting = [entry for entry in self._future if entry[_WATCHER].phase is Phase.FUTURE]
+                self._future = sorted(waiting)
                 self._future_max = 2 * len(self._future)
         elif start_revision < self._history.compact_revision:
             self._cancel_compacted(watcher)
@@ -258,11 +263,22 @@ class WatchHub:
     def _enter(self, watcher: Watcher, phase: Phase) -> None:
         """Set a watcher's phase, and update the counts of watchers that aren't synced. No other
         code may set the phase."""
-        stream, previous = watcher.stream, watcher.phase
-        stream.behind += (phase in _BEHIND) - (previous in _BEHIND)
-        stream.active += (previous is Phase.CANCELED) - (phase is Phase.CANCELED)
-        self._unsynced_count += (phase is Phase.UNSYNCED) - (previous is Phase.UNSYNCED)
+        stream = watcher.stream
+        previous = watcher.phase
+        if previous in _BEHIND:
+            stream.behind -= 1
+        if previous is not Phase.CANCELED:
+            stream.active -= 1
+        if previous is Phase.UNSYNCED:
+            self._unsynced_count -= 1
+
         watcher.phase = phase
+        if phase in _BEHIND:
+            stream.behind += 1
+        if phase is not Phase.CANCELED:
+            stream.active += 1
+        if phase is Phase.UNSYNCED:
+            self._unsynced_count += 1
 
     def _mark_synced(self, watcher: Watcher) -> None:
         self._enter(watcher, Phase.SYNCED)
@@ -283,7 +299,7 @@ class WatchHub:
 
     def _take_due(self) -> Iterator[tuple[int, Watcher]]:
         """Remove and yield the waiting watchers whose start revision has now been reached."""
-        while self._future and self._future[0][0] <= self.revision:
+        while self._future and self._future[0][_START_REVISION] <= self.revision:
             start, _, watcher = heappop(self._future)
             if watcher.phase is Phase.FUTURE:
                 yield start, watcher
@@ -308,8 +324,8 @@ class WatchHub:
     def _fail(self, watchers: Iterable[Watcher], error: Exception) -> None:
         """Cancel watchers whose events can't be read. Their watch IDs stay reserved.
 
-        A damaged database stops the member, so the watchers' streams only fall silent. Clients then
-        resume at another member, which they wouldn't do with a cancelled watch."""
+        If the database is damaged, no cancellation is sent. The member is about to stop, and
+        clients then resume at another member. They wouldn't resume a cancelled watch."""
         self._report(error)
         for watcher in watchers:
             if isinstance(error, DamagedDatabase):
@@ -332,23 +348,28 @@ class WatchHub:
         groups = self._synced.find(event.key)
         if not groups:
             return blocked
-        began, sent_before = self.timer.now(), self.events_sent
+        began = self.timer.now()
+        sent_before = self.events_sent
         header = self.header(event.main)
-        plain = with_prev = None
+        # Each of the two encodings is built when the first watcher needs it.
+        plain: bytes | None = None
+        with_prev: bytes | None = None
         for group in groups:
             for options, watchers in group.by_options.items():
                 if options & ~PREV_KV and is_filtered(event, options):
                     continue
                 if not options & PREV_KV:
-                    entry = plain = plain or entry_of(event, None)
+                    if plain is None:
+                        plain = entry_of(event, None)
+                    entry = plain
                 else:
-                    try:
-                        entry = with_prev = with_prev or entry_of(
-                            event, prev_kv_of(event, self._history)
-                        )
-                    except Exception as error:
-                        self._failed.append((list(watchers), error))
-                        continue
+                    if with_prev is None:
+                        try:
+                            with_prev = entry_of(event, prev_kv_of(event, self._history))
+                        except Exception as error:
+                            self._failed.append((list(watchers), error))
+                            continue
+                    entry = with_prev
                 blocked += self._deliver(watchers, (entry,), len(entry), header)
         sent = self.events_sent - sent_before
         self.timer.sent(began, sent, sent)
@@ -358,13 +379,15 @@ class WatchHub:
         """Send a revision that has several events, in one response per watcher."""
         blocked: list[Watcher] = []
         matches = self._synced.match(events, self._matches_max)
-        if matches is None:
+        if matches is None:  # too many to send at once, so the watchers catch up in steps
             for watcher in self._synced.watching_any(sorted([event.key for event in events]), 0):
                 self._synced.remove(watcher)
                 self._mark_unsynced(watcher, self.revision)
         if not matches:
             return blocked
-        began, sent_before, responses = self.timer.now(), self.events_sent, 0
+        began = self.timer.now()
+        sent_before = self.events_sent
+        responses = 0
         header = self.header(self.revision)
         encoded = EncodedEvents(events, self._history)
         for group, positions in matches.items():

@@ -55,7 +55,7 @@ class IntervalTree(Generic[Value]):
         self.size += 1
 
     def remove(self, start: bytes, end: bytes | None) -> None:
-        """Take out a range that is in the tree."""
+        """Remove a range that is in the tree."""
         self._root = _remove(self._root, _order(start, end))
         self.size -= 1
 
@@ -66,7 +66,7 @@ class IntervalTree(Generic[Value]):
         while True:
             while node is not None and (node.max_end is None or node.max_end > key):
                 if node.start <= key:
-                    pending.append(node)  # it and its right side come after its left side
+                    pending.append(node)  # visited after its left subtree
                 node = node.left
             if not pending:
                 return
@@ -79,7 +79,7 @@ class IntervalTree(Generic[Value]):
 def _insert(root: _Node[Value] | None, new: _Node[Value]) -> _Node[Value]:
     if root is None:
         return new
-    assert root.order != new.order, "a range is inserted once"
+    assert root.order != new.order, "the range is already in the tree"
     if new.priority > root.priority:
         new.left, new.right = _split(root, new.order)
         new.refresh()
@@ -108,7 +108,7 @@ def _split(
 
 
 def _remove(root: _Node[Value] | None, order: tuple[bytes, bool, bytes]) -> _Node[Value] | None:
-    assert root is not None, "only a range in the tree is removed"
+    assert root is not None, "the range to remove is not in the tree"
     if root.order == order:
         return _merge(root.left, root.right)
     if order < root.order:

@@ -11,7 +11,8 @@ from kvserver.watch.synced_watchers import SyncedWatchers
 from kvserver.watch.watcher import Watcher
 
 STEP_MATCHES = 20_000
-"""A step has fewer events if it could match more pairs of an event and a watched range."""
+"""The limit on events times watched ranges in one step. With many ranges, a step reads fewer
+events."""
 
 
 class LongRevision:

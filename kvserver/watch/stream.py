@@ -64,10 +64,14 @@ class WatchStream:
             self._progress()
 
     def restrict(self, may_read: Callable[[bytes, bytes], bool]) -> bool:
-        """Cancel the watchers whose range may not be read. If that is all of them, return False
-        instead: the caller then ends the stream, which every client notices (spec/watch.md A3)."""
+        """Cancel the watchers whose range the user may not read, and return True.
+
+        If that would cancel all watchers, cancel none and return False. The caller then ends the
+        stream, which every client notices (spec/watch.md A3)."""
         watchers = self.state.watchers
-        forbidden = [one.id for one in watchers.values() if not may_read(one.key, one.end)]
+        forbidden = [
+            watcher.id for watcher in watchers.values() if not may_read(watcher.key, watcher.end)
+        ]
         if watchers and len(forbidden) == len(watchers):
             return False
         for watch_id in forbidden:
@@ -85,7 +89,8 @@ class WatchStream:
         for watcher in self.state.watchers.values():
             if not watcher.wants_progress:
                 continue
-            had_events, watcher.had_events = watcher.had_events, False
+            had_events = watcher.had_events
+            watcher.had_events = False
             if had_events or watcher.phase is not Phase.SYNCED or not self.state.sink.writable:
                 continue
             header = header or self._hub.header(self._hub.revision)
@@ -136,8 +141,9 @@ class WatchStream:
         (spec/watch.md W3)."""
         while self._next_id in self.state.watchers:
             self._next_id += 1
+        watch_id = self._next_id
         self._next_id += 1
-        return self._next_id - 1
+        return watch_id
 
     def _progress(self) -> None:
         """Answer a progress request, if all watchers of the stream are synced (spec/watch.md

@@ -47,7 +47,8 @@ class SyncedWatchers:
         self._trees: IntervalTree[WatcherGroup] = IntervalTree()
 
     def add(self, watcher: Watcher) -> None:
-        key, end = watcher.key, watcher.end
+        key = watcher.key
+        end = watcher.end
         group = self._ranges.get((key, end)) if end else self._keys.get(key)
         if group is None:
             group = WatcherGroup(key, end)
@@ -59,7 +60,8 @@ class SyncedWatchers:
         self.size += 1
 
     def remove(self, watcher: Watcher) -> None:
-        key, end = watcher.key, watcher.end
+        key = watcher.key
+        end = watcher.end
         group = self._ranges[key, end] if end else self._keys[key]
         watchers = group.by_options[watcher.options]
         del watchers[watcher]
@@ -77,14 +79,19 @@ class SyncedWatchers:
     def watching_any(self, keys: list[bytes], filter_: int) -> list[Watcher]:
         """Return the watchers that watch at least one of `keys`, which must be sorted, and don't
         have the option `filter_`."""
-        found: list[Watcher] = []
-        for group in [*self._keys.values(), *self._ranges.values()] if keys else []:
-            at = bisect_left(keys, group.key)
-            if at < len(keys) and (group.end == NUL or keys[at] < (group.end or group.key + NUL)):
+        matching: list[Watcher] = []
+        if not keys:
+            return matching
+        for group in [*self._keys.values(), *self._ranges.values()]:
+            first = bisect_left(keys, group.key)
+            if first == len(keys):
+                continue
+            end = group.end or group.key + NUL  # an empty end means a single key
+            if group.end == NUL or keys[first] < end:
                 for options, watchers in group.by_options.items():
                     if not options & filter_:
-                        found += watchers
-        return found
+                        matching += watchers
+        return matching
 
     def match(
         self, events: Sequence[Event], matches_max: int = 0
@@ -106,22 +113,21 @@ class SyncedWatchers:
         """Return the groups of watchers whose key range contains `key`. Hot path: once per
         event."""
         group = self._keys.get(key)
-        found = [] if group is None else [group]
+        groups = [] if group is None else [group]
         for length in self._lengths:
             group = self._prefixes.get(key[:length])
-            # A key shorter than the length is its own slice, but not under that prefix's length.
+            # If the key is shorter than `length`, the lookup can find a shorter prefix again.
             if group is not None and len(group.key) == length:
-                found.append(group)
+                groups.append(group)
         if self._trees.size:
-            found.extend(self._trees.containing(key))
-        return found
+            groups.extend(self._trees.containing(key))
+        return groups
 
     def _add_range(self, group: WatcherGroup) -> None:
         self._ranges[group.key, group.end] = group
         length = len(group.key)
-        if not is_prefix_range(group.key, group.end) or (
-            length not in self._length_counts and len(self._length_counts) >= PREFIX_LENGTHS_MAX
-        ):
+        has_room = length in self._length_counts or len(self._length_counts) < PREFIX_LENGTHS_MAX
+        if not is_prefix_range(group.key, group.end) or not has_room:
             self._trees.insert(group.key, None if group.end == NUL else group.end, group)
             return
         self._prefixes[group.key] = group

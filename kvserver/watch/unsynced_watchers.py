@@ -24,7 +24,8 @@ READ_WORK: Final = 4
 SERVE_WORK: Final = 3
 """Estimated microseconds for sending one response to a watcher. Each event adds one more."""
 CACHED_EVENTS_PER_WORK: Final = 16
-"""Events are so much cheaper in a response that was already sent to another watcher."""
+"""Sending an event is this many times cheaper if its response was already sent to another
+watcher."""
 BYTES_PER_WORK: Final = 4000
 
 
@@ -53,7 +54,8 @@ class UnsyncedWatchers:
         """An upper bound for the size of `_responses`."""
         self._is_sweep_turn = True
         self._is_extra_turn = False
-        """Whether the batch is for a watcher within `recent_revisions_max`, between two turns."""
+        """Whether the current batch is an extra one, for a watcher that is at most
+        `recent_revisions_max` revisions behind."""
         self._sweep_first = self._sweep_last = 0
         """The revisions that the current sweep has yet to pass."""
         self._recent_work = self._recent_events = 0
@@ -78,43 +80,43 @@ class UnsyncedWatchers:
         Call this only if the first watcher in `ready` needs such events and they aren't
         compacted."""
         head = next(iter(self.ready))
-        current = self._batch
-        if current is None or current.compact_revision != self._history.compact_revision:
-            current = None  # after a compaction what is left to read may be gone
-        elif current.is_complete and not current.can_serve(head):
-            current = None
-        if current is None:
+        batch = self._batch
+        if batch is None or batch.compact_revision != self._history.compact_revision:
+            batch = None  # a compaction may have removed the unread events
+        elif batch.is_complete and not batch.can_serve(head):
+            batch = None
+        if batch is None:
             self._recent_work //= 2
             self._recent_events //= 2
             head = self._take_turn(revision)
             self.ready.move_to_end(head, last=False)  # a failed read cancels the first watcher
-            current = self._batch = HistoryBatch(
+            batch = self._batch = HistoryBatch(
                 self._history, head.next_revision, revision, self._limits
             )
         count = 0
-        if not current.is_complete:
+        if not batch.is_complete:
             failpoints.hit("beforeSyncWatchers")
-            count = current.read()
+            count = batch.read()
             self._recent_events += count
             is_sweep = self._is_sweep_turn and not self._is_extra_turn
-            if is_sweep and isinstance(current, HistoryBatch):
-                self._sweep_first = current.last + 1
-        if isinstance(current, HistoryBatch) and current.last < current.first:
-            waiting = [other for other in self.ready if other.next_revision == current.first]
+            if is_sweep and isinstance(batch, HistoryBatch):
+                self._sweep_first = batch.last + 1
+        if isinstance(batch, HistoryBatch) and batch.last < batch.first:
+            waiting = [other for other in self.ready if other.next_revision == batch.first]
             self._batch = LongRevision(
-                self._history, current.first, waiting, self._fragment_bytes, self._limits
+                self._history, batch.first, waiting, self._fragment_bytes, self._limits
             )
-        elif current.is_complete:
+        elif batch.is_complete:
             self._pending.extend(self.ready)
         return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)
 
     def _take_turn(self, revision: int) -> Watcher:
         """Return the watcher at whose next revision a new batch begins."""
         first = max(revision - self._limits.recent_revisions_max, self._history.compact_revision)
-        recent = [one for one in self.ready if first <= one.next_revision <= revision]
+        recent = [watcher for watcher in self.ready if first <= watcher.next_revision <= revision]
         self._is_extra_turn = bool(recent) and not self._is_extra_turn
         if self._is_extra_turn:
-            return min(recent, key=lambda one: one.next_revision)
+            return min(recent, key=lambda watcher: watcher.next_revision)
         self._is_sweep_turn = not self._is_sweep_turn
         return self._next_in_sweep(revision) if self._is_sweep_turn else next(iter(self.ready))
 
@@ -122,18 +124,20 @@ class UnsyncedWatchers:
         """Return the watcher that the sweep reaches next. Start a new sweep if there is none."""
         oldest = self._history.compact_revision
         first = max(self._sweep_first, oldest)
-        ahead = [one for one in self.ready if first <= one.next_revision <= self._sweep_last]
+        ahead = [
+            watcher for watcher in self.ready if first <= watcher.next_revision <= self._sweep_last
+        ]
         if not ahead:
             self._sweep_last = revision
-            ahead = [one for one in self.ready if oldest <= one.next_revision]
-        return min(ahead, key=lambda one: one.next_revision)
+            ahead = [watcher for watcher in self.ready if oldest <= watcher.next_revision]
+        return min(ahead, key=lambda watcher: watcher.next_revision)
 
     def next_served(self) -> Watcher | None:
         """Return a watcher whose next events have already been read from the store, or None."""
-        current = self._batch
+        batch = self._batch
         while self._pending:
             watcher = self._pending.popleft()
-            if current is not None and watcher in self.ready and current.can_serve(watcher):
+            if batch is not None and watcher in self.ready and batch.can_serve(watcher):
                 return watcher
         self._responses.clear()
         return None
@@ -143,26 +147,27 @@ class UnsyncedWatchers:
     ) -> tuple[int, bool, int]:
         """Send a watcher its next response of past events. Return the estimated cost in
         microseconds, whether the stream accepted the response, and the number of events.
-        `revision` is the store's."""
-        current = self._batch
-        assert current is not None and current.can_serve(watcher)
-        response = self._response(watcher, current)
+        `revision` is the store's current revision."""
+        batch = self._batch
+        assert batch is not None and batch.can_serve(watcher)
+        response = self._response(watcher, batch)
         size = sum(map(len, response.entries))
         events_per_work = CACHED_EVENTS_PER_WORK if response.header else 1
         work = SERVE_WORK + response.event_count // events_per_work + size // BYTES_PER_WORK
         self._recent_work += work
         self._served_bytes += size
         # etcd's gRPC proxy takes the header to mean that no earlier event is missing.
-        revision = revision if response.is_full else response.next_revision - 1
+        if not response.is_full:
+            revision = response.next_revision - 1
         if response.entries and not response.send(watcher, header(revision), self._fragment_bytes):
             return work, False, 0
         del self.ready[watcher]
         self._advance(watcher, response.next_revision)
-        if watcher in self.ready and current.can_serve(watcher):
+        if watcher in self.ready and batch.can_serve(watcher):
             self._pending.append(watcher)
         return work, True, response.event_count
 
-    def _response(self, watcher: Watcher, current: HistoryBatch | LongRevision) -> CachedResponse:
+    def _response(self, watcher: Watcher, batch: HistoryBatch | LongRevision) -> CachedResponse:
         bytes_max = watcher.stream.sink.batch_bytes_max
         shared_by = watcher.key, watcher.end, watcher.options, watcher.next_revision, bytes_max
         if shared_by not in self._responses:
@@ -172,5 +177,5 @@ class UnsyncedWatchers:
             ):
                 self._responses.clear()
                 self._served_bytes = 0
-            self._responses[shared_by] = current.response(watcher)
+            self._responses[shared_by] = batch.response(watcher)
         return self._responses[shared_by]

@@ -26,11 +26,11 @@ class Sink(Protocol):
 
     @property
     def batch_bytes_max(self) -> int:
-        """The size that a response with several revisions should have at most."""
+        """The maximum size of a response that contains several revisions."""
 
     def admit(self, size: int) -> bool:
         """Whether there is memory for a large response of `size` bytes. If not, the stream is
-        resumed when there is."""
+        resumed when memory becomes available."""
 
     def send(self, body: bytes) -> None: ...
 
@@ -122,6 +122,8 @@ class StreamState:
 
     def unblock(self) -> list[Watcher]:
         """Mark the stream as writable again, and return the watchers that were waiting for it."""
-        self._is_past_delay, self._is_delayed = self._is_delayed, False
-        blocked, self.blocked = self.blocked, {}
+        self._is_past_delay = self._is_delayed
+        self._is_delayed = False
+        blocked = self.blocked
+        self.blocked = {}
         return list(blocked)
