@@ -112,7 +112,7 @@ class Member:
 
     def start(self) -> None:
         """Start the member again, and wait until all running members answer linearizable reads.
-        Returns at once if they are still too few for that. Raises ServerFailed."""
+        Doesn't wait if the running members are not a majority. Raises ServerFailed."""
         self._process.spawn()
         self.resume()
 
@@ -133,7 +133,7 @@ class Member:
                 process.wait_ready()
 
     def log(self, bytes_max: int = 100_000) -> str:
-        """The end of the member's log, over all its starts."""
+        """Return the end of the member's log, which includes earlier runs."""
         return self._process.log(bytes_max)
 
 
@@ -173,7 +173,7 @@ def running_cluster(size: int = 3, *, flags: Sequence[str] = ()) -> Iterator[Clu
     """
     _check(size, flags)
     if not find_spec("lmdb"):
-        raise ServerFailed("The server needs the extra `testing` of the wheel keydeck_client.")
+        raise ServerFailed("To run a test server, install keydeck_client with the extra `testing`.")
     with ExitStack() as stack:
         data = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=watchdog().directory)))
         processes = [
@@ -195,7 +195,8 @@ def running_member(*, flags: Sequence[str] = ()) -> Iterator[Member]:
 
 
 def _has_majority(processes: Sequence[_KeydeckProcess]) -> bool:
-    return 2 * sum(process.is_active() for process in processes) > len(processes)
+    active = [process for process in processes if process.is_active()]
+    return 2 * len(active) > len(processes)
 
 
 def _check(size: int, flags: Sequence[str]) -> None:

@@ -28,36 +28,38 @@ def free_port() -> int:
 
 
 def free_ports(count: int) -> list[int]:
-    """Allocate ports of 127.0.0.1 that are not in use and not allocated to another process."""
+    """Allocate ports of 127.0.0.1 that are not in use and not allocated to another process. Raises
+    OSError if too few ports are free."""
     ports = range_for_servers()
-    turn = Path(tempfile.gettempdir()) / f"keydeck-test-ports-{os.getuid()}"
-    found: list[int] = []
-    with open(turn, "a+", opener=_open_private) as file:
+    position_path = Path(tempfile.gettempdir()) / f"keydeck-test-ports-{os.getuid()}"
+    allocated: list[int] = []
+    with open(position_path, "a+", opener=_open_private) as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.seek(0)
         written = file.read().strip()
-        place = int(written) if written.isdigit() else random.SystemRandom().randrange(PORT_MAX)
+        position = int(written) if written.isdigit() else random.SystemRandom().randrange(PORT_MAX)
         for _ in ports:
-            if len(found) == count:
+            if len(allocated) == count:
                 break
-            place = (place + 1) % len(ports)
-            if is_free(ports[place]):
-                found.append(ports[place])
+            position = (position + 1) % len(ports)
+            if is_free(ports[position]):
+                allocated.append(ports[position])
         file.truncate(0)
-        file.write(str(place))
+        file.write(str(position))
         file.flush()
-    if len(found) < count:
+    if len(allocated) < count:
         raise OSError(f"The ports from {ports[0]} to {ports[-1]} are all in use.")
-    return found
+    return allocated
 
 
 def _open_private(path: str, flags: int) -> int:
-    """Open a file in a directory in which other users could have put a symbolic link."""
+    """Open a file without following a symbolic link, which another user could have created."""
     return os.open(path, flags | os.O_NOFOLLOW, 0o600)
 
 
 def range_for_servers() -> range:
-    """Return the ports below the ephemeral port range, if there are enough of them."""
+    """Return the ports below the ephemeral port range, or else those above it. If both ranges are
+    too small, return all ports from `FIRST` on."""
     outgoing = system.ephemeral_ports()
     for ports in (range(FIRST, outgoing.start), range(max(outgoing.stop, FIRST), PORT_MAX + 1)):
         if len(ports) >= ROOM_MIN:

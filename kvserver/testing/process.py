@@ -79,7 +79,9 @@ class MemberProcess(ABC):
         return self.process.pid
 
     def arguments(self) -> list[str]:
-        client, peer = self.client_url, self.peer_url
+        client = self.client_url
+        peer = self.peer_url
+        initial_cluster = self.initial_cluster or f"{self.name}={peer}"
         return [
             *self.command,
             f"--name={self.name}",
@@ -88,13 +90,15 @@ class MemberProcess(ABC):
             f"--advertise-client-urls={client}",
             f"--listen-peer-urls={peer}",
             f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster={self.initial_cluster or f'{self.name}={peer}'}",
+            f"--initial-cluster={initial_cluster}",
             *self.flags,
         ]
 
     def variables(self) -> dict[str, str]:
         """The environment of the process."""
-        inherited = {k: v for k, v in os.environ.items() if not k.startswith(NOT_INHERITED)}
+        inherited = {
+            name: value for name, value in os.environ.items() if not name.startswith(NOT_INHERITED)
+        }
         return {**inherited, **self.environment}
 
     def allocate_ports(self) -> None:
@@ -120,15 +124,16 @@ class MemberProcess(ABC):
 
     def start(self) -> None:
         """Start the process and wait until it is ready. Raises ServerFailed."""
-        fresh_ports = not self.client_port
+        may_change_ports = not self.client_port
         for attempt in range(START_ATTEMPTS_MAX):
             self.spawn()
             try:
                 self.wait_ready()
                 return
             except ServerFailed:
-                taken = "address already in use" in self.log().lower()
-                if not (fresh_ports and taken) or attempt == START_ATTEMPTS_MAX - 1:
+                is_port_taken = "address already in use" in self.log().lower()
+                can_retry = may_change_ports and is_port_taken
+                if not can_retry or attempt == START_ATTEMPTS_MAX - 1:
                     raise
                 self.client_port = self.peer_port = 0
 
@@ -166,7 +171,7 @@ class MemberProcess(ABC):
             return self.kill()
 
     def log(self, bytes_max: int = 6000) -> str:
-        """The end of the member's log, over all its starts."""
+        """Return the end of the member's log, which includes earlier runs."""
         try:
             data = self.log_path.read_bytes()
         except FileNotFoundError:
@@ -178,8 +183,8 @@ class MemberProcess(ABC):
             self.process.send_signal(number)  # does nothing after the exit
 
     def _failure(self, what: str) -> ServerFailed:
-        """An error with the first and the last lines that the process has logged. The first one
-        names an invalid flag, and is followed by a long help text."""
+        """Build an error with the first and the last lines of the log. The first lines matter if a
+        flag is invalid, because a long help text follows that message."""
         lines = self.log_path.read_bytes()[self._log_start :].decode(errors="replace").splitlines()
         if len(lines) > 2 * LOG_LINES_SHOWN:
             lines[LOG_LINES_SHOWN:-LOG_LINES_SHOWN] = ["[...]"]
