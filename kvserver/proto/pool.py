@@ -1,7 +1,7 @@
 """Creates the classes of the generated modules, in a separate descriptor pool.
 
 In protobuf's default pool, our messages would conflict with those of any other etcd client in the
-process. The compiler's own code also refuses to run with older releases of protobuf."""
+process. The code that protoc generates would also refuse to run with older releases of protobuf."""
 
 from __future__ import annotations
 
@@ -27,15 +27,17 @@ def load(module: dict[str, Any], serialized_file: bytes) -> None:
 
 @cache
 def is_repeated(field: Any) -> bool:
-    """Whether a field is a list. Old and new releases of protobuf have no common way to ask."""
+    """Whether a field is a list. Works with both old and new releases of protobuf."""
     return (
         field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
     )
 
 
 def _message_class(message: Any, module_name: str, path: str) -> type:
-    created = GetMessageClass(message)
-    created.__module__, created.__qualname__ = module_name, path  # for pickle
+    message_class = GetMessageClass(message)
+    # pickle finds the class by these two names.
+    message_class.__module__ = module_name
+    message_class.__qualname__ = path
     for name, nested in message.nested_types_by_name.items():
-        setattr(created, name, _message_class(nested, module_name, f"{path}.{name}"))
-    return created
+        setattr(message_class, name, _message_class(nested, module_name, f"{path}.{name}"))
+    return message_class
