@@ -16,13 +16,16 @@ from kvserver.errors import FatalError
 
 
 def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple[bytes, str | None]:
-    """Fetch the endpoints' certificates. Return them as PEM, with the server name that fits most of
-    them; None stands for each endpoint's host. Raises `FatalError` if no endpoint responds."""
+    """Fetch the endpoints' certificates. Return them as PEM, and the server name that matches the
+    most certificates. The name is None if it is best to use each endpoint's own host.
+
+    Raises `FatalError` if no endpoint responds."""
     certificates = ""
-    fitting: Counter[str | None] = Counter({None: 0})
+    matches_by_name: Counter[str | None] = Counter({None: 0})
     failure: Exception | None = None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     for endpoint in endpoints:
         try:
             with connect_tls(context, endpoint, endpoint.host, seconds) as tls:
@@ -31,19 +34,27 @@ def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple
             failure = error
             continue
         certificates += pem
-        fitting.update(names := _names(pem))
-        fitting[None] += endpoint.host.removesuffix(".") in names
+        names = _names(pem)
+        matches_by_name.update(names)
+        if endpoint.host.removesuffix(".") in names:
+            matches_by_name[None] += 1
     if not certificates:
-        raise FatalError(f"discovery failed: no endpoint shows a certificate: {failure}")
-    return certificates.encode(), fitting.most_common(1)[0][0]
+        raise FatalError(f"discovery failed: cannot get a certificate from any endpoint: {failure}")
+    server_name, _ = matches_by_name.most_common(1)[0]
+    return certificates.encode(), server_name
 
 
 def _names(pem: str) -> list[str]:
     certificate = x509.load_pem_x509_certificate(pem.encode())
     try:
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        alt_names = certificate.extensions.get_extension_for_class(
+            x509.SubjectAlternativeName
+        ).value
     except x509.ExtensionNotFound:
         names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
         return [str(name.value) for name in names]
-    hosts = [*found.get_values_for_type(x509.DNSName), *found.get_values_for_type(x509.IPAddress)]
+    hosts = [
+        *alt_names.get_values_for_type(x509.DNSName),
+        *alt_names.get_values_for_type(x509.IPAddress),
+    ]
     return sorted({str(host).replace("*", "any", 1) for host in hosts})

@@ -53,7 +53,8 @@ class Registry:
         self._client.close()
 
     def size(self) -> int:
-        """Read the expected size of the new cluster from the discovery cluster."""
+        """Read the expected size of the new cluster from the discovery cluster. Raises `FatalError`
+        if the size is missing or isn't a positive number."""
         response = self._retry(lambda: self._client.range(f"{self._prefix}/_config/size"))
         if not response.kvs:
             raise FatalError("discovery: size key not found")
@@ -76,7 +77,8 @@ class Registry:
         self._retry(lambda: self._client.put(self.key_of(local_id), contents))
 
     def watch_registrations(self, revision: int) -> Iterable[Any]:
-        """Yield the key-values of members that register after `revision`."""
+        """Yield the key-values of members that register after `revision`. Raises `FatalError` if
+        the watch can't be resumed."""
         request = rpc_pb2.WatchCreateRequest(
             key=self._members_prefix, range_end=prefix_end(self._members_prefix)
         )
@@ -84,7 +86,9 @@ class Registry:
         try:
             for item in watch:
                 if isinstance(item, Resuming):
-                    self._warn("waiting for members is interrupted", error=str(item.error))
+                    self._warn(
+                        "the discovery watch was interrupted; retrying", error=str(item.error)
+                    )
                 elif isinstance(item, Events):
                     for event in item.events:
                         is_new = event.kv.create_revision == event.kv.mod_revision
@@ -107,7 +111,7 @@ class Registry:
             except CallFailed as failure:
                 seconds = float(2 ** min(attempt, RETRY_DOUBLINGS_MAX))
                 self._warn(
-                    "discovery cannot reach its endpoints; it tries again",
+                    "cannot reach the discovery endpoints; retrying",
                     retry_seconds=seconds,
                     error=str(failure),
                 )
@@ -123,7 +127,8 @@ def register_and_wait(
     places."""
     urls = tuple(urls)
     local_id = member_id(urls, token)
-    local_key, size = registry.key_of(local_id), registry.size()
+    local_key = registry.key_of(local_id)
+    size = registry.size()
     members, _ = registry.members()
     if local_key not in _keys(members[:size]):
         if len(members) >= size:
@@ -153,7 +158,9 @@ def _cluster(members: Iterable[Any]) -> Mapping[str, tuple[str, ...]]:
     try:
         return parse_initial_cluster(",".join(member.value.decode() for member in members))
     except (ConfigError, UnicodeDecodeError) as error:
-        raise FatalError(f"discovery: what members have registered is bad: {error}") from None
+        raise FatalError(
+            f"discovery: a registration is not a valid name=url pair: {error}"
+        ) from None
 
 
 # -- client configuration

@@ -48,7 +48,10 @@ def _search(resolver: dns.resolver.Resolver, name: str) -> dns.resolver.Answer:
     """Look up a name with the search domains, in Go's order. dnspython's search would end at a
     domain that has a wildcard record or a failing server."""
     names = [] if name.endswith(".") else [f"{name}.{domain}" for domain in resolver.search]
-    names.insert(0 if name.count(".") >= (resolver.ndots or 1) else len(names), name)
+    if name.count(".") >= (resolver.ndots or 1):
+        names.insert(0, name)
+    else:
+        names.append(name)
     failures: dict[str, Exception] = {}
     for candidate in names:
         try:
@@ -64,7 +67,7 @@ def client_endpoints(
     domain: str, suffix: str, lookup: SrvLookup, *, accepts_http: bool, warn: Callable[[str], None]
 ) -> list[str]:
     """Return the client URLs of a domain. Raises `LookupError` if there is none."""
-    found: list[str] = []
+    urls: list[str] = []
     reason = f"no usable records for {domain}"
     for scheme, service in CLIENT_SERVICES:
         label = f"{service}-{suffix}" if suffix else service
@@ -74,16 +77,17 @@ def client_endpoints(
             reason = str(failure.args[0])
             continue
         for record in records:
-            # Without the dot, a search domain could lead to another host. An IP address has none.
+            # A host name gets a final dot, or a search domain could lead to another host.
+            # An IP address gets no dot.
             dot = "" if record.target.replace(".", "").isdecimal() else "."
             url = f"{scheme}://{record.target.rstrip('.')}{dot}:{record.port}"
             if scheme == "http" and not accepts_http:
                 warn(f'ignoring discovered insecure endpoint "{url}"')
             else:
-                found.append(url)
-    if not found:
+                urls.append(url)
+    if not urls:
         raise LookupError(reason)
-    return found
+    return urls
 
 
 def cluster_from_srv(
@@ -100,9 +104,9 @@ def cluster_from_srv(
     The member whose record matches an `advertised` URL gets the name `local_name`. The others are
     named "0", "1" and so on. Raises `FatalError` if there are no records."""
     local_urls = {_address(url, resolve): url for url in advertised}
-    found: dict[str, list[str]] = {}
+    urls_by_name: dict[str, list[str]] = {}
     failures: list[str] = []
-    others = 0
+    other_count = 0
     for scheme, service in SERVICES:
         label = f"{service}-{suffix}" if suffix else service
         try:
@@ -117,7 +121,8 @@ def cluster_from_srv(
                 warn("failed to resolve a target of an SRV record", target=target, service=label)
                 continue
             if address not in local_urls:
-                name, others = str(others), others + 1
+                name = str(other_count)
+                other_count += 1
             elif urlsplit(local_urls[address]).scheme != scheme:
                 raise FatalError(
                     f"bootstrap at {url} from DNS for {label} has scheme mismatch with expected "
@@ -125,10 +130,10 @@ def cluster_from_srv(
                 )
             else:
                 name = local_name
-            found.setdefault(name, []).append(url)
-    if not found:
+            urls_by_name.setdefault(name, []).append(url)
+    if not urls_by_name:
         raise FatalError(f"error querying DNS SRV records: {'; '.join(failures) or 'no records'}")
-    return {name: tuple(sorted(urls)) for name, urls in found.items()}
+    return {name: tuple(sorted(urls)) for name, urls in urls_by_name.items()}
 
 
 def _address(url: str, resolve: Resolve) -> str:

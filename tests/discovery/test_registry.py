@@ -124,7 +124,7 @@ def test_unknown_discovery_token_is_rejected(service: ServerProcess) -> None:
 def test_invalid_registration_of_a_member_is_rejected(service: ServerProcess) -> None:
     token = token_of_size(service, "2")
     put(service, f"/_etcd/registry/{token}/members/1234", "x=ftp://nowhere")
-    with pytest.raises(FatalError, match="what members have registered is bad"):
+    with pytest.raises(FatalError, match="a registration is not a valid name=url pair"):
         discovered(service, token, "a", "http://a:1")
 
 
