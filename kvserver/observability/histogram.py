@@ -56,11 +56,11 @@ class LabelledHistograms:
 
     def of(self, *values: str) -> Histogram:
         """Return the histogram for these label values, creating it if needed."""
-        found = self._histograms.get(values)
-        if found is None:
+        histogram = self._histograms.get(values)
+        if histogram is None:
             assert len(values) == len(self._names)
-            found = self._histograms[values] = Histogram(self._bounds)
-        return found
+            histogram = self._histograms[values] = Histogram(self._bounds)
+        return histogram
 
     def samples(self) -> Iterator[tuple[Mapping[str, str], Histogram]]:
         for values, histogram in self._histograms.items():

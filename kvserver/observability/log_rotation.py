@@ -50,7 +50,10 @@ class FileSink:
         self._directory = directory or "."
         self._stem, self._suffix = os.path.splitext(name)
         self._backup = re.compile(
-            re.escape(self._stem) + f"-({_STAMP})" + re.escape(self._suffix) + f"({GZIP_SUFFIX})?"
+            re.escape(self._stem)
+            + f"-(?P<stamp>{_STAMP})"
+            + re.escape(self._suffix)
+            + f"({GZIP_SUFFIX})?"
         )
         self._open()
 
@@ -89,9 +92,8 @@ class FileSink:
         os.close(former)
         with contextlib.suppress(OSError):
             self._remove_old()
-        if self._rotation.is_compressed and (
-            self._compressor is None or not self._compressor.is_alive()
-        ):
+        is_compressing = self._compressor is not None and self._compressor.is_alive()
+        if self._rotation.is_compressed and not is_compressing:
             self._compressor = threading.Thread(
                 target=self._compress, name="log-compressor", daemon=True
             )
@@ -103,22 +105,23 @@ class FileSink:
 
     def _backups(self) -> list[tuple[str, str]]:
         """Return (time, path) of this log's rotated files, oldest first."""
-        found = []
+        backups = []
         for name in os.listdir(self._directory):
             match = self._backup.fullmatch(name)
             if match is not None:
-                found.append((match[1], os.path.join(self._directory, name)))
-        return sorted(found)
+                backups.append((match["stamp"], os.path.join(self._directory, name)))
+        return sorted(backups)
 
     def _remove_old(self) -> None:
-        rotation, backups = self._rotation, self._backups()
+        rotation = self._rotation
+        backups = self._backups()
         kept = backups[-rotation.backups_max :] if rotation.backups_max else backups
         if rotation.days_max:
             oldest = self._stamp(self._clock.wall() - rotation.days_max * SECONDS_PER_DAY)
-            kept = [backup for backup in kept if backup[0] >= oldest]
-        for backup in backups:
-            if backup not in kept:
-                os.unlink(backup[1])
+            kept = [(stamp, path) for stamp, path in kept if stamp >= oldest]
+        for stamp, path in backups:
+            if (stamp, path) not in kept:
+                os.unlink(path)
 
     def _compress(self) -> None:
         """Compress the rotated log files. Runs in a thread, because it can take seconds."""

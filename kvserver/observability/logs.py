@@ -32,8 +32,9 @@ PACKAGE_DIRECTORY = os.path.dirname(os.path.abspath(__file__)) + os.sep
 SUMMARY_SECONDS = 60
 WARNINGS_MAX = 10
 EQUAL_WARNINGS_MAX = 3
-"""How often a warning is written within `SUMMARY_SECONDS`: with any fields, and with equal ones.
-The others become one line with the field `repeated`. At level debug, all are written."""
+"""Within `SUMMARY_SECONDS`, a warning is written at most `WARNINGS_MAX` times, and at most
+`EQUAL_WARNINGS_MAX` times with the same fields. Further occurrences are summarized in one line with
+the field `repeated`. At level debug, all warnings are written."""
 ID_FIELDS = ("to", "from", "sender")
 """The fields that may hold a member's ID, besides those that end in `-id`."""
 
@@ -156,7 +157,8 @@ class Logger:
         caller = _caller(3)
         if level is Level.WARN and self.level > Level.DEBUG:
             with self._lock:
-                if not self._warnings.setdefault(msg, _Warning(caller)).admit(fields):
+                warning = self._warnings.setdefault(msg, _Warning(caller))
+                if not warning.admit(fields):
                     return
         if level >= Level.ERROR:
             fields["stacktrace"] = _stack(3)
@@ -237,10 +239,10 @@ def _place(frame: FrameType, line: int) -> str:
 def is_journal(descriptor: int) -> bool:
     """Whether systemd has connected this file descriptor to its journal."""
     try:
-        found = os.fstat(descriptor)
+        status = os.fstat(descriptor)
     except OSError:
         return False
-    return os.environ.get("JOURNAL_STREAM") == f"{found.st_dev}:{found.st_ino}"
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
 class StreamSink:
@@ -254,7 +256,8 @@ class StreamSink:
         data = line.encode("utf-8", "backslashreplace")
         while data:
             try:
-                data = data[os.write(self._descriptor, data) :]
+                written = os.write(self._descriptor, data)
+                data = data[written:]
             except OSError:
                 # A closed pipe must not end the server.
                 return

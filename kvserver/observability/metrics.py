@@ -29,8 +29,9 @@ class Registry:
         self._families: dict[str, Family] = {}
 
     def labelled(self, name: str, kind: Kind, help_text: str, read: Callable[[], Samples]) -> None:
+        """Register a metric whose samples have labels. Raises ValueError if the name is taken."""
         if name in self._families:
-            raise ValueError(f"the metric {name} exists already")
+            raise ValueError(f"the metric {name} is already registered")
         self._families[name] = Family(kind, help_text, read)
 
     def counter(self, name: str, help_text: str, read: Callable[[], float]) -> None:

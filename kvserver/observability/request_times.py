@@ -10,8 +10,6 @@ APPLY_BOUNDS: Final = exponential(0.0001, 2, 20)
 REQUEST_BOUNDS: Final = exponential(0.001, 2, 14)
 QUICK_SECONDS: Final = min(APPLY_BOUNDS[0], REQUEST_BOUNDS[0])
 """The upper bound of the lowest bucket in the histograms of request durations."""
-SUCCESS: Final = ("false", "true")
-"""The texts of the metric label `success` for False and for True."""
 
 
 class RequestTimes:
@@ -31,17 +29,19 @@ class RequestTimes:
     def settle(self) -> None:
         """Add the fast reads to the duration histograms. For speed, such reads only increment a
         counter, so this must be called before the histograms are read."""
-        count, self.quick_reads = self.quick_reads, 0
-        seconds, self.quick_read_seconds = self.quick_read_seconds, 0.0
+        count = self.quick_reads
+        self.quick_reads = 0
+        seconds = self.quick_read_seconds
+        self.quick_read_seconds = 0.0
         if count:
             self.range_(True).observe(seconds / count, count)
             self.request("Range", True).observe(seconds / count, count)
 
     def apply(self, operation: str, is_success: bool) -> Histogram:
-        return self.applies.of("v3", operation, SUCCESS[is_success])
+        return self.applies.of("v3", operation, "true" if is_success else "false")
 
     def request(self, operation: str, is_success: bool) -> Histogram:
-        return self.requests.of(operation, SUCCESS[is_success])
+        return self.requests.of(operation, "true" if is_success else "false")
 
     def range_(self, is_success: bool) -> Histogram:
-        return self.ranges.of(SUCCESS[is_success])
+        return self.ranges.of("true" if is_success else "false")

@@ -42,5 +42,5 @@ def test_metrics_page_can_be_parsed() -> None:
 def test_metric_name_cannot_be_registered_twice() -> None:
     registry = Registry()
     registry.gauge("x", "", lambda: 1)
-    with pytest.raises(ValueError, match="exists already"):
+    with pytest.raises(ValueError, match="is already registered"):
         registry.gauge("x", "", lambda: 1)
