@@ -11,7 +11,8 @@ from __future__ import annotations
 from enum import IntEnum
 
 DISK_STALLED = "the disk has stalled"
-"""The error in the status of a member whose WAL write has outlasted the request timeout."""
+"""The error that a member reports in its status if a WAL write takes longer than the request
+timeout."""
 READ_ONLY_ADVICE = "Under systemd, add the directory to the unit's ReadWritePaths"
 """The advice for EROFS. The units in deploy/ make all other directories read-only."""
 
@@ -109,13 +110,15 @@ class TooManyOps(RequestError):
 
 
 class TxnTooCostly(RequestError):
-    """Not an error of etcd. Its message names the limit, and what to change."""
+    """A transaction would need too much work. The message names the limit, and what to change. etcd
+    doesn't have this error."""
 
     code = Code.INVALID_ARGUMENT
 
 
 class ResponseTooLarge(RequestError):
-    """Not an error of etcd. No client repeats a request after this code."""
+    """A transaction was executed, but its response is too large. Clients don't retry after this
+    status code. etcd doesn't have this error."""
 
     code = Code.FAILED_PRECONDITION
     message = (

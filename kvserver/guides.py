@@ -23,7 +23,8 @@ PAGES = (
 
 
 class Section(NamedTuple):
-    """A heading. `text` is the Markdown from it up to the next heading of its level or above."""
+    """A section of a guide. `text` is the Markdown from the section's heading up to the next
+    heading of the same or a higher level."""
 
     anchor: str
     title: str
@@ -32,6 +33,7 @@ class Section(NamedTuple):
 
 
 def topics() -> dict[str, Path]:
+    """Return the file of each guide, by topic."""
     return {path.stem: path for pattern in PAGES for path in sorted(DIRECTORY.glob(pattern))}
 
 
@@ -43,14 +45,19 @@ def anchor_of(heading: str) -> str:
 def sections(path: Path) -> list[Section]:
     """Return the sections of a guide, without its comments. The first one is the whole guide."""
     text = re.sub(r"(?ms)^<!--.*?-->\n+", "", path.read_text(encoding="utf-8"))
-    blocks = re.finditer(r"(?m)^```(?s:.*?)^```|^(#+) (.*)", text)
-    headings = [(len(found[1]), found[2], found.start()) for found in blocks if found[1]]
+    # The pattern also matches code blocks, so that a `#` comment in them isn't read as a heading.
+    matches = re.finditer(r"(?m)^```(?s:.*?)^```|^(?P<marks>#+) (?P<title>.*)", text)
+    headings = [match for match in matches if match["marks"]]
     result = []
-    for index, (level, title, start) in enumerate(headings):
-        ends = [end for other, _, end in headings[index + 1 :] if other <= level]
-        result.append(
-            Section(anchor_of(title), title, level, text[start : min(ends, default=None)])
-        )
+    for index, heading in enumerate(headings):
+        title = heading["title"]
+        level = len(heading["marks"])
+        end = len(text)
+        for later in headings[index + 1 :]:
+            if len(later["marks"]) <= level:
+                end = later.start()
+                break
+        result.append(Section(anchor_of(title), title, level, text[heading.start() : end]))
     return result
 
 

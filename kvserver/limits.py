@@ -16,8 +16,9 @@ GRPC_OVERHEAD_BYTES: Final = 524_288
 """Added to `--max-request-bytes` to get the size limit of a received gRPC message."""
 TXN_OPS_MAX: Final = 128
 COPIED_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Maximum size of the values that the puts of a transaction store again (`ignore_value`). Applying
-also waits for a flush after so many of these bytes, because the log doesn't contain them."""
+"""Maximum size of the existing values that a transaction copies (puts with `ignore_value`). After
+copying this many bytes, a member also waits for a flush before it applies more entries, because the
+size of the log entries doesn't include the copies."""
 MEMORY_BUDGET_SHARE: Final = 0.25
 MEMORY_BUDGET_BYTES_DEFAULT_MAX: Final = 1024 * 1024 * 1024
 """By default, `--memory-budget-bytes` is `MEMORY_BUDGET_SHARE` of the member's memory, but at most
@@ -25,7 +26,8 @@ this."""
 MEMORY_BUDGET_BYTES_MIN: Final = 1024 * 1024
 METRICS_PORT_BYTES_MAX: Final = 64 * 1024 * 1024
 PEER_PORT_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The memory for the connections of the metrics port and of the peer port, where nothing waits."""
+"""The memory limits for the connections of the metrics port and of the peer port. Unlike on the
+client port, requests there don't wait for memory."""
 SHUTDOWN_GRACE_SECONDS_MIN: Final = 0.1
 """Minimum time that open requests get to finish when a member stops."""
 REQUEST_TIMEOUT_BASE_SECONDS: Final = 5.0
@@ -95,7 +97,7 @@ ELECTION_SECONDS: Final = 1.0
 APPEND_BYTES_MAX: Final = 1024 * 1024
 INFLIGHT_APPENDS_MAX: Final = 512
 INFLIGHT_BYTES_MAX: Final = 16 * 1024 * 1024
-"""The size of the unacknowledged appends to one follower. They must fit into its send queue."""
+"""Maximum size of the unacknowledged appends to one follower. They must fit into its send queue."""
 APPLY_BYTES_MAX: Final = 1024 * 1024
 SNAPSHOT_ENTRIES: Final = 10_000
 SNAPSHOT_CATCH_UP_ENTRIES: Final = 5000
@@ -108,8 +110,8 @@ PEER_STREAM_MESSAGES_MAX: Final = 4096
 PEER_STREAM_BYTES_MAX: Final = 32 * 1024 * 1024
 """Maximum bytes queued for one peer stream. Bounds the memory for a member that doesn't read."""
 PEER_PROPOSALS_BYTES_MAX: Final = PEER_STREAM_BYTES_MAX + MEMORY_BUDGET_BYTES_DEFAULT_MAX // 8
-"""The same limit for proposals. Raft doesn't send them again, so the queue must have room for all
-requests that the memory budget admits."""
+"""Maximum bytes of proposals queued for one peer stream. Raft doesn't resend proposals, so the
+queue must have room for all requests that the memory budget admits."""
 COMMIT_DELAY_SECONDS: Final = 0.002
 """How long a leader delays a new commit index, in the hope of sending it with later entries."""
 PEER_PIPELINE_MESSAGES_MAX: Final = 64
@@ -122,11 +124,13 @@ PEER_DIAL_SECONDS_BASE: Final = 1.0
 PEER_HANDSHAKE_SECONDS: Final = 10.0
 """The timeout for a TLS handshake with another member, once the connection is open."""
 PEER_FALLBACK_SECONDS: Final = 0.3
-"""How long the lookup of one name in a member's certificate delays that of the next."""
+"""How long to wait for the DNS lookup of a name in a member's certificate before the next name is
+looked up too."""
 PEER_DIALS_MAX: Final = 8
 """Maximum number of connections being opened for short requests with the same URL and path."""
 PEER_ACCEPTS_PER_ITERATION: Final = 8
-"""Followers need a connection per concurrent renewal, even while the leader's loop is slow."""
+"""Connections that the peer port accepts per event loop iteration. Followers need a connection for
+each concurrent lease renewal, even while the leader's loop is slow."""
 PEER_REDIAL_SECONDS: Final = 0.1
 PEER_STABLE_SECONDS: Final = 5.0
 """How long a member must have been connected to count as up in strict reconfiguration checks."""
@@ -151,30 +155,34 @@ SNAPSHOT_STALL_SECONDS: Final = 30.0
 """Sender and receiver abort a database transfer that makes no progress for this long. TCP alone
 would take 15 minutes to detect lost packets."""
 SNAPSHOT_LOG_HOLD_SECONDS: Final = 30.0
-"""How long the log is kept after a database was sent, so that the receiver can catch up from it.
-After a longer transfer, it is kept for as long as that took."""
+"""How long the log is kept after a database was sent, so that the receiver can catch up. If the
+transfer took longer than this, the duration of the transfer is used instead."""
 PEER_IDLE_SECONDS_MAX: Final = 4.0
 LEASE_FORWARDS_MAX: Final = 256
-"""The renewals that a follower forwards at a time, and likewise the TimeToLive requests."""
+"""Maximum number of lease renewals that a follower forwards at a time. TimeToLive requests have the
+same limit."""
 PEER_IDLE_PER_URL_MAX: Final = LEASE_FORWARDS_MAX
 """Idle connections kept for short requests to other members, such as lease renewals."""
 PEER_PROBE_SECONDS: Final = 4.0
 PEER_PROBE_REPORT_SECONDS: Final = 30.0
 CLOCK_DRIFT_SECONDS_WARN: Final = 1.0
 PEER_READY_SECONDS_MIN: Final = 2.0
-"""To count in a change of the members, a member must make a linearizable read within an election
-timeout, or within this time if that is longer."""
+"""Before a membership change, a member counts as ready only if it completes a linearizable read in
+time. It gets an election timeout for that, but at least this long."""
 PEER_HASH_SECONDS: Final = 60.0
 """Timeout for a HashKV request to another member, which has to scan its whole database."""
 LOG_HELD_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The raft log that the leader keeps for a slow follower. While that receives a snapshot, a larger
-database raises the limit to its own size. It is never above `LOG_HELD_MEMORY_SHARE`. A longer log
-is compacted, and the follower then needs a new snapshot."""
+"""Maximum size of the raft log that the leader keeps for a slow follower. While the follower
+receives a snapshot, the limit is at least the size of the database. The limit never exceeds
+`LOG_HELD_MEMORY_SHARE` of the memory. A longer log is compacted, and the follower then needs a new
+snapshot."""
 LOG_HELD_MEMORY_SHARE: Final = 0.25
 CATCH_UP_MEMORY_SHARE: Final = 0.125
-"""The part of the member's memory that large entries for slow followers may take all the time."""
+"""The share of a member's memory that may permanently hold large log entries, in case a follower
+falls behind."""
 LOG_HELD_ENTRY_BYTES: Final = 1024
-"""What an entry counts in addition to its data. This also bounds the time for freeing them all."""
+"""The overhead that is added to the size of each kept log entry. It limits the number of entries,
+and so the time for freeing them."""
 PEER_APPLIED_WAIT_SECONDS: Final = 1.0
 """How long a forwarded lease request waits for this member to apply its committed entries."""
 REMOVED_STOP_SECONDS: Final = 1.0
@@ -193,7 +201,8 @@ SNAPSHOT_CHUNK_BYTES: Final = 32_768
 SNAPSHOT_READ_BYTES: Final = 1024 * 1024
 """Size of the pieces in which a thread writes and reads a database image."""
 SNAPSHOT_STREAMS_MAX: Final = 16
-"""The backups that are sent at a time; more wait. Each needs a copy of the database on disk."""
+"""Maximum number of backups that are sent at a time; further backups wait. Each backup needs a copy
+of the database on disk."""
 SNAPSHOT_DISK_RESERVE_BYTES: Final = 32 * 1024 * 1024
 """The disk space that a backup's temporary file must leave free for the WAL."""
 IMAGE_PAGE_RUN_BYTES_MAX: Final = 1024**3
@@ -213,8 +222,9 @@ longer name."""
 
 @dataclass(frozen=True, slots=True)
 class WorkLimits:
-    """When a member splits work into steps, and when it defragments. These have no flags. Tests and
-    the simulator pass in lower values, because they have too little data to reach the defaults."""
+    """The thresholds at which a member splits work into steps or defragments. They have no flags.
+    Tests and the simulator pass in lower values, because they have too little data to reach the
+    defaults."""
 
     # A slow disk
     unflushed_bytes_max: int = 64 * 1024 * 1024
@@ -237,7 +247,7 @@ class WorkLimits:
 
     # Watches
     queued_deletions_max: int = 128
-    """A watch stream that waits for the events of this many long deletions takes no more."""
+    """A watch stream counts as full while it waits for the events of this many long deletions."""
     revision_events_max: int = 500
     """A past revision with more events is encoded in steps (`LongRevision`)."""
     revision_step_events: int = 100
@@ -252,13 +262,14 @@ class WorkLimits:
     """The past events that are loaded together for watchers that are catching up."""
     batch_bytes_max: int = 8 * 1024 * 1024
     recent_revisions_max: int = 1000
-    """Watchers that are at most so far behind get extra batches. Clients that read a key and then
-    watch it, as for a lock, would otherwise wait until the sweep has passed the whole history."""
+    """Watchers that are at most this many revisions behind get extra batches. Otherwise a client
+    that reads a key and then watches it, as a lock does, would wait for watchers that read the
+    whole history."""
     watch_step_microseconds: int = 1500
     """The estimated work in one step of sending past events."""
     matches_max: int = 100_000
-    """The number of pairs of an event and a watched range above which the watchers of a revision
-    get it in steps, like past events."""
+    """Maximum number of matches between the events of a revision and the watched ranges. With more
+    matches, the revision is sent in steps, like past events."""
     queued_bytes_max: int = 16 * 1024 * 1024
     """How much a watch stream may queue while the events of long deletions are being encoded."""
 
@@ -311,13 +322,14 @@ class WorkLimits:
     # Automatic defragmentation
     defrag_check_seconds: float = 2.0
     defrag_free_bytes_min: int = 100 * 1024 * 1024
-    """The least gain for a defragmentation that isn't urgent."""
+    """A defragmentation that isn't urgent starts only if it frees at least this many bytes."""
     defrag_reserve_bytes: int = 4 * WAL_SEGMENT_BYTES
     """The disk space that the copy must leave free, because the WAL grows meanwhile."""
     defrag_turn_seconds_min: float = 60.0
     defrag_bytes_per_second: int = 20 * 1024 * 1024
-    """A compaction makes all members due at once. They start in the order of their IDs, and each is
-    given the time that a slow disk needs."""
+    """The assumed speed of a defragmentation on a slow disk. After a compaction, all members need
+    to defragment. They take turns in the order of their IDs, and this speed determines the length
+    of a turn."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,7 +337,8 @@ class BackendLimits:
     """The size of the steps in which an `LmdbBackend` works. Tests pass in lower values."""
 
     defragment_step_bytes: int = 8 * 1024 * 1024
-    """What a defragmentation copies between two flushes, in addition to the new records."""
+    """The bytes that a defragmentation copies between two flushes, in addition to the new
+    records."""
     flush_slice_tombstones: int = 250
     """Tombstones of a long deletion that the flush thread writes per pause of the event loop."""
     scrub_step_rows: int = 500
@@ -337,10 +350,12 @@ BACKEND_LIMITS: Final = BackendLimits()
 CERTIFICATE_DAYS_MIN: Final = 21
 """A certificate is reported if it expires in fewer than this many days."""
 REVISIONS_PER_SECOND: Final = 100_000
-"""How fast the revision grows that a restore derives from the clock: faster than a cluster writes.
-It still stays below 10^14 until 2056, for clients that keep only 14 digits, as those in Lua do."""
+"""A restore derives its revision from the clock, at this rate. The rate is higher than a cluster
+can write. The revision still stays below 10^14 until 2056, because some clients, such as those in
+Lua, keep only 14 digits."""
 REVISION_EPOCH_SECONDS: Final = 1_735_689_600
-"""The Unix time at which that revision was 0: the start of 2025. Neither number may ever change."""
+"""The Unix time that corresponds to revision 0: the start of 2025. This constant and
+`REVISIONS_PER_SECOND` must never change."""
 
 assert TXN_OPS_MAX > 0
 assert LEASE_COST_BYTES < PUT_COST_BYTES < REQUEST_BYTES_MAX
