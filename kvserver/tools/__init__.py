@@ -1,1 +1,1 @@
-"""Programs other than the server: kvctl, kvutl, the operator and the compiler."""
+"""Programs other than the server: kvctl, kvutl, the compiler and the container's health check."""

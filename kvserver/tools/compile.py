@@ -84,7 +84,8 @@ def main() -> None:
         modules = extensions(f"{work}/c", optimizes=not is_quick)
         distribution = Distribution({"ext_modules": modules})
         command = distribution.get_command_obj("build_ext")
-        command.build_lib, command.build_temp = str(built), f"{work}/o"
+        command.build_lib = str(built)
+        command.build_temp = f"{work}/o"
         command.ensure_finalized()
         with ParallelCompile():  # one file on each processor: nearly all belong to one extension
             command.run()

@@ -11,6 +11,7 @@ import sys
 from argparse import ArgumentParser
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from itertools import dropwhile
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -34,10 +35,11 @@ def problem_of(process: psutil.Process) -> str:
     words = process.cmdline()
     if not words or not Path(words[0]).name.lower().startswith("python"):
         return ""
-    while len(words) > 1 and words[1].startswith("-"):  # the interpreter's options, and -m
-        del words[1]
-    program = Path(words[1]).name if len(words) > 1 else ""
-    arguments = words[2:]
+    command = list(dropwhile(lambda word: word.startswith("-"), words[1:]))  # skips -m, too
+    if not command:
+        return ""
+    script, *arguments = command
+    program = Path(script).name
     try:
         if program in ("etcd", "kvserver"):
             options = add_other_sources(read_arguments(arguments), process.environ())
@@ -72,7 +74,7 @@ def _check_member(config: Config) -> None:
         tls.verify_mode = ssl.CERT_NONE
         if certificate := config.client_cert_file or config.cert_file:
             tls.load_cert_chain(certificate, config.client_key_file or config.key_file)
-        # A member may reject its own certificate as that of a client. It has responded, though.
+        # A member may reject its own certificate as a client certificate. It has still responded.
         with suppress(ssl.SSLError, ConnectionResetError, BrokenPipeError):
             _get(secure[0].hostname, secure[0].port, path, tls)
 

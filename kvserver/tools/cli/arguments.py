@@ -2,8 +2,7 @@
 
 Differences from plain Click:
 
-- options may stand before and after the name of their command; those of the whole program are
-  accepted by every command
+- options may come before or after the command's name, and every command accepts the global options
 - `-w=json` is `-w json`, and integers may be written as in Go: `0x10`, `1_000`
 - switches take an optional value: `--prefix`, `--prefix=true`, `--prefix=false`
 - a command may be abbreviated to a unique prefix: `mem li`
@@ -61,10 +60,12 @@ class CommandFailed(Exception):
 
 
 def bad_arguments(message: str) -> NoReturn:
+    """Raise `CommandFailed` with the exit code for invalid arguments."""
     raise CommandFailed(message, EXIT_BAD_ARGUMENTS)
 
 
 def expect_count(arguments: Sequence[str], count: int, message: str) -> None:
+    """Raise `CommandFailed` with `message` unless there are exactly `count` arguments."""
     if len(arguments) != count:
         bad_arguments(message)
 
@@ -108,7 +109,8 @@ def _parse_integer(text: str) -> int:
     try:
         if not text.isascii() or text != text.strip():
             raise ValueError
-        number = int(text, 8 if re.match(r"[+-]?0[\d_]", text) else 0)
+        is_octal = re.match(r"[+-]?0[\d_]", text)
+        number = int(text, 8 if is_octal else 0)
     except ValueError:
         raise ValueError(f'strconv.ParseInt: parsing "{text}": invalid syntax') from None
     if not -(2**63) <= number < 2**63:
@@ -119,7 +121,7 @@ def _parse_integer(text: str) -> int:
 def _parse_unsigned(text: str) -> int:
     number = _parse_integer(text)
     if number < 0:
-        raise ValueError("it can't be negative")
+        raise ValueError("the number can't be negative")
     return number
 
 
@@ -149,7 +151,10 @@ class Switch(click.Option):
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
         record = super().get_help_record(ctx)
-        return record and (record[0].rstrip(), record[1])
+        if record is None:
+            return None
+        names, help_text = record
+        return names.rstrip(), help_text
 
 
 class Settings:
@@ -192,8 +197,11 @@ class GlobalStrings(GlobalOption):
         return [text] if text else None
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> tuple[str, ...]:
-        rows = csv.reader(line for text in value or () for line in text.splitlines())
-        return tuple(item.strip() for row in rows for item in row if item.strip())
+        items: list[str] = []
+        lines = (line for text in value or () for line in text.splitlines())
+        for row in csv.reader(lines):
+            items += [item.strip() for item in row if item.strip()]
+        return tuple(items)
 
 
 def _store_global(ctx: click.Context, option: click.Parameter, value: object) -> None:
@@ -209,6 +217,10 @@ class WithGlobalOptions(click.Command):
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         inherited = getattr(ctx.find_root().command, "global_options", ())
         return [*super().get_params(ctx), *(self.global_options or inherited)]
+
+    def get_short_help_str(self, limit: int = 45) -> str:
+        """Return the whole first sentence of the help. Click would cut it off at `limit`."""
+        return super().get_short_help_str(sys.maxsize)
 
 
 class Command(WithGlobalOptions):
@@ -234,8 +246,9 @@ class Command(WithGlobalOptions):
         words, after = _normalize(_options(self, ctx), args)
         if self.has_program:
             ctx.params["program"] = tuple(after)
-            after = []
-        return super().parse_args(ctx, words + (["--", *after] * bool(after)))
+        elif after:
+            words += ["--", *after]
+        return super().parse_args(ctx, words)
 
 
 class Group(WithGlobalOptions, click.Group):
@@ -250,15 +263,10 @@ class Group(WithGlobalOptions, click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         options = _options(self, ctx)
-        position = 0
-        while position < len(args) and args[position].startswith("-") and args[position] != "--":
-            word = args[position]
-            is_bare = "=" not in word and (word.startswith("--") or len(word) == 2)
-            position += 2 if is_bare and _takes_value(options.get(word)) else 1
+        position = _end_of_options(options, args)
         if position < len(args) and args[position] != "--":
-            return super().parse_args(
-                ctx, [args[position], *args[:position], *args[position + 1 :]]
-            )
+            command_first = [args[position], *args[:position], *args[position + 1 :]]
+            return super().parse_args(ctx, command_first)
         words, after = _normalize(options, args)
         return super().parse_args(ctx, words + after)
 
@@ -266,9 +274,9 @@ class Group(WithGlobalOptions, click.Group):
         exact = super().get_command(ctx, cmd_name)
         if exact is not None:
             return exact
-        found = [name for name in self.list_commands(ctx) if name.startswith(cmd_name)]
-        found = [name for name in found if name not in self.additions] or found
-        return super().get_command(ctx, found[0]) if len(found) == 1 else None
+        matches = [name for name in self.list_commands(ctx) if name.startswith(cmd_name)]
+        matches = [name for name in matches if name not in self.additions] or matches
+        return super().get_command(ctx, matches[0]) if len(matches) == 1 else None
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -279,11 +287,13 @@ class Group(WithGlobalOptions, click.Group):
         if ctx.resilient_parsing:
             return None, None, args[1:]
         names = self.list_commands(ctx)
-        near = [name for name in names if name.startswith(args[0])]
-        near = near or difflib.get_close_matches(args[0], names)
-        hint = "".join(f"\n\t{name}" for name in near)
+        similar = [name for name in names if name.startswith(args[0])]
+        similar = similar or difflib.get_close_matches(args[0], names)
         message = f'unknown command "{args[0]}" for "{ctx.command_path}"'
-        raise click.UsageError(message + (f"\n\nDid you mean this?{hint}\n" if hint else ""), ctx)
+        if similar:
+            hint = "".join(f"\n\t{name}" for name in similar)
+            message += f"\n\nDid you mean this?{hint}\n"
+        raise click.UsageError(message, ctx)
 
 
 @click.command("version", cls=Command, arguments=" ", help="Print the version.")
@@ -311,7 +321,7 @@ def completion_command(group: click.Group) -> Command:
         "completion",
         arguments="|".join(SHELLS),
         callback=print_script,
-        help="Print a script for a shell that completes commands: "
+        help="Print a shell completion script. To load it, run: "
         f"source <({group.name} completion bash)",
     )
 
@@ -330,8 +340,20 @@ def help_command(arguments: tuple[str, ...]) -> None:
 
 def _options(command: click.Command, ctx: click.Context) -> dict[str, click.Option]:
     """Return the command's options, indexed by each of their names."""
-    found = (param for param in command.get_params(ctx) if isinstance(param, click.Option))
-    return {name: option for option in found for name in option.opts}
+    options = (param for param in command.get_params(ctx) if isinstance(param, click.Option))
+    return {name: option for option in options for name in option.opts}
+
+
+def _end_of_options(options: Mapping[str, click.Option], args: Sequence[str]) -> int:
+    """Return the position after the options (and their values) at the start of `args`."""
+    position = 0
+    while position < len(args) and args[position].startswith("-") and args[position] != "--":
+        word = args[position]
+        is_name_only = "=" not in word and (word.startswith("--") or len(word) == 2)
+        position += 1
+        if is_name_only and _takes_value(options.get(word)):
+            position += 1
+    return position
 
 
 def _takes_value(option: click.Option | None) -> bool:
@@ -345,10 +367,15 @@ def _normalize(
     """Split `args` at `--`. Rewrite the options before it into a form that Click can parse."""
     normalized: list[str] = []
     words = deque(args)
-    while words and (word := words.popleft()) != "--":
+    while words:
+        word = words.popleft()
+        if word == "--":
+            break
         name, equals, value = word.partition("=")
         if name not in options and word[:2] in options:  # -wjson, or switches in a row
-            name, equals, value = word[:2], "=", word[2:]
+            name = word[:2]
+            equals = "="
+            value = word[2:]
             if isinstance(options[name], Switch):
                 words.appendleft(f"-{value}")
                 equals = ""
@@ -383,22 +410,27 @@ def run(
         sys.stdout.flush()
         return code if isinstance(code, int) else 0
     except CommandFailed as failure:
-        message, status = str(failure), failure.code
+        message = str(failure)
+        status = failure.code
         endpoint = failure.endpoint
     except (KeydeckError, ValueError, DecodeError) as error:
-        message, status = str(error), EXIT_FAILED
+        message = str(error)
+        status = EXIT_FAILED
     except OSError as error:
-        reason, status = os_reason(error), EXIT_FAILED
+        reason = os_reason(error)
+        status = EXIT_FAILED
         message = f"open {error.filename}: {reason}" if error.filename else reason
     except click.exceptions.NoArgsIsHelpError as error:
         print(error.format_message())
         return 0
     except click.UsageError as error:
         path = error.ctx.command_path if error.ctx else name
-        message, status = _usage_message(error), EXIT_FAILED
+        message = _usage_message(error)
+        status = EXIT_FAILED
         message += f"\nRun '{path} --help' for usage."
     except click.ClickException as error:
-        message, status = error.format_message(), EXIT_FAILED
+        message = error.format_message()
+        status = EXIT_FAILED
     except click.Abort:
         return EXIT_FAILED
     sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""Reads and edits files of `NAME=value` lines, as systemd's `EnvironmentFile` has them."""
+"""Reads and edits files of `NAME=value` lines, the format of systemd's `EnvironmentFile`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ ASSIGNMENT = re.compile(r"\s*(?P<name>\w+)\s*=\s*(?P<value>.*?)\s*")
 
 
 def parse_variables(text: str) -> dict[str, str]:
-    """Return the variables of a file. Raises `ValueError` for a quotation that doesn't end."""
+    """Return a file's variables. Raises `ValueError` if a closing quotation mark is missing."""
     variables = {}
     for line in text.splitlines():
-        if found := ASSIGNMENT.fullmatch(line):
-            variables[found["name"]] = _unquoted(found["name"], found["value"])
+        if assignment := ASSIGNMENT.fullmatch(line):
+            variables[assignment["name"]] = _unquoted(assignment["name"], assignment["value"])
     return variables
 
 
@@ -30,13 +30,14 @@ def _unquoted(name: str, value: str) -> str:
 
 
 def with_variables(text: str, changes: Mapping[str, str]) -> str:
-    """Return a file's text with changed variables; "" removes one. All other lines stay."""
+    """Return a file's text with changed variables. An empty value removes its variable, and all
+    other lines stay. Raises `ValueError` like `parse_variables`."""
     present = parse_variables(text)
     changes = {name: value for name, value in changes.items() if present.get(name, "") != value}
     lines = []
     for line in text.splitlines():
-        found = ASSIGNMENT.fullmatch(line)
-        if not (found and found["name"] in changes):
+        assignment = ASSIGNMENT.fullmatch(line)
+        if not (assignment and assignment["name"] in changes):
             lines.append(line)
     lines += [f"{name}={shlex.quote(value)}" for name, value in changes.items() if value]
     return "".join(f"{line}\n" for line in lines)

@@ -40,7 +40,7 @@ def range_fields(response: rpc_pb2.RangeResponse, is_hex: bool) -> Iterator[str]
     yield from header_fields(response.header, is_hex)
     for kv in response.kvs:
         yield from key_fields(kv, is_hex)
-    yield f'"More" : {_truth(response.more)}'
+    yield f'"More" : {_bool_text(response.more)}'
     yield f'"Count" : {response.count}'
 
 
@@ -59,7 +59,7 @@ def delete_fields(response: rpc_pb2.DeleteRangeResponse, is_hex: bool) -> Iterat
 
 def txn_fields(response: rpc_pb2.TxnResponse, is_hex: bool) -> Iterator[str]:
     yield from header_fields(response.header, is_hex)
-    yield f'"Succeeded" : {_truth(response.succeeded)}'
+    yield f'"Succeeded" : {_bool_text(response.succeeded)}'
     for operation in response.responses:
         if operation.HasField("response_range"):
             yield from range_fields(operation.response_range, is_hex)
@@ -101,7 +101,7 @@ def member_fields(response: rpc_pb2.MemberListResponse, is_hex: bool) -> Iterato
         yield f'"Name" : {quoted(member.name)}'
         yield from (f'"PeerURL" : {quoted(url)}' for url in member.peerURLs)
         yield from (f'"ClientURL" : {quoted(url)}' for url in member.clientURLs)
-        yield f'"IsLearner" : {_truth(member.isLearner)}'
+        yield f'"IsLearner" : {_bool_text(member.isLearner)}'
         yield ""
 
 
@@ -113,13 +113,13 @@ def status_fields(endpoint: str, status: rpc_pb2.StatusResponse, is_hex: bool) -
     yield f'"DBSizeInUse" : {status.dbSizeInUse}'
     yield f'"DBSizeQuota" : {status.dbSizeQuota}'
     yield f'"Leader" : {status.leader}'
-    yield f'"IsLearner" : {_truth(status.isLearner)}'
+    yield f'"IsLearner" : {_bool_text(status.isLearner)}'
     yield f'"RaftIndex" : {status.raftIndex}'
     yield f'"RaftAppliedIndex" : {status.raftAppliedIndex}'
     yield f'"Errors" : [{" ".join(status.errors)}]'
     yield f'"Endpoint" : {quoted(endpoint)}'
     yield f'"DowngradeTargetVersion" : {quoted(status.downgradeInfo.targetVersion)}'
-    yield f'"DowngradeEnabled" : {_truth(status.downgradeInfo.enabled)}'
+    yield f'"DowngradeEnabled" : {_bool_text(status.downgradeInfo.enabled)}'
     yield ""
 
 
@@ -152,5 +152,5 @@ def role_list_fields(response: rpc_pb2.AuthRoleListResponse, is_hex: bool) -> It
     yield '"Roles" :' + "".join(f" {quoted(role)}" for role in response.roles)
 
 
-def _truth(value: bool) -> str:
+def _bool_text(value: bool) -> str:
     return "true" if value else "false"

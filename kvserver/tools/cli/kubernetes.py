@@ -8,6 +8,8 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -59,7 +61,12 @@ def text_of(content: Json, form: str) -> str:
 def get_options(function: Callable[..., None]) -> Callable[..., None]:
     """Add the options of `get` to a command of `kvctl` or `kvutl`."""
     for option in (
-        click.option("--namespace", "-n", default="default", help="default: default"),
+        click.option(
+            "--namespace",
+            "-n",
+            default="default",
+            help="the namespace of the objects (default: default)",
+        ),
         Switch.option("--all-namespaces", "-A", help="the objects of all namespaces"),
         click.option(
             "--output",
@@ -67,13 +74,13 @@ def get_options(function: Callable[..., None]) -> Callable[..., None]:
             "form",
             type=click.Choice(("table", "name", "json", "yaml")),
             default="table",
-            help="default: table",
+            help="the output format (default: table)",
         ),
         Switch.option("--show-managed-fields", help="print metadata.managedFields as well"),
         click.option(
             "--etcd-prefix",
             default=ETCD_PREFIX,
-            help=f"the option of the apiserver (default {ETCD_PREFIX})",
+            help=f"the apiserver's --etcd-prefix (default {ETCD_PREFIX})",
         ),
     ):
         function = option(function)
@@ -90,12 +97,13 @@ def get_objects(
     show_managed_fields: bool,
     etcd_prefix: str,
 ) -> None:
-    """Print what `kubectl get` would print, from the keys that `read` returns."""
+    """Print what `kubectl get` would print, from the keys that `read` returns. Raises
+    `CommandFailed` for invalid arguments, and for a missing or unreadable object."""
     if not arguments:
         bad_arguments("get needs a type of resource, such as pods")
-    word, *names = arguments
-    if "/" in word:
-        word, _, name = word.partition("/")
+    resource_type, *names = arguments
+    if "/" in resource_type:
+        resource_type, _, name = resource_type.partition("/")
         names.insert(0, name)
     if "" in names:
         bad_arguments("a name can't be empty")
@@ -106,66 +114,84 @@ def get_objects(
             yield decoded(kv.value, kv.key.decode(errors="replace"))
 
     try:
-        resource = find_resource(word, definitions)
+        resource = find_resource(resource_type, definitions)
     except ObjectError as error:
         raise CommandFailed(str(error)) from None
     if all_namespaces:
         if names:
             bad_arguments("a name can't be combined with --all-namespaces")
         namespace = ""
-    found: list[tuple[kv_pb2.KeyValue, dict[str, Json]]] = []
+    objects: list[tuple[kv_pb2.KeyValue, dict[str, Json]]] = []
     for name in names or [""]:
         key = object_key(resource, prefix, namespace, name).encode()
         kvs = list(read(key, is_prefix=not name))
         if name and not kvs:
             raise CommandFailed(f'{resource.plural} "{name}" not found')
-        found += [(kv, decoded(kv.value, kv.key.decode(errors="replace"))) for kv in kvs]
-    for kv, content in found:
+        objects += [(kv, decoded(kv.value, kv.key.decode(errors="replace"))) for kv in kvs]
+    for kv, content in objects:
         metadata = content.setdefault("metadata", {})
         metadata["resourceVersion"] = str(kv.mod_revision)
         if not show_managed_fields:
             metadata.pop("managedFields", None)
     if form in ("json", "yaml"):
-        contents = [content for _, content in found]
+        contents = [content for _, content in objects]
         listed = {"apiVersion": "v1", "items": contents, "kind": "List", "metadata": LIST_METADATA}
         content = contents[0] if len(names) == 1 else listed
         write_lines([text_of(content, form).removesuffix("\n")])
-    elif not found:
+    elif not objects:
         where = f" in {namespace} namespace" if resource.is_namespaced and namespace else ""
         print(f"No resources found{where}.", file=sys.stderr)
     elif form == "name":
-        full = f"{resource.plural}.{resource.group}".rstrip(".")
+        full_type = f"{resource.plural}.{resource.group}".rstrip(".")
         write_lines(
-            one_line(f"{full}/{content['metadata'].get('name', '')}") for _, content in found
+            one_line(f"{full_type}/{content['metadata'].get('name', '')}") for _, content in objects
         )
     else:
-        write_lines(_table(found, has_namespace=resource.is_namespaced and not namespace))
+        write_lines(_table(objects, has_namespace=resource.is_namespaced and not namespace))
 
 
 LIST_METADATA = {"resourceVersion": ""}
 
 
 def _table(
-    found: Iterable[tuple[kv_pb2.KeyValue, Mapping[str, Json]]], has_namespace: bool
+    objects: Iterable[tuple[kv_pb2.KeyValue, Mapping[str, Json]]], has_namespace: bool
 ) -> list[str]:
-    titles = ["NAMESPACE"] * has_namespace + ["NAME", "CREATED", "VERSION", "REVISION", "SIZE"]
+    titles = ["NAME", "CREATED", "VERSION", "REVISION", "SIZE"]
+    if has_namespace:
+        titles.insert(0, "NAMESPACE")
     rows = []
-    for kv, content in found:
+    for kv, content in objects:
         metadata = content["metadata"]
-        rows.append(
-            [metadata.get("namespace", "")] * has_namespace
-            + [
-                metadata.get("name", ""),
-                metadata.get("creationTimestamp") or "",
-                str(kv.version),
-                str(kv.mod_revision),
-                human_size(len(kv.value)),
-            ]
-        )
+        row = [
+            metadata.get("name", ""),
+            metadata.get("creationTimestamp") or "",
+            str(kv.version),
+            str(kv.mod_revision),
+            human_size(len(kv.value)),
+        ]
+        if has_namespace:
+            row.insert(0, metadata.get("namespace", ""))
+        rows.append(row)
     return columns(titles, rows)
 
 
 # -- analyze
+
+
+@dataclass(slots=True)
+class _Sizes:
+    """The number and size of a group of objects."""
+
+    count: int = 0
+    size_bytes: int = 0
+    largest_bytes: int = 0
+    history_bytes: int = 0
+
+    def add(self, size_bytes: int, history_bytes: int) -> None:
+        self.count += 1
+        self.size_bytes += size_bytes
+        self.largest_bytes = max(self.largest_bytes, size_bytes)
+        self.history_bytes += history_bytes
 
 
 def print_sizes(
@@ -175,27 +201,42 @@ def print_sizes(
 
     `history_bytes` is the size of all stored versions of each key, if it is known.
     """
-    totals: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0, 0])
+    by_kind: defaultdict[str, _Sizes] = defaultdict(_Sizes)
+    total = _Sizes()
     for kv in kvs:
-        try:
-            version, kind = type_of(kv.value)
-        except ObjectError:
-            version, kind = "", ""
-        total = totals[f"{kind} ({version})" if kind else "(not an object)"]
         size = len(kv.key) + len(kv.value)
-        total[0] += 1
-        total[1] += size
-        total[2] = max(total[2], size)
-        total[3] += (history_bytes or {}).get(kv.key, 0)
-    titles = ["KIND", "OBJECTS", "SIZE", "LARGEST"] + ["ALL VERSIONS"] * (history_bytes is not None)
-    sums = [sum(column) for column in zip(*totals.values(), strict=True)] or [0] * 4
-    sums[2] = max((total[2] for total in totals.values()), default=0)
-    ranked = sorted(totals.items(), key=lambda item: (-item[1][3], -item[1][1], item[0]))
-    rows = [
-        [name, str(count), *map(human_size, sizes)][: len(titles)]
-        for name, (count, *sizes) in [*ranked, ("Total", sums)]
-    ]
+        history_size = history_bytes.get(kv.key, 0) if history_bytes else 0
+        by_kind[_kind_label(kv.value)].add(size, history_size)
+        total.add(size, history_size)
+    titles = ["KIND", "OBJECTS", "SIZE", "LARGEST"]
+    if history_bytes is not None:
+        titles.append("ALL VERSIONS")
+    ranked = sorted(by_kind.items(), key=_largest_first)
+    rows = []
+    for label, sizes in [*ranked, ("Total", total)]:
+        row = [
+            label,
+            str(sizes.count),
+            human_size(sizes.size_bytes),
+            human_size(sizes.largest_bytes),
+        ]
+        if history_bytes is not None:
+            row.append(human_size(sizes.history_bytes))
+        rows.append(row)
     write_lines(columns(titles, rows))
+
+
+def _kind_label(value: bytes) -> str:
+    with suppress(ObjectError):
+        version, kind = type_of(value)
+        if kind:
+            return f"{kind} ({version})"
+    return "(not an object)"
+
+
+def _largest_first(item: tuple[str, _Sizes]) -> tuple[int, int, str]:
+    label, sizes = item
+    return -sizes.history_bytes, -sizes.size_bytes, label
 
 
 # -- decode and encode
@@ -207,7 +248,7 @@ def print_sizes(
     help="Print a stored value, from standard input, as YAML or JSON. The input may be the "
     "whole output of `etcdctl get KEY`.",
 )
-@click.option("--file", "-f", "path", help="a file instead of standard input")
+@click.option("--file", "-f", "path", help="read this file instead of standard input")
 @click.option(
     "--output", "-o", "form", type=click.Choice(("yaml", "json", "proto")), default="yaml"
 )
@@ -233,10 +274,10 @@ def decode_command(path: str | None, form: str, meta_only: bool, batch_process: 
 @click.command(
     "encode",
     cls=Command,
-    help="Write the value that an apiserver stores for an object, which is read as YAML or "
-    "JSON from standard input.",
+    help="Convert an object to the value that an apiserver would store. The object is read as "
+    "YAML or JSON from standard input.",
 )
-@click.option("--file", "-f", "path", help="a file instead of standard input")
+@click.option("--file", "-f", "path", help="read this file instead of standard input")
 def encode_command(path: str | None) -> None:
     try:
         content = from_yaml(_input(path).decode())

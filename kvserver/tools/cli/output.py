@@ -62,11 +62,12 @@ class Output:
         elif self.format == "json" and (data is not None or message is not None):
             write_lines([json_text(message if data is None else data)])
         elif self.format == "protobuf" and (protobuf is not None or message is not None):
-            found = protobuf if protobuf is not None else message
-            assert found is not None
-            write_binary(found.SerializeToString())
+            selected = protobuf if protobuf is not None else message
+            assert selected is not None
+            write_binary(selected.SerializeToString())
         elif self.format == "table" and table is not None:
-            write_lines([boxed([title.upper() for title in table[0]], table[1:])[:-1]])
+            titles = [title.upper() for title in table[0]]
+            write_lines([boxed(titles, table[1:]).removesuffix("\n")])
         else:
             raise CommandFailed(f"{self.format} not supported as output format", EXIT_BAD_FORMAT)
         sys.stdout.buffer.flush()
@@ -106,15 +107,15 @@ def _plain(value: object) -> object:
 
 def json_fields(message: Message) -> dict[str, Any]:
     """Return a message's non-empty fields by their names in the .proto file; enums are numbers."""
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         if field.is_repeated:
             if value:
-                found[field.name] = [_plain(inner) for inner in value]
+                fields[field.name] = [_plain(inner) for inner in value]
         elif field.type == FieldDescriptor.TYPE_MESSAGE:
             if message.HasField(field.name):
-                found[field.name] = json_fields(value)
+                fields[field.name] = json_fields(value)
         elif value:
-            found[field.name] = _plain(value)
-    return found
+            fields[field.name] = _plain(value)
+    return fields

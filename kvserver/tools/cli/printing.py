@@ -67,12 +67,14 @@ def unquoted(text: str) -> bytes:
     position = 1
     for escape in _ESCAPE.finditer(text, 1, len(text) - 1):
         data += os.fsencode(text[position : escape.start()])
-        if escape["byte"] or escape["octal"]:
-            data += bytes([int(escape["byte"] or escape["octal"], 16 if escape["byte"] else 8)])
+        if escape["byte"]:
+            data += bytes([int(escape["byte"], 16)])
+        elif escape["octal"]:
+            data += bytes([int(escape["octal"], 8)])
         elif escape["other"] in _UNESCAPED:
             data += _UNESCAPED[escape["other"]].encode()
         elif escape["other"]:
-            raise ValueError(rf"{escape[0]} is not an escape; write \\ for a backslash")
+            raise ValueError(rf"{escape[0]} is not a valid escape; write \\ for a backslash")
         else:
             data += chr(int(escape["short"] or escape["long"], 16)).encode()
         position = escape.end()

@@ -25,7 +25,7 @@ def _refuse_special_file(path: str) -> None:
 
 def create_private(path: str) -> int:
     """Create a private file and return its descriptor. An existing file or symbolic link is removed
-    instead of opened, because another user may have put it there."""
+    instead of opened, because another user may have put it there. Raises `OSError`."""
     _refuse_special_file(path)
     with suppress(FileNotFoundError):
         os.unlink(path)
@@ -34,10 +34,10 @@ def create_private(path: str) -> int:
 
 @contextmanager
 def unwinding_on_signals() -> Iterator[None]:
-    """Let a signal that would end the process raise `SystemExit`, so that files are removed."""
+    """Turn a signal that would end the process into `SystemExit`, so that cleanup code runs."""
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     is_main = threading.current_thread() is threading.main_thread()
-    fatal = [n for n in numbers if is_main and signal.getsignal(n) == signal.SIG_DFL]
+    fatal = [number for number in numbers if is_main and signal.getsignal(number) == signal.SIG_DFL]
 
     def unwind(number: int, _frame: object) -> None:
         raise SystemExit(128 + number)
@@ -53,7 +53,8 @@ def unwinding_on_signals() -> Iterator[None]:
 
 @contextmanager
 def atomic_write(path: str) -> Iterator[BinaryIO]:
-    """Yield a temporary file that replaces `path` when the block ends, or is removed on error."""
+    """Yield a temporary file that replaces `path` when the block ends, or is removed on error.
+    Raises `OSError`."""
     _refuse_special_file(path)
     partial = f"{path}.{os.urandom(4).hex()}.part"  # another process may write the same path
     descriptor = create_private(partial)

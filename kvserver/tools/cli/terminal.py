@@ -21,7 +21,7 @@ CONTROLS = re.compile(r"[\0-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\udc
 
 
 def escaped(text: str) -> str:
-    return CONTROLS.sub(lambda found: quoted(found[0])[1:-1], text)
+    return CONTROLS.sub(lambda match: quoted(match[0])[1:-1], text)
 
 
 def one_line(name: str | bytes) -> str:
@@ -111,8 +111,8 @@ class _Input(io.RawIOBase):
 
 
 def make_input_blocking() -> None:
-    """Make reads of stdin wait, because Python takes an empty non-blocking pipe for the end of the
-    input. The descriptor's mode stays: other processes share it."""
+    """Make reads of stdin wait, because Python treats an empty non-blocking pipe as the end of the
+    input. The descriptor's mode isn't changed, because other processes share it."""
     if stream := sys.stdin:
         buffer = io.BufferedReader(_Input())
         sys.stdin = io.TextIOWrapper(buffer, stream.encoding, stream.errors, newline="\n")

@@ -1,4 +1,4 @@
-"""What to do after an error of `kvctl`, and which guide says more."""
+"""The hints and links to guides that `kvctl` prints after an error."""
 
 from __future__ import annotations
 

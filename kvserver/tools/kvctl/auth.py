@@ -38,7 +38,7 @@ def _change(settings: CtlSettings, change: Callable[[Client], Any], done: str) -
 auth = CtlGroup("auth", help="Turn authentication on and off.")
 
 
-@auth.command("enable", arguments=" ", help="From now on clients have to sign in.")
+@auth.command("enable", arguments=" ", help="Require clients to sign in.")
 def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     """Enable authentication. First grants the role `root` to the user `root` if necessary."""
     expect_count(arguments, 0, "auth enable command does not accept any arguments")
@@ -54,7 +54,7 @@ def enable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     print("Authentication Enabled")
 
 
-@auth.command("disable", arguments=" ", help="Everybody may do everything.")
+@auth.command("disable", arguments=" ", help="Give all clients full access without signing in.")
 def disable_auth(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 0, "auth disable command does not accept any arguments")
     Connection(settings).client.disable_auth()
@@ -96,7 +96,8 @@ def add_user(
     no_password: bool,
 ) -> None:
     expect_count(arguments, 1, "user add command requires user name as its argument")
-    name, password = arguments[0], new_user_password
+    name = arguments[0]
+    password = new_user_password
     if not no_password and not password:
         before, colon, after = name.partition(":")
         if colon and not before:
@@ -104,12 +105,13 @@ def add_user(
         if colon and not after:
             bad_arguments("empty password")
         if colon:
-            name, password = before, after
+            name = before
+            password = after
         else:
             password = _new_password(name, is_interactive=interactive)
     _change(
         settings,
-        lambda c: c.add_user(name, None if no_password else password),
+        lambda client: client.add_user(name, None if no_password else password),
         f"User {name} created",
     )
 
@@ -136,11 +138,11 @@ def _new_password(name: str, *, is_interactive: bool) -> str:
 def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "user delete command requires user name as its argument")
     done = f"User {arguments[0]} deleted"
-    _change(settings, lambda c: c.delete_user(arguments[0]), done)
+    _change(settings, lambda client: client.delete_user(arguments[0]), done)
 
 
 @user.command("get", arguments="<name>", help="Print the roles of a user.")
-@Switch.option("--detail", help="with the permissions of each role")
+@Switch.option("--detail", help="also print the permissions of each role")
 def get_user(settings: CtlSettings, arguments: tuple[str, ...], detail: bool) -> None:
     expect_count(arguments, 1, "user get command requires user name as its argument")
     [name] = arguments
@@ -169,7 +171,9 @@ def list_users(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 def change_password(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
     expect_count(arguments, 1, "user passwd command requires user name as its argument")
     password = _new_password(arguments[0], is_interactive=interactive)
-    _change(settings, lambda c: c.change_password(arguments[0], password), "Password updated")
+    _change(
+        settings, lambda client: client.change_password(arguments[0], password), "Password updated"
+    )
 
 
 @user.command("grant-role", arguments="<user> <role>", help="Give a role to a user.")
@@ -179,7 +183,7 @@ def grant_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     )
     name, role = arguments
     done = f"Role {role} is granted to user {name}"
-    _change(settings, lambda c: c.grant_role(name, role), done)
+    _change(settings, lambda client: client.grant_role(name, role), done)
 
 
 @user.command("revoke-role", arguments="<user> <role>", help="Take a role from a user.")
@@ -187,7 +191,7 @@ def revoke_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 2, "user revoke-role requires user name and role name as its argument")
     name, role = arguments
     done = f"Role {role} is revoked from user {name}"
-    _change(settings, lambda c: c.revoke_role(name, role), done)
+    _change(settings, lambda client: client.revoke_role(name, role), done)
 
 
 # -- role
@@ -199,13 +203,15 @@ role = CtlGroup("role", help="Manage roles and their permissions.")
 @role.command("add", arguments="<name>", help="Create a role.")
 def add_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "role add command requires role name as its argument")
-    _change(settings, lambda c: c.add_role(arguments[0]), f"Role {arguments[0]} created")
+    _change(settings, lambda client: client.add_role(arguments[0]), f"Role {arguments[0]} created")
 
 
 @role.command("delete", arguments="<name>", help="Delete a role.")
 def delete_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "role delete command requires role name as its argument")
-    _change(settings, lambda c: c.delete_role(arguments[0]), f"Role {arguments[0]} deleted")
+    _change(
+        settings, lambda client: client.delete_role(arguments[0]), f"Role {arguments[0]} deleted"
+    )
 
 
 @role.command("get", arguments="<name>", help="Print the permissions of a role.")
@@ -235,11 +241,14 @@ def _role_lines(name: str, permissions: Sequence[auth_pb2.Permission]) -> Iterat
 
 
 def _range(permission: auth_pb2.Permission) -> bytes:
-    key, end = permission.key, permission.range_end
+    key = permission.key
+    end = permission.range_end
     if not end:
         return key
     text = b"[%b, <open ended>" % key if end == FROM_NUL else b"[%b, %b)" % (key, end)
-    return text + b" (prefix %b)" % key if key and prefix_end(key) == end else text
+    if key and prefix_end(key) == end:
+        text += b" (prefix %b)" % key
+    return text
 
 
 @role.command("list", arguments=" ", help="Print the names of all roles.")
@@ -271,7 +280,11 @@ def grant_permission(
     if kind.upper() not in PERMISSION_TYPES:
         bad_arguments(f"invalid permission type: {kind}")
     key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
-    _change(settings, lambda c: c.grant_permission(name, kind, key, end), f"Role {name} updated")
+    _change(
+        settings,
+        lambda client: client.grant_permission(name, kind, key, end),
+        f"Role {name} updated",
+    )
 
 
 @role.command(
@@ -290,7 +303,8 @@ def revoke_permission(
         )
     name, *keys = arguments
     key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
-    shown, shown_end = keys[0], os.fsdecode(end)
+    shown = keys[0]
+    shown_end = os.fsdecode(end)
     if not end:
         what = f"key {shown}"
     elif end == FROM_NUL:
@@ -298,13 +312,14 @@ def revoke_permission(
     else:
         what = f"range [{shown}, {shown_end})"
     done = f"Permission of {what} is revoked from role {name}"
-    _change(settings, lambda c: c.revoke_permission(name, key, end), done)
+    _change(settings, lambda client: client.revoke_permission(name, key, end), done)
 
 
 def permission_range(
     keys: Sequence[str], *, is_prefix: bool, is_from_key: bool
 ) -> tuple[bytes, bytes]:
-    """Return a permission's (key, range_end). With `is_prefix` or `is_from_key`, "" is all keys."""
+    """Return a permission's (key, range_end). With `is_prefix` or `is_from_key`, "" is all keys.
+    Raises `CommandFailed` if the arguments conflict."""
     if is_prefix and is_from_key:
         bad_arguments("--from-key and --prefix flags are mutually exclusive")
     key = os.fsencode(keys[0])

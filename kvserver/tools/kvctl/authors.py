@@ -41,23 +41,23 @@ def _asking(members: Connection) -> Iterator[AskMembers]:
 
 
 def revision_at(settings: CtlSettings, at: str, revision: int) -> int:
-    """Return the revision that was current at the time `at`, and name it on standard error. Without
-    `at`, return `revision`. Raises `CommandFailed` if the members' records begin later."""
+    """Return the revision that was current at the time `at`, and print it to standard error.
+    Without `at`, return `revision`. Raises `CommandFailed` if the members' records begin later."""
     if not at:
         return revision
     if revision:
         bad_arguments("choose a time or a revision, not both")
     moment = parse_moment(at)
-    found = _search(connect_to_all_members(settings), moment)
-    if found.before:
-        _note(f"Reading {_described(found.before)}")
-        if found.unknown:
-            _note(f"Warning: {_without_time(found.unknown)}, so the state may have been newer")
-        return found.revision
-    if found.revision:
-        _note(f"Reading revision {found.revision}, from before the first change")
-        return found.revision
-    oldest = f"; the oldest is {_described(found.after)}" if found.after else ""
+    around = _search(connect_to_all_members(settings), moment)
+    if around.before:
+        _note(f"Reading {_described(around.before)}")
+        if around.unknown:
+            _note(f"Warning: {_without_time(around.unknown)}, so the state may have been newer")
+        return around.revision
+    if around.revision:
+        _note(f"Reading revision {around.revision}, from before the first change")
+        return around.revision
+    oldest = f"; the oldest is {_described(around.after)}" if around.after else ""
     raise CommandFailed(
         f"the members have no record of a change before {format_time(moment, None)}{oldest}. "
         "Choose a later time or a revision, or read a continuous backup with --backup"
@@ -65,16 +65,16 @@ def revision_at(settings: CtlSettings, at: str, revision: int) -> int:
 
 
 def first_revision_since(members: Connection, moment: datetime) -> int:
-    """Return the first revision that may be from `moment` or later, and name it on standard error.
-    If nothing has changed since, that is the next revision."""
-    found = _search(members, moment)
-    if found.after:
-        _note(f"Changes from {_described(found.after)}")
-    elif found.before:
-        _note(f"The last recorded change is {_described(found.before)}")
-    if found.unknown:
-        _note(f"Warning: {_without_time(found.unknown)}, so older changes may be included")
-    return found.unknown.start
+    """Return the first revision that may have been written at `moment` or later, and print it to
+    standard error. If nothing has changed since then, return the next revision."""
+    around = _search(members, moment)
+    if around.after:
+        _note(f"Changes from {_described(around.after)}")
+    elif around.before:
+        _note(f"The last recorded change is {_described(around.before)}")
+    if around.unknown:
+        _note(f"Warning: {_without_time(around.unknown)}, so older changes may be included")
+    return around.unknown.start
 
 
 def parse_moment(text: str, *, is_since: bool = False) -> datetime:

@@ -1,4 +1,6 @@
-"""`kvctl backup`, and reading from a backup for other commands.
+"""`kvctl backup`, and the options with which other commands read from a backup.
+
+A *moment* is one state that a backup can restore, chosen by its time or its revision.
 
 `kvserver.backup` is imported only where it is used, so that it doesn't delay other commands."""
 
@@ -43,7 +45,8 @@ LONG_DURATION = ParsedType("duration", parse_long_duration)
 
 
 def refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str:
-    """Refuse an empty value, as from an unset shell variable. It would select the newest state."""
+    """Raise `CommandFailed` if an option is given with an empty value. Otherwise `--at "$TIME"`
+    would select the newest state when the shell variable isn't set."""
     source = ctx.get_parameter_source(str(option.name))
     if not text and source is click.core.ParameterSource.COMMANDLINE:
         bad_arguments(f"{option.opts[0]} is empty")
@@ -54,10 +57,13 @@ AT = click.option(
     "--at",
     default="",
     callback=refuse_empty,
-    help=f"the state at this time, such as {EXAMPLES}",
+    help=f"use the state at this time, such as {EXAMPLES}",
 )
 TIMELINE = click.option(
-    "--timeline", type=UNSIGNED, default=0, help="in this timeline of the backup; see `backup list`"
+    "--timeline",
+    type=UNSIGNED,
+    default=0,
+    help="use this timeline of the backup; see `backup list`",
 )
 
 backup = CtlGroup(
@@ -83,7 +89,7 @@ def check_backup_options(url: str, timeline: int) -> None:
 
 def moment_options(command: F) -> F:
     """Add the options that choose a moment of a backup."""
-    rev = click.option("--rev", type=UNSIGNED, default=0, help="the state at this revision")
+    rev = click.option("--rev", type=UNSIGNED, default=0, help="use the state at this revision")
     return AT(rev(TIMELINE(command)))
 
 
@@ -95,8 +101,11 @@ def find_moment(url: str, at: str, revision: int, timeline: int) -> Moment:
 
 
 def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment:
-    """Return the moment of a backup at the time `at` or at `revision`; by default and for
-    "now", the newest. A `timeline` of 0 stands for all."""
+    """Return the moment of a backup at the time `at` or at `revision`.
+
+    If neither is given, or `at` is "now", return the newest moment. A `timeline` of 0 searches all
+    timelines. Raises `CommandFailed` for invalid options, and `NotRestorable` if the backup doesn't
+    have the moment or the user must choose a timeline."""
     from kvserver.backup import NotRestorable, SeveralTimelines, describe_timeline
 
     if at and revision:
@@ -129,20 +138,24 @@ def report(moment: Moment, restored: Restored) -> list[str]:
     """Return the lines that say what a restore has produced."""
     from kvserver.backup import time_text
 
-    here = local(moment.time).astimezone()
+    local_time = local(moment.time).astimezone()
     age = SystemClock().wall() - moment.time
     when = time_text(moment.time)
-    if here.utcoffset():
-        when = f"{here:%Y-%m-%d %H:%M:%S %z} ({when})"
+    if local_time.utcoffset():
+        when = f"{local_time:%Y-%m-%d %H:%M:%S %z} ({when})"
     content = f"{_count(restored.keys, 'key')}, {human_size(restored.size_bytes)}"
     notes = [f"Warning: {note}" for note in restored.notes]
     return [f"It is the state of {when}, {_age(age)}: {content}.", *notes]
 
 
 def _age(seconds: float) -> str:
-    units = ((86400, "days"), (3600, "h"), (60, "min"))
-    size, unit = next((found for found in units if abs(seconds) >= 2 * found[0]), (1, "s"))
-    return f"{abs(seconds) / size:.0f} {unit} {'ago' if seconds > -2 else 'in the future'}"
+    """Describe an age, such as `3 h ago`, in the largest unit that fits at least twice."""
+    direction = "ago" if seconds > -2 else "in the future"
+    distance = abs(seconds)
+    for unit_seconds, unit in ((86400, "days"), (3600, "h"), (60, "min")):
+        if distance >= 2 * unit_seconds:
+            return f"{distance / unit_seconds:.0f} {unit} {direction}"
+    return f"{distance:.0f} s {direction}"
 
 
 def _count(number: int, noun: str) -> str:
@@ -152,7 +165,8 @@ def _count(number: int, noun: str) -> str:
 def keys_in_backup(
     url: str, keys: KeyRange, at: str, revision: int, timeline: int
 ) -> tuple[list[kv_pb2.KeyValue], int]:
-    """Return the sorted keys of a range at a moment of a backup, and the moment's revision."""
+    """Return the sorted keys of a range at a moment of a backup, and the moment's revision.
+    Raises `CommandFailed` or `BackupError`."""
     from kvserver.backup import read_keys
 
     moment = find_moment(url, at, revision, timeline)
@@ -166,7 +180,7 @@ def keys_in_backup(
     "--snapshot-every",
     type=LONG_DURATION,
     default=6 * 3600.0,
-    help="between snapshots (default 6h)",
+    help="the time between snapshots (default 6h)",
 )
 @click.option(
     "--keep",
@@ -174,7 +188,9 @@ def keys_in_backup(
     default=7 * 86400.0,
     help="how far back moments stay restorable (default 7d; 0: forever)",
 )
-@click.option("--listen-metrics", default="", metavar="HOST:PORT", help="serve /metrics there")
+@click.option(
+    "--listen-metrics", default="", metavar="HOST:PORT", help="serve /metrics at this address"
+)
 @click.option(
     "--restored-from",
     default="",
@@ -208,7 +224,7 @@ def run(
 
 def _stop_on_signals(runner: Runner) -> None:
     def stop(number: int, _frame: object) -> None:
-        signal.signal(number, signal.SIG_DFL)  # a second one ends the process at once
+        signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
         # In a thread, because the interrupted code may hold the lock that `stop` needs.
         threading.Thread(target=log_and_stop, args=(signal.Signals(number).name,)).start()
 
@@ -250,16 +266,13 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "backup list needs one URL or directory")
     catalog = read_catalog(open_target(arguments[0]))
     age = SystemClock().wall() - catalog.newest().end
-    rows = [row for period in catalog.periods for row in _rows(period)]
-    rows = [
-        row
-        for index, row in enumerate(rows)
-        if not any(_covers(later, row) for later in rows[index + 1 :])
-    ]
-    lines = [*_period_lines(catalog, rows), f"The newest restorable time was {_age(age)}."]
+    rows = _distinct_rows(catalog)
+    lines = list(_period_lines(catalog, rows))
     if rows[-1]["lastRevision"] < catalog.newest().last_revision:
-        lines[-1] = "Changes are missing, so the newest state can't be restored."
+        lines.append("Changes are missing, so the newest state can't be restored.")
         age = SystemClock().wall() - rows[-1]["end"]
+    else:
+        lines.append(f"The newest restorable time was {_age(age)}.")
     problems = list(listed_problems(catalog))
     timelines = []
     if len(catalog.candidates) > 1:
@@ -271,7 +284,8 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         "problems": problems,
         "choices": [_choice_data(timeline) for timeline in timelines],
     }
-    Output(settings.write_out).show([*lines, *(f"Warning: {p}" for p in problems)], data=data)
+    lines += [f"Warning: {problem}" for problem in problems]
+    Output(settings.write_out).show(lines, data=data)
 
 
 def _choice_data(timeline: Timeline) -> dict[str, Any]:
@@ -285,15 +299,30 @@ def _choice_data(timeline: Timeline) -> dict[str, Any]:
     }
 
 
+def _distinct_rows(catalog: Catalog) -> list[dict[str, Any]]:
+    """Return the rows of `backup list`. A row is left out if a later row covers it."""
+    rows = [row for period in catalog.periods for row in _rows(period)]
+    distinct = []
+    for index, row in enumerate(rows):
+        later_rows = rows[index + 1 :]
+        if not any(_covers(later, row) for later in later_rows):
+            distinct.append(row)
+    return distinct
+
+
 def _covers(row: dict[str, Any], other: dict[str, Any]) -> bool:
     """Whether `row` has all snapshots of `other`, as when two runners record the same changes."""
     return set(other["snapshots"]) <= set(row["snapshots"])
 
 
 def _rows(period: Period) -> Iterator[dict[str, Any]]:
-    """Describe a period. Missing changes split it."""
+    """Yield the rows of `backup list` for a period: one for each part without missing changes."""
     for first, end in period.split_at_missing_changes():
-        snapshots = [s for s in period.snapshots if first.revision <= s.revision <= end.revision]
+        snapshots = [
+            snapshot
+            for snapshot in period.snapshots
+            if first.revision <= snapshot.revision <= end.revision
+        ]
         is_first = first == period.snapshots[0]
         start = period.start if is_first else first.time
         yield {
@@ -301,7 +330,7 @@ def _rows(period: Period) -> Iterator[dict[str, Any]]:
             "timeline": period.timeline,
             "start": start,
             "end": end.time,
-            "gaps": [gap for gap in period.gaps if start <= gap[0] <= end.time],
+            "gaps": [(since, until) for since, until in period.gaps if start <= since <= end.time],
             "firstRevision": period.first_revision if is_first else first.revision,
             "lastRevision": end.revision,
             "snapshots": [snapshot.name for snapshot in snapshots],
@@ -316,10 +345,13 @@ def _period_lines(catalog: Catalog, rows: list[dict[str, Any]]) -> Iterator[str]
         return f"{time_text(start)} to {time_text(end)}  {text}"
 
     newest = catalog.newest().timeline
+    has_older_timeline = bool(rows) and rows[0]["timeline"] != newest
     for earlier, row in zip([None, *rows], rows, strict=False):
         timeline = row["timeline"]
-        if rows[0]["timeline"] != newest and (not earlier or earlier["timeline"] != timeline):
-            yield f"Timeline {timeline}{':' if timeline == newest else ', which has ended:'}"
+        begins_timeline = not earlier or earlier["timeline"] != timeline
+        if has_older_timeline and begins_timeline:
+            note = "" if timeline == newest else ", which has ended"
+            yield f"Timeline {timeline}{note}:"
         elif earlier and earlier["end"] < row["start"]:
             yield span(earlier["end"], row["start"], "gap")
         revisions = f"revisions {row['firstRevision']} to {row['lastRevision']}"
@@ -333,12 +365,12 @@ def _period_lines(catalog: Catalog, rows: list[dict[str, Any]]) -> Iterator[str]
 @backup.command(
     "verify",
     arguments="<url>",
-    help="Restore a moment, by default the newest, to a temporary directory.",
+    help="Test a backup by restoring it to a temporary directory. The default is the newest state.",
 )
 @moment_options
 @Switch.option("--all", "reads_all", help="also check every object of all periods")
 @click.option(
-    "--max-age", type=LONG_DURATION, default=0.0, help="fail if the newest state is older"
+    "--max-age", type=LONG_DURATION, default=0.0, help="fail if the newest state is older than this"
 )
 def verify(
     settings: CtlSettings,
@@ -358,7 +390,8 @@ def verify(
     age = SystemClock().wall() - end
     if max_age and abs(age) > max_age:
         raise CommandFailed(f"the backup is out of date: it ends at {time_text(end)}, {_age(age)}")
-    if reads_all and (problems := list(find_problems(catalog))):
+    problems = list(find_problems(catalog)) if reads_all else []
+    if problems:
         raise CommandFailed("\n".join(problems))
     moment = find_moment(arguments[0], at, rev, timeline)
     with unwinding_on_signals():
@@ -377,7 +410,7 @@ def verify(
 @backup.command(
     "download",
     arguments="<url> <file>",
-    help="Write a moment, by default the newest, as a snapshot file for kvutl or etcdutl.",
+    help="Save a backup as a snapshot file for kvutl or etcdutl. The default is the newest state.",
 )
 @moment_options
 def download(
@@ -386,8 +419,8 @@ def download(
     from kvserver.backup import write_snapshot
 
     expect_count(arguments, 2, "backup download needs a URL or directory, and a file")
-    moment = find_moment(arguments[0], at, rev, timeline)
-    path = arguments[1]
+    url, path = arguments
+    moment = find_moment(url, at, rev, timeline)
     try:
         with atomic_write(path) as file:
             restored = write_snapshot(moment, file)
@@ -406,5 +439,6 @@ def delete(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
     if len(arguments) != 2 or not arguments[1].isdecimal():
         bad_arguments("backup delete needs a URL or directory, and the number of a timeline")
-    delete_timeline(open_target(arguments[0]), int(arguments[1]), SystemClock().wall())
-    print(f"Timeline {int(arguments[1])} deleted")
+    url, timeline = arguments
+    delete_timeline(open_target(url), int(timeline), SystemClock().wall())
+    print(f"Timeline {int(timeline)} deleted")

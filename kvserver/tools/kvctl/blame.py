@@ -29,14 +29,14 @@ from kvserver.tools.kvctl.past_changes import ALL, PastChanges
     arguments="<key> [<range_end>]",
     help="Print who changed a key, newest first: time, user, address of the client, request.",
 )
-@Switch.option("--prefix", help="of all keys with this prefix")
+@Switch.option("--prefix", help="all keys with this prefix")
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
 @ALL
 def blame(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int, is_all: bool
 ) -> None:
     if not 1 <= len(arguments) <= 2:
-        bad_arguments("blame needs one key, and maybe the end of a range")
+        bad_arguments("blame needs one key, and optionally the end of a range")
     _show(settings, arguments, is_prefix=prefix, limit=limit, is_all=is_all)
 
 
@@ -65,16 +65,16 @@ def _show(
     start = 1 if is_all else 0
     if since:
         start = first_revision_since(members, since)
-    one_more = limit + 1 if limit > 0 else 0
+    read_limit = limit + 1 if limit > 0 else 0  # an extra event shows that there are older changes
     key, range_end = key_range(arguments, is_prefix=is_prefix)
     past = PastChanges(connection.client, key, range_end, replay_from=start)
-    found = past.read(one_more)
-    events = found[: limit if limit > 0 else None]
+    events_read = past.read(read_limit)
+    events = events_read[:limit] if limit > 0 else events_read
     authors = authors_of(members, [event.kv.mod_revision for event in events])
     data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]
     connection.output.show(_lines(data), data=data)
-    if len(found) > len(events):
-        print("Older changes exceed --limit", file=sys.stderr)
+    if len(events_read) > len(events):
+        print("Older changes exist; raise --limit to see them", file=sys.stderr)
     elif past.unread:
         print(past.unread_note.capitalize(), file=sys.stderr)
     elif past.compacted and past.compacted >= start:

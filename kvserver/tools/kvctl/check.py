@@ -34,7 +34,8 @@ from kvserver.tools.cli.progress import progress_bar
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings, failure_text
 
 PERF_SECONDS = 60
-PERF_KEY_BYTES, PERF_VALUE_BYTES = 256, 1024
+PERF_KEY_BYTES = 256
+PERF_VALUE_BYTES = 1024
 SCALE_KEY_BYTES = SCALE_VALUE_BYTES = 512
 PUT_SECONDS_MAX = 60.0
 CLEAN_UP_SECONDS_MAX = 30.0
@@ -62,7 +63,7 @@ LOADS = {
 LOAD_NAMES = {"small": "s", "medium": "m", "large": "l", "xLarge": "xl"}
 
 
-check = CtlGroup("check", help="Measure what a cluster can do, by writing to it.")
+check = CtlGroup("check", help="Measure a cluster's performance by writing to it.")
 
 
 @dataclass(slots=True)
@@ -85,7 +86,8 @@ def write_keys(
     client = connection.client
     endpoints = client.config.endpoints
     puts = [client.transport.stubs(endpoint).kv.Put for endpoint in endpoints]
-    results, free = Results(), threading.Semaphore(clients)
+    results = Results()
+    free_clients = threading.Semaphore(clients)
     start = monotonic()
 
     def send(put: Any, request: rpc_pb2.PutRequest) -> None:
@@ -101,7 +103,7 @@ def write_keys(
                 results.seconds.append(monotonic() - sent_at)
             else:
                 results.errors[_error_text(error)] += 1
-            free.release()
+            free_clients.release()
 
         metadata = client.transport.metadata()
         put.future(request, timeout=PUT_SECONDS_MAX, metadata=metadata).add_done_callback(on_done)
@@ -110,10 +112,10 @@ def write_keys(
         for number, request in enumerate(requests):
             if is_interrupted.is_set():
                 break
-            free.acquire()
+            free_clients.acquire()
             send(puts[number % len(puts)], request)
         for _ in range(clients):
-            free.acquire()
+            free_clients.acquire()
 
     # A signal must not interrupt the sender: a put that arrives after the clean-up would stay.
     is_interrupted = threading.Event()
@@ -146,6 +148,7 @@ def random_puts(prefix: bytes, key_bytes: int, value_bytes: int) -> Iterator[rpc
 
 
 def paced(requests: Iterator[rpc_pb2.PutRequest], per_second: int, seconds: int) -> Iterator[Any]:
+    """Yield `per_second` requests each second, for `seconds`."""
     start = monotonic()
     pause = threading.Event()
     with progress_bar() as update:
@@ -212,7 +215,9 @@ def check_options(prefix: str) -> list[click.Parameter]:
     return [
         click.Option(["--load"], default="s", help="how much to write: s, m, l or xl (default s)"),
         click.Option(
-            ["--prefix"], default=prefix, help="of the keys, which are deleted at the end"
+            ["--prefix"],
+            default=prefix,
+            help="the prefix of the test keys, which are deleted at the end",
         ),
         Switch(["--auto-compact"], help="compact the history at the end"),
         Switch(["--auto-defrag"], help="defragment the members at the end"),
@@ -229,7 +234,8 @@ def check_options(prefix: str) -> list[click.Parameter]:
 def perf(
     settings: CtlSettings, arguments: tuple[str, ...], load: str, prefix: str, **clean_up: bool
 ) -> None:
-    workload, key_prefix = _load(load), os.fsencode(prefix)
+    workload = _load(load)
+    key_prefix = os.fsencode(prefix)
     connection = Connection(settings)
     _expect_no_keys(connection, key_prefix, prefix)
     puts = random_puts(key_prefix, PERF_KEY_BYTES, PERF_VALUE_BYTES)
@@ -278,7 +284,8 @@ def perf(
 def datascale(
     settings: CtlSettings, arguments: tuple[str, ...], load: str, prefix: str, **clean_up: bool
 ) -> None:
-    workload, key_prefix = _load(load), os.fsencode(prefix)
+    workload = _load(load)
+    key_prefix = os.fsencode(prefix)
     connection = Connection(settings)
     _expect_no_keys(connection, key_prefix, prefix)
     before = _memory_bytes(connection, settings, "before")
@@ -316,7 +323,7 @@ def _memory_bytes(connection: Connection, settings: CtlSettings, when: str) -> f
     except OSError as error:
         print(f"fetch error: {error}", file=sys.stderr)
     else:
-        found = metrics.total(MEMORY_METRIC)
-        if found:
-            return found
+        memory_bytes = metrics.total(MEMORY_METRIC)
+        if memory_bytes:
+            return memory_bytes
     raise CommandFailed(f"could not read {MEMORY_METRIC} {when} the put operations")

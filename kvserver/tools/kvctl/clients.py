@@ -17,7 +17,7 @@ from kvserver.tools.cli.output import columns, json_fields
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.kvctl.connection import CtlGroup, CtlSettings, connect_to_all_members
 
-NOT_LISTED = "this cluster doesn't say who is connected: only Keydeck does"
+NOT_LISTED = "this cluster can't list its clients: only Keydeck members support that"
 COLUMNS = ("ADDRESS", "USER", "CLIENT", "CONNECTED", "REQUESTS", "RECEIVED", "SENT", "WATCHES")
 
 
@@ -27,22 +27,22 @@ clients = CtlGroup("clients", help="List and disconnect clients, and cancel thei
 @clients.command(
     "list",
     arguments="[<address>]",
-    help="Print the clients of all members, those with most traffic first; or one with its "
-    "watches.",
+    help="Print the clients of all members, busiest first. With an address, print that client and "
+    "its watches.",
 )
 def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) > 1:
         bad_arguments("clients list takes at most one address")
     connection = connect_to_all_members(settings)
     with requiring_clients_service():
-        found = clients_service.list_clients(connection.client, connection.seconds, *arguments)
-    lines = columns(COLUMNS, [client_cells(client) for client in found])
-    for client in found:
+        connected = clients_service.list_clients(connection.client, connection.seconds, *arguments)
+    lines = columns(COLUMNS, [client_cells(client) for client in connected])
+    for client in connected:
         lines += [
             f"  watch {watch.stream_id}/{watch.watch_id}: {range_text(watch.key, watch.range_end)}"
             for watch in client.watches
         ]
-    connection.output.show(lines, data=[json_fields(client) for client in found])
+    connection.output.show(lines, data=[json_fields(client) for client in connected])
 
 
 @clients.command(
@@ -68,7 +68,7 @@ def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     address, watch = arguments
     stream_id, _, watch_id = watch.partition("/")
     if not (stream_id.isdecimal() and watch_id.isdecimal()):
-        bad_arguments(f"{watch!r} is not a watch, such as 3/0")
+        bad_arguments(f"invalid watch {watch!r}; expected two numbers, such as 3/0")
     connection = connect_to_all_members(settings)
     numbers = int(stream_id), int(watch_id)
     with requiring_clients_service():
@@ -78,7 +78,7 @@ def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @contextmanager
 def requiring_clients_service() -> Iterator[None]:
-    """Give a clear error message if a call in the `with` block fails because the server lacks
+    """Raise `CommandFailed` if a call in the `with` block fails because the server lacks
     Keydeck's Clients service."""
     try:
         yield

@@ -45,11 +45,14 @@ def _on_signal(function: Callable[[], object]) -> None:
 @ctl_command(
     "lock",
     arguments="<name> [<program> <argument>…]",
-    help="Hold a lock while a program runs, or until a signal. The program finds the lock's key in "
-    "ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV.",
+    help="Hold a lock while a program runs, or until interrupted. The program finds the lock's key "
+    "in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV.",
 )
 @click.option(
-    "--ttl", type=INTEGER, default=10, help="seconds after which a lost lock ends (default 10)"
+    "--ttl",
+    type=INTEGER,
+    default=10,
+    help="seconds until the lock expires if it isn't renewed (default 10)",
 )
 def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
     if not arguments:
@@ -59,7 +62,7 @@ def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
         Connection(settings, waits=True),
         name,
         b"",
-        ttl if ttl > 0 else 60,
+        ttl if ttl > 0 else SESSION_SECONDS,
         "session expired",
         program,
     )
@@ -82,7 +85,8 @@ def hold(
                 _run_with_lock(program, held.key, owned.header.revision)
             else:
                 _show(connection, owned)
-                # A signal is the normal way to release, so the block's end must report a loss.
+                # A signal is the normal way to release the lock. Leave `async with` without an
+                # exception, so that it still raises `LockLost` if the lock was lost.
                 with suppress(asyncio.CancelledError):
                     await held.wait_lost()
 
@@ -112,7 +116,7 @@ def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = Connection(settings, waits=True)
     prefix = os.fsencode(arguments[0]) if arguments else b""
     try:
-        found = find_locks(connection.client, prefix, connection.seconds)
+        held_locks = find_locks(connection.client, prefix, connection.seconds)
     except TooManyLeases:
         raise CommandFailed(f"there are more than {LEASES_MAX} leases: name a prefix") from None
     data = [
@@ -121,9 +125,9 @@ def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
             "holder": _participant(lock.holder),
             "waiting": [_participant(waiter) for waiter in lock.waiting],
         }
-        for lock in found
+        for lock in held_locks
     ]
-    connection.output.show(_lock_lines(found), data=data)
+    connection.output.show(_lock_lines(held_locks), data=data)
 
 
 def _participant(participant: Participant) -> dict[str, object]:
@@ -135,8 +139,8 @@ def _participant(participant: Participant) -> dict[str, object]:
     }
 
 
-def _lock_lines(found: list[HeldLock]) -> Iterator[str]:
-    for lock in found:
+def _lock_lines(held_locks: list[HeldLock]) -> Iterator[str]:
+    for lock in held_locks:
         yield one_line(lock.name)
         for participant in (lock.holder, *lock.waiting):
             what = "held by" if participant is lock.holder else "wanted by"
@@ -156,7 +160,7 @@ def _show(connection: Connection, response: rpc_pb2.RangeResponse) -> None:
 @ctl_command(
     "elect",
     arguments="<election> [<proposal>]",
-    help="Become the leader of an election and stay it until a signal, or print its leaders.",
+    help="Win an election and remain its leader until interrupted, or print its leaders.",
 )
 @Switch.option("--listen", "-l", help="print each leader")
 def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> None:

@@ -58,26 +58,40 @@ OPTIONS: tuple[GlobalOption, ...] = (
         "--endpoints",
         kind=GlobalStrings,
         default=["127.0.0.1:2379"],
-        help="where members answer clients (default 127.0.0.1:2379)",
+        help="the client addresses of the members (default 127.0.0.1:2379)",
     ),
     _option("--write-out", "-w", default="simple", help=f"the output format: {', '.join(FORMATS)}"),
     _option("--hex", kind=GlobalSwitch, help="print keys, values and IDs in hexadecimal"),
-    _option("--command-timeout", type=DURATION, default=5.0, help="of short commands (default 5s)"),
-    _option("--dial-timeout", type=DURATION, default=2.0, help="to connect (default 2s)"),
+    _option(
+        "--command-timeout",
+        type=DURATION,
+        default=5.0,
+        help="the timeout for short commands (default 5s)",
+    ),
+    _option(
+        "--dial-timeout", type=DURATION, default=2.0, help="the timeout for connecting (default 2s)"
+    ),
     _option(
         "--keepalive-time",
         type=DURATION,
         default=2.0,
-        help="between pings of an idle connection (default 2s; never below 10s)",
+        help="the time between pings of an idle connection (default 2s; never below 10s)",
     ),
     _option(
-        "--keepalive-timeout", type=DURATION, default=6.0, help="for a ping's answer (default 6s)"
+        "--keepalive-timeout",
+        type=DURATION,
+        default=6.0,
+        help="the timeout for a ping (default 6s)",
     ),
     _option(
         "--max-request-bytes", type=INTEGER, default=0, help="the largest request (default 2 MiB)"
     ),
-    _option("--max-recv-bytes", type=INTEGER, default=0, help="the largest answer (default 2 GiB)"),
-    _option("--user", default="", help="NAME[:PASSWORD]; without a password it is asked for"),
+    _option(
+        "--max-recv-bytes", type=INTEGER, default=0, help="the largest response (default 2 GiB)"
+    ),
+    _option(
+        "--user", default="", help="NAME[:PASSWORD]; prompts for the password if it is missing"
+    ),
     _option("--password", default="", help="the password of --user"),
     _option("--auth-jwt-token", default="", help="a token instead of --user"),
     _option("--cacert", default="", help="PEM file with the certificates to trust"),
@@ -92,7 +106,7 @@ OPTIONS: tuple[GlobalOption, ...] = (
     _option(
         "--insecure-skip-tls-verify",
         kind=GlobalSwitch,
-        help="trust any unexpired certificate; for tests, because anyone can answer then",
+        help="trust any unexpired certificate; only for tests, because any server is accepted",
     ),
     _option(
         "--discovery-srv", "-d", default="", help="domain whose SRV records have the endpoints"
@@ -159,7 +173,8 @@ class CtlGroup(Group):
 class Connection:
     """A client for `endpoints`, by default those of the command line, and the output format.
 
-    A command that `waits` for the cluster without a time limit warns if no endpoint responds."""
+    Commands without a time limit pass `waits`, which prints a warning if no endpoint responds.
+    Raises `CommandFailed` if the settings are invalid or signing in fails."""
 
     def __init__(
         self,
@@ -212,8 +227,13 @@ class Connection:
             request,
             self.seconds if seconds is None else seconds,
         )
-        explain = partial(explained, self.client.config)
-        return [replace(r, failure=r.failure and explain(r.endpoint, r.failure)) for r in results]
+        return [self._with_tls_explanation(result) for result in results]
+
+    def _with_tls_explanation(self, result: EndpointResult) -> EndpointResult:
+        if result.failure is None:
+            return result
+        failure = explained(self.client.config, result.endpoint, result.failure)
+        return replace(result, failure=failure)
 
 
 @contextmanager
@@ -233,7 +253,7 @@ def failure_text(failure: CallFailed) -> str:
         return failure.message
     if is_member_at_fault(failure):
         text = f"{failure.endpoint}: {failure.reason}"
-        if failure.reason == "timed out":  # scripts for etcdctl look for its words
+        if failure.reason == "timed out":  # scripts for etcdctl match this text
             text += " (context deadline exceeded)"
         if failure.is_outcome_unknown:
             text += "; the write may have been applied"
@@ -253,10 +273,11 @@ def print_advice(message: str) -> None:
 
 
 def connect_to_all_members(settings: CtlSettings) -> Connection:
-    """Connect to all members, for questions that each answers about its own clients.
+    """Connect to all members, for requests that each member answers only about its own clients.
 
     Through a tunnel, an advertised URL such as localhost:2379 may lead to another cluster, which is
-    left out. Single members with default flags all have the same IDs, so their URL isn't tried."""
+    left out. The URL of a single-member cluster isn't tried: with default flags, all such clusters
+    have the same IDs. Raises `CommandFailed` or `CallFailed`."""
     given = Connection(settings)
     listed = given.client.list_members(serializable=True)
     if len(listed.members) == 1:
@@ -266,7 +287,7 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
     results = Connection(settings, urls).fan_out(
         lambda stubs: stubs.cluster.MemberList, rpc_pb2.MemberListRequest()
     )
-    ours = [
+    cluster_urls = [
         url
         for url, result in zip(urls, results, strict=True)
         if result.response is None or result.response.header.cluster_id == listed.header.cluster_id
@@ -277,11 +298,12 @@ def connect_to_all_members(settings: CtlSettings) -> Connection:
             name = member.name or f"{member.ID:x}"
             text = f"{name} doesn't answer at {', '.join(member.clientURLs) or 'any address'}"
             print(f"Warning: {text}; the result may be incomplete", file=sys.stderr)
-    return Connection(settings, ours)
+    return Connection(settings, cluster_urls)
 
 
 def endpoint_texts(settings: CtlSettings) -> list[str]:
-    """Return the endpoints from DNS if discovery is enabled, otherwise from the command line."""
+    """Return the endpoints from DNS if discovery is enabled, otherwise from the command line.
+    Raises `CommandFailed` if there are none."""
     if not settings.discovery_srv:
         if not settings.endpoints:
             raise CommandFailed("a cluster needs at least one endpoint")
@@ -306,20 +328,21 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
     for name in ("cert", "key", "cacert"):
         if name in settings.given and not getattr(settings, name):
             bad_arguments(f"empty string is passed to --{name} option")
-    is_plain = settings.insecure_transport and not (
-        settings.cert or settings.key or settings.cacert
-    )
+    has_tls_files = settings.cert or settings.key or settings.cacert
+    is_plain = settings.insecure_transport and not has_tls_files
     try:
         parsed = tuple(Endpoint.of_flag(text, prefers_tls=not is_plain) for text in endpoints)
     except ValueError as error:
         bad_arguments(str(error))
     ca_file = "" if settings.insecure_skip_tls_verify else settings.cacert
-    authority, server_name = _read_file(ca_file), None
+    authority = _read_file(ca_file)
+    server_name = None
     if settings.insecure_skip_tls_verify and any(endpoint.is_tls for endpoint in parsed):
         authority, server_name = _unverified(parsed, settings.dial_timeout)
     user, password = credentials(settings.user, settings.password, "Password")
     if user and password:  # so that the command's next connection doesn't ask again
-        settings.user, settings.password = user, password
+        settings.user = user
+        settings.password = password
     return ClientConfig(
         parsed,
         tls_ca=authority,
@@ -387,13 +410,15 @@ def member_endpoints(settings: CtlSettings) -> list[str]:
 
 
 def parse_id(text: str, error: str, *, is_signed: bool = False) -> int:
-    """Parse a hexadecimal ID. If `text` is invalid, fail with the message `error`, in which `{}` is
-    replaced by the reason."""
+    """Parse a hexadecimal ID. If `text` is invalid, raise `CommandFailed` with the message `error`,
+    in which `{}` is replaced by the reason."""
     function = "ParseInt" if is_signed else "ParseUint"
+    pattern = r"[+-]?[0-9a-fA-F]+" if is_signed else r"[0-9a-fA-F]+"
+    limit = 2**63 if is_signed else 2**64
     reason = ""
-    if not re.fullmatch(r"[+-]?[0-9a-fA-F]+" if is_signed else r"[0-9a-fA-F]+", text):
+    if not re.fullmatch(pattern, text):
         reason = "invalid syntax"
-    elif not -(2**63) <= int(text, 16) < 2 ** (63 if is_signed else 64):
+    elif not -(2**63) <= int(text, 16) < limit:
         reason = "value out of range"
     if reason:
         bad_arguments(error.format(f'strconv.{function}: parsing "{text}": {reason}'))

@@ -34,7 +34,8 @@ from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_
 STREAMED = "grpc_server_msg_received_total"
 ROWS_MAX = 10
 TABLES = 5
-"""Each has a line for its title and one for its header. All but the members' can be shortened."""
+"""The number of tables. Each table needs two lines for its title and header. All except the member
+table can be shortened."""
 INTERVAL_SECONDS_MAX = 60
 
 
@@ -104,8 +105,9 @@ class WriteCounter:
         with self._lock:
             for event in item.events:
                 parts = event.kv.key.split(b"/")
-                # A key begins with a slash or without one.
-                prefix = b"/".join(parts[: self._depth + (not parts[0])])
+                # The empty part before a leading slash doesn't count as a level.
+                depth = self._depth if parts[0] else self._depth + 1
+                prefix = b"/".join(parts[:depth])
                 self._counts[prefix] += 1
                 self._bytes[prefix] += len(event.kv.value)
 
@@ -140,19 +142,20 @@ class Sample:
 
 
 def sample(connection: Connection, observer: Observer) -> Sample:
-    config, seconds = connection.client.config, connection.seconds
+    config = connection.client.config
+    seconds = connection.seconds
     members = observer.observe(seconds).members
-    found = Sample(monotonic(), {member.label: member for member in members})
+    result = Sample(monotonic(), {member.label: member for member in members})
     names = (REQUESTS, STREAMED, CPU, MEMORY)
     for member in members:
         if member.reached_at.startswith("http"):
             endpoint = Endpoint.parse(member.reached_at)
             with suppress(OSError):
-                found.metrics[member.label] = read_metrics(config, endpoint, seconds, *names)
+                result.metrics[member.label] = read_metrics(config, endpoint, seconds, *names)
     with suppress(CallFailed):  # not Keydeck, or not permitted
         connected = list_clients(connection.client, connection.seconds)
-        found.clients = {client.address: client for client in connected}
-    return found
+        result.clients = {client.address: client for client in connected}
+    return result
 
 
 def tables(
@@ -200,9 +203,14 @@ def _member_table(before: Sample, after: Sample) -> Table:
         if status is None:
             table.add_row(name, Text(one_line(member.failure or ""), "red"), "", "", "", "")
             continue
-        is_leader = status.leader_id == member.id
-        role = "leader" if is_leader else "learner" if status.is_learner else "follower"
-        now, then = after.metrics.get(name), before.metrics.get(name)
+        if status.leader_id == member.id:
+            role = "leader"
+        elif status.is_learner:
+            role = "learner"
+        else:
+            role = "follower"
+        now = after.metrics.get(name)
+        then = before.metrics.get(name)
         cpu = memory = ""
         if now is not None and then is not None:
             used = now.total(CPU) - then.total(CPU)
@@ -219,10 +227,10 @@ def _client_table(before: Sample, after: Sample, rows_max: int) -> Table:
     """Return a table of clients, sorted by their traffic since the previous sample."""
     table = _table("Busiest clients", "address", "user", "client", "requests/s", "traffic/s")
     seconds = after.at - before.at
-    nothing = clients_pb2.ConnectedClient()
+    new_client = clients_pb2.ConnectedClient()
     rates = []
     for address, now in after.clients.items():
-        then = before.clients.get(address, nothing)
+        then = before.clients.get(address, new_client)
         traffic = traffic_bytes(now) - traffic_bytes(then)
         rates.append((traffic / seconds, (now.requests - then.requests) / seconds, now))
     for size, requests, client in sorted(rates, key=lambda rate: rate[0], reverse=True)[:rows_max]:
@@ -239,21 +247,27 @@ def _key_table(keys: Sequence[clients_pb2.BusyKey], seconds: float) -> Table:
     return table
 
 
+def _requests_by_method(metrics: Metrics) -> Counter[str]:
+    counts: Counter[str] = Counter()
+    for metric, grpc_type in ((REQUESTS, "unary"), (STREAMED, "bidi_stream")):
+        for labels, value in metrics.values(metric):
+            if labels.get("grpc_type") == grpc_type:
+                counts[labels["grpc_method"]] += int(value)
+    return counts
+
+
 def _request_table(before: Sample, after: Sample, rows_max: int) -> Table:
     """Return a table of requests per second by RPC method, summed over all members. On a stream,
     each message from the client counts as a request."""
-    rates: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for name, now in after.metrics.items():
         then = before.metrics.get(name)
         if then is None:
             continue
-        for sign, metrics in ((1, now), (-1, then)):
-            for metric, is_wanted in ((REQUESTS, "unary"), (STREAMED, "bidi_stream")):
-                for labels, value in metrics.values(metric):
-                    if labels.get("grpc_type") == is_wanted:
-                        rates[labels["grpc_method"]] += int(sign * value)
+        counts.update(_requests_by_method(now))
+        counts.subtract(_requests_by_method(then))
     table = _table("Requests", "method", "per second")
-    for method, count in rates.most_common(rows_max):
+    for method, count in counts.most_common(rows_max):
         if count:
             table.add_row(method, f"{count / (after.at - before.at):.1f}")
     return table

@@ -28,9 +28,10 @@ PREFIX_SHARE_MAX = 0.5
 @ctl_command(
     "doctor",
     arguments=" ",
-    help="Look for problems: quorum, alarms, space, slow disks and networks, clocks, versions, "
-    "certificates, compaction, unprotected ports, wrong URLs, unfinished setup steps and prefixes "
-    "with very many keys. Each problem comes with advice. The exit code is 1 if there is one.",
+    help="Look for problems in the cluster, and suggest fixes. It checks quorum, alarms, space, "
+    "slow disks and networks, clocks, versions, certificates, compaction, unprotected ports, wrong "
+    "URLs, unfinished setup steps and prefixes with very many keys. The exit code is 1 if there is "
+    "a problem.",
 )
 @click.option(
     "--backup",
@@ -119,7 +120,8 @@ def check_prefixes(connection: Connection) -> Iterator[Finding]:
         for number, kv in enumerate(all_keys(connection, b"", keys_only=True)):
             if number == KEYS_COUNTED_MAX:
                 break
-            counts[b"/".join(kv.key.split(b"/")[:-1][:3])] += 1
+            folders = kv.key.split(b"/")[:-1]
+            counts[b"/".join(folders[:3])] += 1
     except CallFailed:
         return  # the user may not read everything
     [(prefix, largest)] = counts.most_common(1)

@@ -25,26 +25,27 @@ from kvserver.tools.kvctl.connection import Connection, CtlSettings, call_errors
 @ctl_command(
     "edit",
     arguments="<key>",
-    help="Change a value in $EDITOR. It is stored only if nobody else has changed it meanwhile, "
-    "and if JSON, YAML or TOML is still valid.",
+    help="Change a value in $EDITOR. It is stored only if no other client has changed it "
+    "meanwhile, and if JSON, YAML or TOML is still valid.",
 )
 def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "edit needs one key")
     key = os.fsencode(arguments[0])
     connection = Connection(settings)
-    found = connection.client.get(key)
-    before, revision = (found.value, found.mod_revision) if found else (b"", 0)
+    current = connection.client.get(key)
+    before = current.value if current else b""
+    revision = current.mod_revision if current else 0
     kind = format_of(key, before)
     with draft(before, kind) as path, call_errors():
         after = edited(path, before, kind)
         if after == before:
             print("not changed")
             return
-        change = Change(key, revision, after, keeps_lease=bool(found))
+        change = Change(key, revision, after, keeps_lease=bool(current))
         response = connection.client.txn(*txn_of([change]))
         if not response.succeeded:
             raise CommandFailed(
-                f"{arguments[0]} was changed by somebody else meanwhile; compare your text with "
+                f"{arguments[0]} was changed by another client meanwhile; compare your text with "
                 "the new value and edit again"
             )
     print(f"stored at revision {response.header.revision}")
@@ -109,7 +110,7 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
         reason = problem(after, kind)
         if not reason or (before and problem(before, kind)):  # the edit didn't break it
             return after
-        text = f"this is no valid {kind.upper()}: {reason}"
+        text = f"the value is not valid {kind.upper()}: {reason}"
         if not os.isatty(0) or not click.confirm(f"{escaped(text)}\nEdit again?", default=True):
             raise CommandFailed(f"{text}. Nothing was stored")
 
@@ -117,7 +118,7 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
 def problem(value: bytes, kind: str) -> str:
     """Describe the syntax error in a value of this format, or return "" if it is valid."""
     try:
-        found = check(kind, value.decode()) if kind else None
+        error = check(kind, value.decode()) if kind else None
     except UnicodeDecodeError:
         return "it isn't UTF-8"
-    return f"{found.message} (line {found.line}, column {found.column})" if found else ""
+    return f"{error.message} (line {error.line}, column {error.column})" if error else ""

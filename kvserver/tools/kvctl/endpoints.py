@@ -37,50 +37,53 @@ CLUSTER = GlobalSwitch(
 )
 
 
-endpoint = CtlGroup("endpoint", params=[CLUSTER], help="Ask each endpoint for itself.")
+endpoint = CtlGroup(
+    "endpoint", params=[CLUSTER], help="Print the health, status or hash of each endpoint."
+)
 
 
 def call_endpoints(
     settings: CtlSettings, select_method: MethodSelector, request: Any
 ) -> tuple[Connection, list[tuple[str, EndpointResult]]]:
     """Send a request to all endpoints. Return the connection and (endpoint, result) pairs."""
-    texts = member_endpoints(settings)
-    connection = Connection(settings, texts)
-    return connection, list(zip(texts, connection.fan_out(select_method, request), strict=True))
+    addresses = member_endpoints(settings)
+    connection = Connection(settings, addresses)
+    return connection, list(zip(addresses, connection.fan_out(select_method, request), strict=True))
 
 
 def _report_failures(
     results_by_endpoint: Iterable[tuple[str, EndpointResult]], what: str
 ) -> tuple[list[tuple[str, Any]], str]:
     """Print each failure; return the successful responses and the text of the last failure."""
-    responses, last = [], ""
-    for text, result in results_by_endpoint:
+    responses = []
+    last_failure = ""
+    for address, result in results_by_endpoint:
         if result.failure is None:
-            responses.append((text, result.response))
+            responses.append((address, result.response))
         else:
-            last = failure_text(result.failure)
+            last_failure = failure_text(result.failure)
             cause = failure_cause(result.failure)
-            print(f"Failed to get the {what} of endpoint {text} ({cause})", file=sys.stderr)
-    return responses, last
+            print(f"Failed to get the {what} of endpoint {address} ({cause})", file=sys.stderr)
+    return responses, last_failure
 
 
 @endpoint.command(
     "health",
     arguments=" ",
     params=[CLUSTER],
-    help="Check that each endpoint can read with the agreement of the cluster and has no alarm.",
+    help="Check that each endpoint can serve a linearizable read and has no alarm.",
 )
 def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    texts = member_endpoints(settings)
-    connection = Connection(settings, texts, signs_in=False)
-    found = _check_health(connection)
-    for text, _, problem in found:
+    addresses = member_endpoints(settings)
+    connection = Connection(settings, addresses, signs_in=False)
+    checks = _check_health(connection)
+    for address, _, problem in checks:
         if problem and connection.output.format == "simple":
-            print(f"{text} is unhealthy: failed to commit proposal: {problem}", file=sys.stderr)
+            print(f"{address} is unhealthy: failed to commit proposal: {problem}", file=sys.stderr)
 
     def fields() -> Iterator[str]:
-        for text, took, problem in found:
-            yield f'"Endpoint" : {quoted(text)}'
+        for address, took, problem in checks:
+            yield f'"Endpoint" : {quoted(address)}'
             yield f'"Health" : {str(not problem).lower()}'
             yield f'"Took" : {took}'
             yield f'"Error" : {problem}'
@@ -88,22 +91,25 @@ def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
     connection.output.show(
         (
-            f"{text} is healthy: successfully committed proposal: took = {took}"
-            for text, took, problem in found
+            f"{address} is healthy: successfully committed proposal: took = {took}"
+            for address, took, problem in checks
             if not problem
         ),
         data=[
-            {"endpoint": text, "health": not problem, "took": took}
+            {"endpoint": address, "health": not problem, "took": took}
             | ({"error": problem} if problem else {})
-            for text, took, problem in found
+            for address, took, problem in checks
         ],
         fields=fields(),
         table=[
             ("endpoint", "health", "took", "error"),
-            *((text, str(not problem).lower(), took, problem) for text, took, problem in found),
+            *(
+                (address, str(not problem).lower(), took, problem)
+                for address, took, problem in checks
+            ),
         ],
     )
-    if any(problem for _, _, problem in found):
+    if any(problem for _, _, problem in checks):
         raise CommandFailed("unhealthy cluster")
 
 
@@ -112,13 +118,17 @@ def _check_health(connection: Connection) -> list[tuple[str, str, str]]:
     try:
         connection.client.transport.metadata()  # signing in needs a quorum
     except CallFailed as failure:
-        return [(text, "", failure_cause(failure)) for text in connection.endpoints]
+        return [(address, "", failure_cause(failure)) for address in connection.endpoints]
     request = rpc_pb2.RangeRequest(key=b"health")
     results = connection.fan_out(lambda stubs: stubs.kv.Range, request)
     alarms = connection.fan_out(lambda stubs: stubs.maintenance.Alarm, rpc_pb2.AlarmRequest())
     return [
-        (text, format_duration(round(result.round_trip_seconds, 9)), _health_error(result, alarm))
-        for text, result, alarm in zip(connection.endpoints, results, alarms, strict=True)
+        (
+            address,
+            format_duration(round(result.round_trip_seconds, 9)),
+            _health_error(result, alarm),
+        )
+        for address, result, alarm in zip(connection.endpoints, results, alarms, strict=True)
     ]
 
 
@@ -132,7 +142,9 @@ def _health_error(result: EndpointResult, alarm: EndpointResult) -> str:
     if alarm.response is None:
         return "Unable to fetch the alarm list"
     names = [rpc_pb2.AlarmType.Name(active.alarm) for active in alarm.response.alarms]
-    return "Active Alarm(s): " + "".join(f"{name} " for name in names) if names else ""
+    if not names:
+        return ""
+    return "Active Alarm(s): " + "".join(f"{name} " for name in names)
 
 
 @endpoint.command(
@@ -149,11 +161,11 @@ def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     table = status_table(responses, STATUS_COLUMNS)
     connection.output.show(
         map(", ".join, table[1:]),
-        data=[{"Endpoint": text, "Status": response} for text, response in responses] or None,
+        data=[{"Endpoint": address, "Status": response} for address, response in responses] or None,
         fields=(
             line
-            for text, response in responses
-            for line in status_fields(text, response, settings.hex)
+            for address, response in responses
+            for line in status_fields(address, response, settings.hex)
         ),
         table=table,
         terminal_table=status_table(responses, TERMINAL_STATUS_COLUMNS),
@@ -169,13 +181,18 @@ def role_of(status: rpc_pb2.StatusResponse) -> str:
     return "learner" if status.isLearner else "follower"
 
 
+def _unused_percentage(status: rpc_pb2.StatusResponse) -> str:
+    used = status.dbSizeInUse * 100 // max(status.dbSize, 1)
+    return f"{100 - used}%"
+
+
 STATUS_COLUMNS: dict[str, Callable[[rpc_pb2.StatusResponse], object]] = {
     "ID": lambda status: f"{status.header.member_id:x}",
     "version": lambda status: status.version,
     "storage version": lambda status: status.storageVersion,
     "db size": lambda status: human_size(status.dbSize),
     "in use": lambda status: human_size(status.dbSizeInUse),
-    "percentage not in use": lambda s: f"{100 - s.dbSizeInUse * 100 // max(s.dbSize, 1)}%",
+    "percentage not in use": _unused_percentage,
     "quota": lambda status: human_size(status.dbSizeQuota),
     "is leader": lambda status: str(status.leader == status.header.member_id).lower(),
     "is learner": lambda status: str(status.isLearner).lower(),
@@ -196,7 +213,8 @@ TERMINAL_STATUS_COLUMNS = {
 
 def status_table(responses: Iterable[tuple[str, Any]], columns: Mapping[str, Any]) -> Rows:
     rows = [
-        (text, *(str(cell(response)) for cell in columns.values())) for text, response in responses
+        (address, *(str(cell(response)) for cell in columns.values()))
+        for address, response in responses
     ]
     return [("endpoint", *columns), *rows]
 
@@ -213,14 +231,17 @@ def hashkv(settings: CtlSettings, arguments: tuple[str, ...], rev: int) -> None:
         settings, lambda stubs: stubs.maintenance.HashKV, rpc_pb2.HashKVRequest(revision=rev)
     )
     responses, failure = _report_failures(results_by_endpoint, "hash")
-    rows = [(text, str(response.hash), str(response.hash_revision)) for text, response in responses]
+    rows = [
+        (address, str(response.hash), str(response.hash_revision))
+        for address, response in responses
+    ]
     connection.output.show(
         map(", ".join, rows),
-        data=[{"Endpoint": text, "HashKV": response} for text, response in responses] or None,
+        data=[{"Endpoint": address, "HashKV": response} for address, response in responses] or None,
         fields=(
             line
-            for text, response in responses
-            for line in hash_fields(text, response, settings.hex)
+            for address, response in responses
+            for line in hash_fields(address, response, settings.hex)
         ),
         table=[("endpoint", "hash", "hash revision"), *rows],
     )

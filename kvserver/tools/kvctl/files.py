@@ -56,7 +56,7 @@ KEYS_PER_READ = 100
 @click.option("--separator", default="/", help="what separates the levels of a key (default /)")
 def tree(settings: CtlSettings, arguments: tuple[str, ...], depth: int, separator: str) -> None:
     if len(arguments) > 1:
-        bad_arguments("tree needs at most one prefix")
+        bad_arguments("tree takes at most one prefix")
     if not separator:
         bad_arguments("--separator can't be empty")
     prefix = os.fsencode(arguments[0]) if arguments else b""
@@ -94,8 +94,10 @@ class Folder:
             if not rest:
                 continue
             name, child = rest.popleft()
-            is_folder = child.count > child.is_key
-            shown = name + (separator + f"  {child.count - child.is_key}".encode()) * is_folder
+            keys_below = child.count - 1 if child.is_key else child.count
+            shown = name
+            if keys_below:
+                shown += separator + f"  {keys_below}".encode()
             yield f"{indent}{'├── ' if rest else '└── '}{one_line(shown)}"
             stack.append((indent, rest))
             stack.append((indent + ("│   " if rest else "    "), deque(child.children.items())))
@@ -109,10 +111,17 @@ class Folder:
     arguments="<prefix>",
     help="Write the keys with a prefix as text, which `kvctl import` and the console read.",
 )
-@click.option("--format", "kind", type=click.Choice(FORMATS), help="default: by the file's name")
-@click.option("--rev", type=UNSIGNED, default=0, help="as they were at this revision")
+@click.option(
+    "--format",
+    "kind",
+    type=click.Choice(FORMATS),
+    help="the file format (default: from the file name)",
+)
+@click.option(
+    "--rev", type=UNSIGNED, default=0, help="export the keys as they were at this revision"
+)
 @backup_options
-@click.option("--output", "-o", default="-", help="a file instead of standard output")
+@click.option("--output", "-o", default="-", help="write to this file instead of standard output")
 def export(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -164,10 +173,15 @@ def _write(kvs: Iterable[kv_pb2.KeyValue], kind: str, file: IO[bytes]) -> int:
     help="Store the keys of an exported file, or of standard input, after a preview. Keys that "
     "aren't in the file stay as they are.",
 )
-@click.option("--format", "kind", type=click.Choice(FORMATS), help="default: by the file's name")
+@click.option(
+    "--format",
+    "kind",
+    type=click.Choice(FORMATS),
+    help="the file format (default: from the file name)",
+)
 @LEASED
-@Switch.option("--dry-run", help="only the preview")
-@Switch.option("--yes", "-y", help="don't ask")
+@Switch.option("--dry-run", help="only print the preview")
+@Switch.option("--yes", "-y", help="don't ask for confirmation")
 def import_keys(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -177,7 +191,7 @@ def import_keys(
     yes: bool,
 ) -> None:
     if len(arguments) > 1:
-        bad_arguments("import needs at most one file")
+        bad_arguments("import takes at most one file")
     name = arguments[0] if arguments else "-"
     kind = kind or _kind_of(name)
     if name == "-" and not yes and not dry_run:
@@ -191,7 +205,7 @@ def import_keys(
         raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
     except OSError as error:
         raise CommandFailed(f"{name}: {os_reason(error)}") from None
-    new = sum(not change.base for change in changes)
+    new = sum(1 for change in changes if not change.base)
     if name != "-" or dry_run:
         write_lines(("~ " if change.base else "+ ") + one_line(change.key) for change in changes)
     print(f"{new} new, {len(changes) - new} changed")
@@ -202,7 +216,7 @@ def import_keys(
     stored = write_guarded(connection, changes)
     if stored < len(changes):
         raise CommandFailed(
-            f"{stored} of {len(changes)} keys stored; then one was changed by somebody else. "
+            f"{stored} of {len(changes)} keys stored; then another client changed one of the rest. "
             "Import again to see what is left"
         )
     print(f"{stored} {'key' if stored == 1 else 'keys'} stored")
@@ -211,14 +225,19 @@ def import_keys(
 def _differing(
     connection: Connection, entries: Iterable[KeyFileEntry]
 ) -> Iterator[tuple[bytes, bytes, int, int]]:
-    """Yield each entry of a file that differs from the cluster, with its current mod_revision."""
+    """Yield (key, value, lease, current mod_revision) for each entry of a file that differs from
+    the cluster."""
     entries = iter(entries)
     while group := list(islice(entries, KEYS_PER_READ)):
         response = connection.client.txn(then=[Get(entry.key) for entry in group])
-        for entry, found in zip(group, response.responses, strict=True):
-            kvs = found.response_range.kvs
-            if kvs and (lease := kvs[0].lease) not in (0, entry.lease):
-                result = "" if entry.lease else ", and is deleted when that ends"
-                print(f"! {one_line(entry.key)} now has the lease {lease:x}{result}")
-            if not kvs or kvs[0].value != entry.value:
-                yield entry.key, entry.value, entry.lease, kvs[0].mod_revision if kvs else 0
+        for entry, operation in zip(group, response.responses, strict=True):
+            kvs = operation.response_range.kvs
+            if not kvs:
+                yield entry.key, entry.value, entry.lease, 0
+                continue
+            current = kvs[0]
+            if current.lease not in (0, entry.lease):
+                result = "" if entry.lease else ", and is deleted when the lease ends"
+                print(f"! {one_line(entry.key)} now has the lease {current.lease:x}{result}")
+            if current.value != entry.value:
+                yield entry.key, entry.value, entry.lease, current.mod_revision

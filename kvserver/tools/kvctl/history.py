@@ -46,19 +46,20 @@ DELETE = kv_pb2.Event.DELETE
     arguments="<key> [<range_end>]",
     help="Print the changes of a key, newest first.",
 )
-@Switch.option("--prefix", help="of all keys with this prefix")
+@Switch.option("--prefix", help="all keys with this prefix")
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
 @ALL
 def history(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int, is_all: bool
 ) -> None:
     if not 1 <= len(arguments) <= 2:
-        bad_arguments("history needs one key, and maybe the end of a range")
+        bad_arguments("history needs one key, and optionally the end of a range")
     connection = Connection(settings)
     key, range_end = key_range(arguments, is_prefix=prefix)
     past = PastChanges(connection.client, key, range_end, replay_from=1 if is_all else 0)
     events = past.read(limit)
-    is_at_end = not past.unread and not 0 < limit == len(events)
+    is_at_limit = limit > 0 and len(events) == limit
+    is_at_end = not past.unread and not is_at_limit
     data = [
         {
             "revision": event.kv.mod_revision,
@@ -94,14 +95,14 @@ def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
 
 def _change_summary(key: bytes, before: bytes, after: bytes) -> str:
     """Describe a version by its first difference. Short plain text is shown whole instead."""
-    found = summarize(labelled(key, before), labelled(key, after)).differences
-    is_plain = not any(difference.path or difference.is_hidden for difference in found)
-    if not found or (is_plain and len(after) <= SHOWN_CHARACTERS):
+    differences = summarize(labelled(key, before), labelled(key, after)).differences
+    is_plain = not any(difference.path or difference.is_hidden for difference in differences)
+    if not differences or (is_plain and len(after) <= SHOWN_CHARACTERS):
         return _summary(key, after)
-    text = _change_line(found[0])
+    text = _change_line(differences[0])
     if len(text) > 2 * SHOWN_CHARACTERS:
         text = text[: 2 * SHOWN_CHARACTERS] + "…"
-    more = f", and {len(found) - 1} more" if len(found) > 1 else ""
+    more = f", and {len(differences) - 1} more" if len(differences) > 1 else ""
     return f"{human_size(len(after))}: {text}{more}"
 
 
@@ -146,7 +147,8 @@ def diff(
     check_backup_options(backup_url, timeline)
     if not (from_rev or at or timeline):
         bad_arguments("diff needs --from-rev, --at, or --backup with --timeline")
-    keys, connect = prefix_range(prefix), cache(partial(Connection, settings))
+    keys = prefix_range(prefix)
+    connect = cache(partial(Connection, settings))
 
     def read(at: str, revision: int, url: str) -> tuple[Iterator[kv_pb2.KeyValue], int]:
         if url:
@@ -177,24 +179,29 @@ def difference(
     present = before or after
     assert present is not None
     name = quoted(present.key)[1:-1]
-    stored = [labelled(kv.key, kv.value) if kv else b"" for kv in (before, after)]
-    values = [_readable(value) for value in masked_pair(*unpacked_pair(*stored))]
-    summary = summarize(stored[0], stored[1])
+    old_stored = labelled(before.key, before.value) if before else b""
+    new_stored = labelled(after.key, after.value) if after else b""
+    old_masked, new_masked = masked_pair(*unpacked_pair(old_stored, new_stored))
+    old_value = _readable(old_masked)
+    new_value = _readable(new_masked)
+    summary = summarize(old_stored, new_stored)
     try:
-        old, new = ([line.decode() for line in value.splitlines()] for value in values)
+        old = [line.decode() for line in old_value.splitlines()]
+        new = [line.decode() for line in new_value.splitlines()]
     except UnicodeDecodeError:
-        sizes = [human_size(len(kv.value)) if kv else "missing" for kv in (before, after)]
-        yield f"Binary value {name} differs: {sizes[0]} at {from_rev}, {sizes[1]} at {to_rev}"
+        old_size = human_size(len(before.value)) if before else "missing"
+        new_size = human_size(len(after.value)) if after else "missing"
+        yield f"Binary value {name} differs: {old_size} at {from_rev}, {new_size} at {to_rev}"
         return
     yield f"--- {name}\trevision {from_rev}" if before is not None else "--- /dev/null"
     yield f"+++ {name}\trevision {to_rev}" if after is not None else "+++ /dev/null"
-    if before and after and old == new and values[0] != values[1]:
+    if before and after and old == new and old_value != new_value:
         yield "\\ Only the line endings differ"
     elif is_raw or not (summary.differences or summary.is_formatting):
         for hunk in hunks(old, new):
             yield hunk.header
             yield from (sign + line for sign, line in hunk.lines)
-        if any(found.is_hidden for found in summary.differences):
+        if any(change.is_hidden for change in summary.differences):
             yield "\\ Hidden text changed; a mask can also cover the text after a secret"
     elif summary.differences:
         yield from map(_change_line, summary.differences)
@@ -203,7 +210,7 @@ def difference(
 
 
 def _readable(value: bytes) -> bytes:
-    """A Kubernetes object as YAML, and any other value unchanged."""
+    """Return a Kubernetes object as YAML, and any other value unchanged."""
     if value.startswith(MAGIC):
         with suppress(ObjectError):
             return to_yaml(decode(value)).encode()
@@ -224,7 +231,7 @@ def _readable(value: bytes) -> bytes:
 )
 @ALL
 @LEASED
-@Switch.option("--yes", "-y", help="don't ask")
+@Switch.option("--yes", "-y", help="don't ask for confirmation")
 def undelete(
     settings: CtlSettings,
     arguments: tuple[str, ...],
@@ -237,7 +244,8 @@ def undelete(
     expect_count(arguments, 1, "undelete needs one key")
     connection = Connection(settings)
     key, range_end = key_range(arguments, is_prefix=prefix)
-    past = PastChanges(connection.client, key, range_end, since_rev or (1 if is_all else 0))
+    default_start = 1 if is_all else 0
+    past = PastChanges(connection.client, key, range_end, since_rev or default_start)
     deletions = past.read(0 if prefix else 1, deletions_only=True)
     newest = {event.kv.key: event for event in reversed(deletions)}
     for kv in connection.client.range(key, range_end, keys_only=True).kvs:
@@ -263,7 +271,7 @@ def undelete(
     restored = write_guarded(connection, changes)
     if restored < len(changes):
         raise CommandFailed(
-            f"restored {restored} of {len(changes)} keys, then stopped because one exists again. "
+            f"restored {restored} of {len(changes)} keys, then stopped because a key exists again. "
             "Nothing was overwritten; run undelete again for the rest"
         )
     print(f"restored {restored} {'key' if restored == 1 else 'keys'}")

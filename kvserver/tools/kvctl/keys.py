@@ -64,10 +64,12 @@ def _shown(data: bytes, is_hex: bool) -> bytes:
 def key_range(
     arguments: Sequence[str], *, is_prefix: bool, is_from_key: bool = False
 ) -> tuple[bytes, bytes]:
-    """Return a request's (key, range_end). With `is_prefix` or `is_from_key`, "" means all keys."""
+    """Return a request's (key, range_end). With `is_prefix` or `is_from_key`, "" means all keys.
+    Raises `CommandFailed` if either is combined with a range end."""
     if len(arguments) > 1 and (is_prefix or is_from_key):
         bad_arguments(TOO_MANY)
-    key, range_end = (os.fsencode(text) for text in (*arguments, "")[:2])
+    key = os.fsencode(arguments[0])
+    range_end = os.fsencode(arguments[1]) if len(arguments) > 1 else b""
     if is_prefix and key:
         return key, prefix_end(key)
     if is_prefix or is_from_key:
@@ -81,8 +83,8 @@ def key_range(
 @ctl_command(
     "put",
     arguments="<key> [<value>]",
-    help="Store a value. Without a value it is read from standard input. A value that begins with "
-    "a dash comes after `--`.",
+    help="Store a value. If <value> is omitted, it is read from standard input. Put `--` before a "
+    "value that begins with a dash.",
 )
 @click.option("--lease", default="0", help="attach the key to the lease with this ID")
 @Switch.option("--prev-kv", help="print the previous key and value")
@@ -101,6 +103,7 @@ def put(settings: CtlSettings, /, **options: Any) -> None:
 def put_request(
     arguments: tuple[str, ...], lease: str, prev_kv: bool, ignore_value: bool, ignore_lease: bool
 ) -> rpc_pb2.PutRequest:
+    """Build the request of `put`. Raises `CommandFailed` for invalid arguments."""
     if not arguments:
         bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
     if ignore_value and len(arguments) > 1:
@@ -132,7 +135,7 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 @ctl_command(
     "get",
     arguments="<key> [<range_end>]",
-    help="Print a key, or the keys from one to before another.",
+    help="Print a key or a range of keys. The range doesn't include <range_end>.",
 )
 @CONSISTENCY
 @click.option("--order", default="", help="ASCEND or DESCEND")
@@ -140,18 +143,24 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
 @click.option("--limit", type=INTEGER, default=0, help="the maximum number of keys")
 @Switch.option("--prefix", help="all keys with this prefix")
 @Switch.option("--from-key", help="all keys from this one on")
-@click.option("--rev", type=INTEGER, default=0, help="at this revision instead of now")
+@click.option("--rev", type=INTEGER, default=0, help="read the keys as they were at this revision")
 @backup_options
-@Switch.option("--keys-only", help="without values")
-@Switch.option("--count-only", help="only the number of keys, with `--write-out=fields`")
-@Switch.option("--print-value-only", help="without keys, with `--write-out=simple`")
-@click.option("--min-create-rev", type=INTEGER, default=0, help="created at this revision or later")
+@Switch.option("--keys-only", help="print only the keys")
+@Switch.option("--count-only", help="print only the number of keys; needs `--write-out=fields`")
+@Switch.option("--print-value-only", help="print only the values; needs `--write-out=simple`")
 @click.option(
-    "--max-create-rev", type=INTEGER, default=0, help="created at this revision or before"
+    "--min-create-rev", type=INTEGER, default=0, help="only keys created at this revision or later"
 )
-@click.option("--min-mod-rev", type=INTEGER, default=0, help="changed at this revision or later")
-@click.option("--max-mod-rev", type=INTEGER, default=0, help="changed at this revision or before")
-@Switch.option("--stream", help="receive the answer in parts; for servers from 3.7 on")
+@click.option(
+    "--max-create-rev", type=INTEGER, default=0, help="only keys created at this revision or before"
+)
+@click.option(
+    "--min-mod-rev", type=INTEGER, default=0, help="only keys changed at this revision or later"
+)
+@click.option(
+    "--max-mod-rev", type=INTEGER, default=0, help="only keys changed at this revision or before"
+)
+@Switch.option("--stream", help="receive the response in parts; needs API version 3.7 or later")
 def get(
     settings: CtlSettings,
     /,
@@ -202,6 +211,7 @@ def range_request(
     min_mod_rev: int,
     max_mod_rev: int,
 ) -> rpc_pb2.RangeRequest:
+    """Build the request of `get`. Raises `CommandFailed` for invalid arguments."""
     if not arguments:
         bad_arguments("get command needs one argument as key and an optional argument as range_end")
     if prefix and from_key:
@@ -221,8 +231,9 @@ def range_request(
         if 0 < high < low:
             text = f"getMin{name}Rev(={low}) > getMax{name}Rev(={high})"
             raise CommandFailed(text, EXIT_BAD_FORMAT)
-    target, direction = TARGETS[sort_by.upper()], ORDERS[order.upper()]
-    if target == 0 and direction == 1:
+    target = TARGETS[sort_by.upper()]
+    direction = ORDERS[order.upper()]
+    if target == TARGETS["KEY"] and direction == ORDERS["ASCEND"]:
         direction = 0  # the server's own order, which needs no sorting
     return rpc_pb2.RangeRequest(
         key=key,
@@ -242,7 +253,7 @@ def range_request(
 
 
 def parse_consistency(text: str) -> bool:
-    """Parse `--consistency` and return whether it selects serializable reads."""
+    """Whether `--consistency` selects serializable reads. Raises `CommandFailed` if invalid."""
     if text not in ("l", "s"):
         raise CommandFailed(f'unknown consistency flag "{text}"', EXIT_BAD_FORMAT)
     return text == "s"
@@ -264,8 +275,9 @@ def range_in_backup(
     kvs.sort(key=attrgetter(SORT_FIELDS[request.sort_target]), reverse=descends)
     kvs = [] if request.count_only else kvs
     shown = kvs[: request.limit] if request.limit > 0 else kvs
-    for kv in shown if request.keys_only else ():
-        kv.value = b""
+    if request.keys_only:
+        for kv in shown:
+            kv.value = b""
     header = rpc_pb2.ResponseHeader(revision=revision)
     return rpc_pb2.RangeResponse(header=header, kvs=shown, more=len(shown) < len(kvs), count=count)
 
@@ -276,7 +288,7 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
     client = connection.client
     endpoint = client.transport.reachable()
     for part in Download(
-        client.transport, endpoint, lambda s: s.kv.RangeStream, request, connection.seconds
+        client.transport, endpoint, lambda stubs: stubs.kv.RangeStream, request, connection.seconds
     ):
         merged.MergeFrom(part.range_response)
     return merged
@@ -288,11 +300,11 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
 @ctl_command(
     "del",
     arguments="<key> [<range_end>]",
-    help="Delete a key, or the keys from one to before another.",
+    help="Delete a key or a range of keys. The range doesn't include <range_end>.",
 )
 @Switch.option("--prefix", help="all keys with this prefix")
 @Switch.option("--from-key", help="all keys from this one on")
-@Switch.option("--range", help="delete a range of keys without waiting for an interruption")
+@Switch.option("--range", help="delete a range of keys without the 2-second safety delay")
 @Switch.option("--prev-kv", help="print the deleted keys and values")
 def delete(settings: CtlSettings, /, **options: Any) -> None:
     request = delete_request(**options)
@@ -307,6 +319,7 @@ def delete(settings: CtlSettings, /, **options: Any) -> None:
 def delete_request(
     arguments: tuple[str, ...], prefix: bool, from_key: bool, range: bool, prev_kv: bool
 ) -> rpc_pb2.DeleteRangeRequest:
+    """Build the request of `del`. Raises `CommandFailed` for invalid arguments."""
     if not 1 <= len(arguments) <= 2:
         bad_arguments("del command needs one argument as key and an optional argument as range_end")
     if prefix and from_key:
@@ -380,7 +393,7 @@ def txn(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) ->
 
 
 def input_lines(stream: IO[bytes]) -> Iterator[str]:
-    """Read lines until the first empty one."""
+    """Read lines until the first empty one. Raises `CommandFailed` if the input ends earlier."""
     while True:
         line = stream.readline()
         if not line.endswith(b"\n"):
@@ -397,7 +410,7 @@ _COMPARISON = re.compile(
     re.VERBOSE,
 )
 _WORD = re.compile(r"""\"(?:[^\"\\]|\\.)*\"|'[^']*'|[^'" \t\n\f\r][^ \t\n\f\r]*""")
-# Python's `\s` and `strip` take more characters for spaces than Go's `\s` and `TrimSpace`.
+# Python's `\s` and `strip` treat more characters as spaces than Go's `\s` and `TrimSpace`.
 _TRIMMED = re.compile(r"[\S\x1c-\x1f](?:.*[\S\x1c-\x1f])?")
 RESULTS = {"=": 0, ">": 1, "<": 2, "!=": 3}
 
@@ -410,26 +423,32 @@ def _unquoted(text: str) -> bytes:
 
 
 def parse_comparison(line: str) -> rpc_pb2.Compare:
-    """Parse a comparison of a transaction, such as `mod("key") > "0"`."""
-    found = _COMPARISON.match(line)
-    if found is None or found["operator"] not in RESULTS:
+    """Parse a comparison of a transaction, such as `mod("key") > "0"`. Raises `CommandFailed`."""
+    match = _COMPARISON.match(line)
+    if match is None or match["operator"] not in RESULTS:
         raise CommandFailed(f"malformed comparison: {line}", EXIT_BAD_INPUT)
     compare = rpc_pb2.Compare(
-        key=_unquoted(found["key"]),
-        result=RESULTS[found["operator"]],  # type: ignore[arg-type]
+        key=_unquoted(match["key"]),
+        result=RESULTS[match["operator"]],  # type: ignore[arg-type]
     )
-    value, target = _unquoted(found["value"]), found["target"]
+    value = _unquoted(match["value"])
+    target = match["target"]
     try:
         if target in ("ver", "version"):
-            compare.target, compare.version = rpc_pb2.Compare.VERSION, int(value)
+            compare.target = rpc_pb2.Compare.VERSION
+            compare.version = int(value)
         elif target in ("c", "create"):
-            compare.target, compare.create_revision = rpc_pb2.Compare.CREATE, int(value)
+            compare.target = rpc_pb2.Compare.CREATE
+            compare.create_revision = int(value)
         elif target in ("m", "mod"):
-            compare.target, compare.mod_revision = rpc_pb2.Compare.MOD, int(value)
+            compare.target = rpc_pb2.Compare.MOD
+            compare.mod_revision = int(value)
         elif target in ("val", "value"):
-            compare.target, compare.value = rpc_pb2.Compare.VALUE, value
+            compare.target = rpc_pb2.Compare.VALUE
+            compare.value = value
         elif target == "lease":
-            compare.target, compare.lease = rpc_pb2.Compare.LEASE, int(value, 16)
+            compare.target = rpc_pb2.Compare.LEASE
+            compare.lease = int(value, 16)
         else:
             text = f"malformed comparison: {line} (unknown target {target})"
             raise CommandFailed(text, EXIT_BAD_INPUT)

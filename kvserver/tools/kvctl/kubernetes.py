@@ -24,7 +24,7 @@ kubernetes = CtlGroup("kubernetes", help="Read the objects that Kubernetes store
 @kubernetes.command(
     "get",
     arguments="<type> [<name>...]",
-    help="Print objects as `kubectl get` does, also while no apiserver is running.",
+    help="Print objects as `kubectl get` does, even if no apiserver is running.",
 )
 @get_options
 def get(settings: CtlSettings, /, arguments: tuple[str, ...], **options: Any) -> None:
@@ -45,7 +45,7 @@ def get(settings: CtlSettings, /, arguments: tuple[str, ...], **options: Any) ->
 )
 def analyze(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) > 1:
-        bad_arguments("analyze needs at most one prefix")
+        bad_arguments("analyze takes at most one prefix")
     prefix = arguments[0] if arguments else f"{ETCD_PREFIX}/"
     print_sizes(all_keys(Connection(settings), prefix.encode()))
 

@@ -51,24 +51,24 @@ def grant(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 @lease.command("revoke", arguments="<leaseID>", help="End a lease and delete its keys.")
 def revoke(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    number = _lease_argument(arguments, "lease revoke command needs 1 argument")
+    lease_id = _lease_argument(arguments, "lease revoke command needs 1 argument")
     connection = Connection(settings)
     with call_errors(text="failed to revoke lease ({})"):
-        response = connection.client.revoke_lease(number)
+        response = connection.client.revoke_lease(lease_id)
     connection.output.show(
-        [f"lease {lease_text(number)} revoked"],
+        [f"lease {lease_text(lease_id)} revoked"],
         response,
         fields=header_fields(response.header, settings.hex),
     )
 
 
-@lease.command("timetolive", arguments="<leaseID>", help="Print how long a lease still lasts.")
+@lease.command("timetolive", arguments="<leaseID>", help="Print the remaining time of a lease.")
 @Switch.option("--keys", help="also print its keys")
 def time_to_live(settings: CtlSettings, arguments: tuple[str, ...], keys: bool) -> None:
-    number = _lease_argument(arguments, "lease timetolive command needs lease ID as argument")
+    lease_id = _lease_argument(arguments, "lease timetolive command needs lease ID as argument")
     connection = Connection(settings)
     with call_errors(EXIT_BAD_CONNECTION):
-        response = connection.client.get_lease(number, keys=keys)
+        response = connection.client.get_lease(lease_id, keys=keys)
 
     def fields() -> Iterator[str]:
         yield from lease_fields(response.header, response.ID, response.TTL, settings.hex)
@@ -91,7 +91,9 @@ def _remaining(response: rpc_pb2.LeaseTimeToLiveResponse, *, has_keys: bool) -> 
     if response.grantedTTL == 0 and response.TTL == -1:
         return name + b" already expired"
     text = name + f" granted with TTL({response.grantedTTL}s), remaining({response.TTL}s)".encode()
-    return text + b", attached keys([%b])" % b" ".join(response.keys) if has_keys else text
+    if has_keys:
+        text += b", attached keys([%b])" % b" ".join(response.keys)
+    return text
 
 
 @lease.command("list", arguments=" ", help="Print the IDs of all leases.")
@@ -109,24 +111,24 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     )
 
 
-@lease.command("keep-alive", arguments="<leaseID>", help="Renew a lease again and again.")
+@lease.command("keep-alive", arguments="<leaseID>", help="Renew a lease until interrupted.")
 @Switch.option("--once", help="renew it once")
 def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) -> None:
-    number = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
+    lease_id = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
     connection = Connection(settings, waits=not once)
     deadline = monotonic() + ENDLESS_SECONDS
     while True:
         # Retry an unresponsive member for as long as the lease may still exist.
         seconds = None if once else deadline - monotonic()
         with call_errors(EXIT_BAD_CONNECTION):
-            response = connection.client.with_options(timeout_seconds=seconds).renew_lease(number)
+            response = connection.client.with_options(timeout_seconds=seconds).renew_lease(lease_id)
         if response.TTL <= 0:
             break
         connection.output.show(
-            [f"lease {lease_text(number)} keepalived with TTL({response.TTL})"],
-            data=json_fields(response.header) | {"ID": number, "TTL": response.TTL},
+            [f"lease {lease_text(lease_id)} keepalived with TTL({response.TTL})"],
+            data=json_fields(response.header) | {"ID": lease_id, "TTL": response.TTL},
             protobuf=response.header,
-            fields=lease_fields(response.header, number, response.TTL, settings.hex),
+            fields=lease_fields(response.header, lease_id, response.TTL, settings.hex),
         )
         if once:
             return
@@ -135,4 +137,4 @@ def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) ->
     if once:
         raise CommandFailed(NOT_FOUND, EXIT_BAD_CONNECTION)
     if connection.output.format == "simple":
-        print(f"lease {lease_text(number)} expired or revoked.")
+        print(f"lease {lease_text(lease_id)} expired or revoked.")

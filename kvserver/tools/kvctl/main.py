@@ -96,7 +96,7 @@ class RootGroup(CtlGroup):
         for title, names in SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl(
-                    [(name, self.commands[name].get_short_help_str(90)) for name in names]
+                    [(name, self.commands[name].get_short_help_str()) for name in names]
                 )
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -110,7 +110,9 @@ kvctl = RootGroup(
 )
 
 
-@click.command("options", cls=Command, arguments=" ", help="Print the options of every command.")
+@click.command(
+    "options", cls=Command, arguments=" ", help="Print the options that all commands accept."
+)
 def options(arguments: tuple[str, ...]) -> None:
     formatter = click.HelpFormatter(max_width=100)
     formatter.write_text(

@@ -37,20 +37,20 @@ from kvserver.tools.kvctl.members import find_member_id
 @ctl_command(
     "move-leader",
     arguments="<name|ID>",
-    help="Make another member the leader. The endpoints must include the current one.",
+    help="Make another member the leader. The endpoints must include the current leader.",
 )
 def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "move-leader command needs 1 argument")
     connection = Connection(settings)
     results = connection.fan_out(lambda stubs: stubs.maintenance.Status, rpc_pb2.StatusRequest())
     for result in results:
-        found = result.response
-        if found is not None and found.header.member_id == found.leader:
+        status = result.response
+        if status is not None and status.header.member_id == status.leader:
             leader = connection.client.with_options(endpoint=result.endpoint)
             target = find_member_id(leader, arguments[0], "{}")
             response = leader.move_leader(target)
             connection.output.show(
-                [f"Leadership transferred from {found.leader:x} to {target:x}"], response
+                [f"Leadership transferred from {status.leader:x} to {target:x}"], response
             )
             return
     failure = next((result.failure for result in results if result.failure), None)
@@ -113,8 +113,8 @@ def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     # the next one would stop the cluster.
     seconds = settings.command_timeout if "command_timeout" in settings.given else SECONDS_MAX
     has_failed = False
-    for text in member_endpoints(settings):
-        connection = Connection(settings, [text], signs_in=False)
+    for address in member_endpoints(settings):
+        connection = Connection(settings, [address], signs_in=False)
         start = monotonic()
         try:
             connection.client.status()  # a member that is down fails within the usual timeout
@@ -123,12 +123,14 @@ def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
             cause = failure_cause(failure)
             has_failed = True
             print(
-                f"Failed to defragment etcd member[{text}]. took {_since(start)}. ({cause})",
+                f"Failed to defragment etcd member[{address}]. took {_since(start)}. ({cause})",
                 file=sys.stderr,
             )
             print_advice(failure_text(failure))
         else:
-            print(f"Finished defragmenting etcd member[{text}]. took {_since(start)}", flush=True)
+            print(
+                f"Finished defragmenting etcd member[{address}]. took {_since(start)}", flush=True
+            )
     if has_failed:
         click.get_current_context().exit(EXIT_FAILED)
 
@@ -170,6 +172,6 @@ def enable_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _downgrade(settings, "enable", _target(arguments))
 
 
-@downgrade.command("cancel", arguments=" ", help="End a downgrade that was begun.")
+@downgrade.command("cancel", arguments=" ", help="Cancel a downgrade that is in progress.")
 def cancel_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _downgrade(settings, "cancel", "")

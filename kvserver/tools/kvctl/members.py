@@ -64,7 +64,7 @@ def hex_members(response: Any) -> dict[str, object]:
     """Return a response's JSON output for `--hex`, with IDs as hexadecimal strings."""
     data: dict[str, Any] = {"header": {}} | json_fields(response)
     ids = {name: f"{getattr(response.header, name):x}" for name in ("cluster_id", "member_id")}
-    data["header"] = ids | data["header"] | ids
+    data["header"] = ids | data["header"] | ids  # the IDs come first, and replace the numbers
     for member in (data.get("member", {}), *data.setdefault("members", [])):
         member["ID"] = f"{member.get('ID', 0):x}"
     return data
@@ -72,7 +72,7 @@ def hex_members(response: Any) -> dict[str, object]:
 
 @member.command("add", arguments="<memberName>", help="Add a member, before it is started.")
 @click.option("--peer-urls", default="", help="its peer URLs, separated by commas")
-@Switch.option("--learner", help="as a learner, which doesn't vote until it is promoted")
+@Switch.option("--learner", help="add it as a learner, which doesn't vote until it is promoted")
 def add_member(
     settings: CtlSettings, arguments: tuple[str, ...], peer_urls: str, learner: bool
 ) -> None:
@@ -124,14 +124,16 @@ def _member_added_lines(
 
 
 def find_member_id(client: Client, text: str, error: str = BAD_MEMBER_ID) -> int:
-    """Return the ID of the member whose name or hexadecimal ID is `text`. `error` is etcdctl's
-    message for other text, as for `parse_id`."""
+    """Return the ID of the member whose name or hexadecimal ID is `text`. Raises `CommandFailed`
+    if several members match, or with the message `error` if `text` is neither a name nor an ID."""
     if text and not FULL_ID.fullmatch(text):
         members = client.list_members(serializable=True).members
-        ids: list[int] = [one.ID for one in members if text in (one.name, f"{one.ID:x}")]
+        ids: list[int] = [
+            member.ID for member in members if text in (member.name, f"{member.ID:x}")
+        ]
         if len(ids) > 1:
             listed = ", ".join(f"{number:x}" for number in ids)
-            bad_arguments(f"several members are named {quoted(text)}; give one ID of {listed}")
+            bad_arguments(f"several members are named {quoted(text)}; use one of the IDs {listed}")
         if ids:
             return ids[0]
     return parse_id(text, error)
@@ -164,10 +166,13 @@ def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: 
     if not peer_urls:
         bad_arguments("member peer urls not provided")
     _change_member(
-        settings, name_or_id, lambda c, n: c.update_member(n, _urls(peer_urls)), "updated in"
+        settings,
+        name_or_id,
+        lambda client, member_id: client.update_member(member_id, _urls(peer_urls)),
+        "updated in",
     )
 
 
-@member.command("promote", arguments="<name|ID>", help="Let a learner vote.")
+@member.command("promote", arguments="<name|ID>", help="Promote a learner to a voting member.")
 def promote_member(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     _change_member(settings, _member_argument(arguments), Client.promote_member, "promoted in")

@@ -45,8 +45,12 @@ COUNT_SECONDS = 30.0
 )
 @click.option("--dest-user", default="", help="NAME[:PASSWORD] at the destination")
 @click.option("--dest-password", default="", help="the password of --dest-user")
-@click.option("--dest-cacert", default="", help="PEM file with the certificates to trust there")
-@click.option("--dest-cert", default="", help="PEM file with the client's certificate for there")
+@click.option(
+    "--dest-cacert", default="", help="PEM file with the certificates to trust at the destination"
+)
+@click.option(
+    "--dest-cert", default="", help="PEM file with the client's certificate for the destination"
+)
 @click.option("--dest-key", default="", help="PEM file with the key of --dest-cert")
 @Switch.option(
     "--dest-insecure-transport", default=True, help="no TLS without https:// (default true)"
@@ -71,8 +75,10 @@ def make_mirror(
     for name, value in destination.items():
         setattr(target, name.removeprefix("dest_"), value)
     user, password = credentials(target.user, target.password, "Destination Password")
-    target.user, target.password = user or "", password or ""
-    target.endpoints, target.given = arguments, set()
+    target.user = user or ""
+    target.password = password or ""
+    target.endpoints = arguments
+    target.given = set()
     target.auth_jwt_token = target.discovery_srv = ""
     target.insecure_skip_tls_verify = False
     mirror = Mirror(
@@ -83,7 +89,11 @@ def make_mirror(
         max_txn_ops,
     )
     threading.Thread(target=mirror.print_count, daemon=True).start()
-    mirror.copy_changes(max(rev, 0) or mirror.copy_keys() + 1)
+    if rev > 0:
+        mirror.copy_changes(rev)
+    else:
+        copied_revision = mirror.copy_keys()
+        mirror.copy_changes(copied_revision + 1)
 
 
 class Mirror:

@@ -23,14 +23,16 @@ ALL = Switch.option(
 
 
 class PastChanges:
-    """The history of a key or a range. Only revisions from `replay_from` are replayed; 0 stands for
-    the recent ones. `compacted` is the compact revision."""
+    """The history of a key or a range. Only revisions from `replay_from` are replayed. If it is 0,
+    `ReplayLimit` chooses the first revision. `compacted` is the compact revision."""
 
     def __init__(self, client: Client, key: bytes, range_end: bytes, replay_from: int) -> None:
-        self._client, self._key, self._range_end = client, key, range_end
+        self._client = client
+        self._key = key
+        self._range_end = range_end
         self._newest = client.revision(key, range_end)
         self.compacted = compact_revision(client, key, self._newest, REPLAY_SECONDS)
-        self._is_asked = replay_from > 0
+        self._is_start_given = replay_from > 0
         self._start = replay_from or ReplayLimit().recent_start(
             client, self._newest, self.compacted
         )
@@ -42,7 +44,8 @@ class PastChanges:
         return f"revisions up to {self.unread} were not searched; --all searches them"
 
     def read(self, limit: int = 0, *, deletions_only: bool = False) -> list[kv_pb2.Event]:
-        """Return the newest `limit` events (0: all). With `deletions_only`, they have `prev_kv`."""
+        """Return the newest `limit` events (0: all). With `deletions_only`, they have `prev_kv`.
+        Raises `CommandFailed` if a replay is incomplete, or `CallFailed`."""
         if self._range_end or deletions_only:
             events = self._replayed(limit, deletions_only=deletions_only)
         else:
@@ -69,7 +72,7 @@ class PastChanges:
 
     def _replayed(self, limit: int, *, deletions_only: bool) -> Iterator[kv_pb2.Event]:
         def collect(start: int, events: Iterator[kv_pb2.Event]) -> tuple[int, list[kv_pb2.Event]]:
-            wanted = (one for one in events if one.type == one.DELETE or not deletions_only)
+            wanted = (event for event in events if event.type == event.DELETE or not deletions_only)
             return start, list(reversed(deque(wanted, maxlen=limit or None)))
 
         replay = partial(self._replay, has_prev=deletions_only)
@@ -81,7 +84,7 @@ class PastChanges:
         else:  # windows would only read the newer revisions repeatedly
             _, events = collect(first, replay(first, self._newest))
             yield from events
-        if first > oldest and not self._is_asked:
+        if first > oldest and not self._is_start_given:
             self.unread = first - 1
 
     def _replay(self, start: int, until: int, *, has_prev: bool) -> Iterator[kv_pb2.Event]:

@@ -38,15 +38,20 @@ LEASED = click.option(
 def restoring_changes(
     connection: Connection, keys: Iterable[tuple[bytes, bytes, int, int]], leased: Leased
 ) -> list[Change]:
-    """Return the changes for old keys, each given as (key, value, lease, current mod_revision).
-    Print those that are left out or lose their lease."""
-    exists = cache(lambda lease: connection.client.get_lease(lease).TTL >= 0)
-    changes, skipped = [], 0
-    for key, value, lease, base in keys:
-        change = leased.change(key, value, lease, base, exists)
-        changes += [change] if change else []
-        skipped += not change
-        if lease and not base and not (change and change.lease):
+    """Return the changes that restore `keys`, each given as (key, value, lease, current
+    mod_revision). Print a warning for each key that is left out or loses its lease."""
+    lease_exists = cache(lambda lease: connection.client.get_lease(lease).TTL >= 0)
+    changes = []
+    skipped = 0
+    for key, value, lease, mod_revision in keys:
+        change = leased.change(key, value, lease, mod_revision, lease_exists)
+        if change:
+            changes.append(change)
+        else:
+            skipped += 1
+        is_missing = not mod_revision
+        gets_lease = change and change.lease
+        if lease and is_missing and not gets_lease:
             result = "becomes permanent" if change else "is left out"
             print(f"! {one_line(key)} had the lease {lease:x}, and {result}")
     if skipped and leased is Leased.SKIP:

@@ -11,11 +11,16 @@ from kvserver.tools.kvctl.connection import CtlSettings, ctl_command
 @ctl_command(
     "top",
     arguments=" ",
-    help="Show the members, requests per second and the most written prefixes until a signal. "
+    help="Show the members, requests per second and the most written prefixes until interrupted. "
     "Without a terminal it prints them once.",
 )
 @click.option("--interval", type=UNSIGNED, default=2, help="seconds between updates (default 2)")
-@click.option("--depth", type=UNSIGNED, default=2, help="levels of a prefix (default 2)")
+@click.option(
+    "--depth",
+    type=UNSIGNED,
+    default=2,
+    help="group writes by this many levels of their keys (default 2)",
+)
 def top(settings: CtlSettings, arguments: tuple[str, ...], interval: int, depth: int) -> None:
     from kvserver.tools.kvctl.dashboard import show_dashboard  # a slow import
 

@@ -53,7 +53,9 @@ END_VARIABLE = "ETCDCTL_WATCH_RANGE_END"
 @Switch.option("--prefix", help="all keys with this prefix")
 @click.option("--rev", type=INTEGER, default=0, help="begin with this revision")
 @Switch.option("--prev-kv", help="also print the previous key and value")
-@Switch.option("--progress-notify", help="print how far the server has come when nothing happens")
+@Switch.option(
+    "--progress-notify", help="print the server's revision periodically while there are no events"
+)
 @Switch.option(
     "--interactive", "-i", help="read `watch …` and `progress` lines from standard input"
 )
@@ -82,7 +84,8 @@ def watch(
 
 
 def _range_of_environment() -> list[str]:
-    key, end = os.environ.get(KEY_VARIABLE, ""), os.environ.get(END_VARIABLE, "")
+    key = os.environ.get(KEY_VARIABLE, "")
+    end = os.environ.get(END_VARIABLE, "")
     if end and not key:
         bad_arguments(f"{KEY_VARIABLE} is empty but got {END_VARIABLE}={quoted(end)}")
     return [text for text in (key, end) if text]
@@ -158,7 +161,9 @@ class EventPrinter:
             _print_cancel_reason(COMPACTED_MESSAGE)
             return
         output = self._connection.output
-        start = revision or self._connection.client.revision(request.key, request.range_end) + 1
+        start = revision
+        if not start:
+            start = self._connection.client.revision(request.key, request.range_end) + 1
         # A member reports no progress while a watch waits for its first revision (spec/watch.md
         # W11), so such a watch begins at the current one, whose events are skipped.
         first = start - 1 if self._prints_progress and not revision else start
@@ -168,7 +173,8 @@ class EventPrinter:
         try:
             for item in resumable:
                 if isinstance(item, Events):
-                    if events := [e for e in item.events if e.kv.mod_revision >= start]:
+                    events = [event for event in item.events if event.kv.mod_revision >= start]
+                    if events:
                         _show(output, item.header, events)
                         self._run_program(Events(events, item.header))
                 elif isinstance(item, Gap):

@@ -1,4 +1,4 @@
-"""`kvutl buckets`, `keys`, `get`, `stats`, `info` and `compact`, the equivalents of the `bbolt`
+"""`kvutl buckets`, `keys`, `get`, `stats` and `compact`, the equivalents of the `bbolt`
 tool's commands (spec/tools.md §4.4)."""
 
 from __future__ import annotations
@@ -55,7 +55,9 @@ def keys(arguments: tuple[str, ...], form: str) -> None:
     arguments="<data-dir|file> <bucket> <key>",
     help="Print a value of a bucket. Keys are given as `keys` prints them.",
 )
-@click.option("--parse-format", type=click.Choice(FORMATS[:2]), default="ascii-encoded")
+@click.option(
+    "--parse-format", type=click.Choice(("ascii-encoded", "hex")), default="ascii-encoded"
+)
 @click.option("--format", "form", type=click.Choice(FORMATS), default="ascii-encoded")
 def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
     expect_count(arguments, 3, "get needs a database, a bucket and a key")
@@ -79,15 +81,20 @@ def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
 def stats(arguments: tuple[str, ...]) -> None:
     with open_database(one_file(arguments, "stats")) as database:
         rows = []
+        entries = 0
+        pages = 0
         for bucket in database.buckets():
             sizes = [
                 len(key) + len(value) for part in database.items(bucket) for key, value in part
             ]
-            rows.append((bucket, len(sizes), *database.stats(bucket), sum(sizes)))
+            tree = database.stats(bucket)
+            rows.append((bucket, len(sizes), *tree, sum(sizes)))
+            entries += len(sizes)
+            pages += tree.branch_pages + tree.leaf_pages + tree.overflow_pages
         print(f"{database.format} database with pages of {database.page_bytes} bytes")
     for row in [("bucket", "entries", "depth", "branches", "leaves", "overflow", "bytes"), *rows]:
         print("{:16}{:>10}{:>7}{:>10}{:>8}{:>10}{:>14}".format(*row))
-    print(f"{sum(row[1] for row in rows)} entries in {sum(sum(row[3:6]) for row in rows)} pages")
+    print(f"{entries} entries in {pages} pages")
 
 
 @utl_command(
@@ -102,7 +109,8 @@ def compact(arguments: tuple[str, ...], output: str, no_sync: bool) -> None:
     if os.path.lexists(output):
         raise CommandFailed(f"{output} exists already")
     write_compact_copy(path, output, is_synced=not no_sync)
-    before, after = os.path.getsize(path), os.path.getsize(output)
+    before = os.path.getsize(path)
+    after = os.path.getsize(output)
     print(f"{before} -> {after} bytes (gain={before / after:.2f}x)")
 
 
@@ -128,7 +136,8 @@ def write_compact_copy(path: str, output: str, *, is_synced: bool) -> None:
 
 
 def _write_image(database: BboltDatabase, descriptor: int) -> None:
-    fs, writer = RealFileSystem(), ImageWriter(database.page_bytes)
+    fs = RealFileSystem()
+    writer = ImageWriter(database.page_bytes)
     offset = 0
     for bucket in database.buckets():
         writer.begin(bucket.encode())

@@ -1,6 +1,6 @@
 """`kvutl check`: verifies that a member's database, log and snapshots are consistent.
 
-It reads them with the server's functions, so that the two reject the same directories."""
+It reads them with the server's functions, so it rejects the same directories as the server."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from kvserver.app.bootstrap import (
 )
 from kvserver.errors import DamagedDatabase, DamagedLog
 from kvserver.proto import kv_pb2, lease_pb2
+from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.check import has_content
 from kvserver.storage.backend.tables import (
     CONSISTENT_INDEX,
@@ -54,9 +55,9 @@ PROBLEMS_MAX = 20
 GUIDE = "recovery#a-member-doesnt-start"
 ADVICE = (
     "Restart the member: if the others have a quorum, Keydeck repairs it from them. If the "
-    "problem remains, remove the member and add it again with an empty data directory. A "
-    "cluster of one or two is restored from a backup (kvutl snapshot restore), or else salvaged "
-    "(kvutl salvage)"
+    "problem remains, remove the member and add it again with an empty data directory. If the "
+    "cluster has only one or two members, restore a backup (kvutl snapshot restore), or salvage "
+    "the intact data (kvutl salvage)"
 )
 
 
@@ -86,7 +87,9 @@ def check(arguments: tuple[str, ...], wal_dir: str) -> None:
 
 def _problems(path: str, wal_dir: str) -> Iterator[str]:
     """Yield a message for each inconsistency in a member's database, log and snapshots."""
-    log, fs, layout = None, RealFileSystem(), data_directory(path, wal_dir)
+    log = None
+    fs = RealFileSystem()
+    layout = data_directory(path, wal_dir)
     is_directory = fs.is_dir(path)
     if is_directory:
         if "member" not in os.listdir(path):
@@ -97,7 +100,8 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
         except DamagedLog as error:
             yield f"The write-ahead log can't be read: {_reason(error)}"
     try:
-        applied, members = 0, []
+        applied = 0
+        members: list[bytes] = []
         if not is_directory or has_content(layout.database):  # else the log may rebuild it
             with open_database(path) as database:
                 if isinstance(database, BboltDatabase):
@@ -113,12 +117,14 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
 
 
 def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
-    """Read the log as `app.bootstrap.recover` does. Raises `DamagedLog`, or another error that says
-    nothing about the files."""
-    record, end = MemberRecord(0, 0), None
+    """Read the log as `app.bootstrap.recover` does. Raises `DamagedLog` if the log is damaged.
+    Other errors don't indicate damage."""
+    record = MemberRecord(0, 0)
+    end = None
     if not holds_etcd_database(fs, layout):
         has_format(fs, layout)
-        record, end = read_record(fs, layout.member) or record, read_end(fs, layout.member)
+        record = read_record(fs, layout.member) or record
+        end = read_end(fs, layout.member)
     refuse_wrong_wal_dir(fs, layout, record)
     refuse_unmounted(fs, layout.member, record, layout.wal)
     if not has_segments(fs, layout.wal):
@@ -140,13 +146,12 @@ def _compare(
     received = Snapshotter(fs, layout.snap).database_path(log.snapshot_index)
     if applied < log.snapshot_index and fs.exists(received):  # the next start installs it
         with open_database(received) as database:
-            applied, members = (
-                max(log.snapshot_index, _number(database, META, CONSISTENT_INDEX)),
-                [],
-            )
+            applied = max(log.snapshot_index, _number(database, META, CONSISTENT_INDEX))
+            members = []
     try:
         # A member that was still stopping may have appended to the log since it was read.
-        if not log.last_index < applied <= _read_log(fs, layout).last_index:
+        has_log_grown = applied > log.last_index and applied <= _read_log(fs, layout).last_index
+        if not has_log_grown:
             check_indexes(log, applied)
     except (DamagedDatabase, DamagedLog) as error:
         yield f"The database doesn't match the log: {_reason(error)}"
@@ -169,23 +174,22 @@ def check_records(database: Database, *, is_backup: bool = False) -> Iterator[st
 
 
 def _check_records(database: Database, seen: KeyTable[bytes], is_backup: bool) -> Iterator[str]:
-    names = database.buckets()
     compacted = _number(database, META, SCHEDULED_COMPACT_REVISION)
     leases = _leases(database)
     missing_leases: dict[bytes, int] = {}
-    revision = records = 0
-    for pairs in database.items(KEY) if KEY in names else ():
+    revision = 0
+    records = 0
+    for pairs in _items_if_present(database, KEY):
         for revision_key, record in pairs:
             records += 1
             if len(revision_key) not in (PUT_LENGTH, TOMBSTONE_LENGTH):
                 position = revision_key.hex()
-                yield f"The table of keys has a record at {position}, which is no revision"
+                yield f"The table of keys has a record at {position}, which is not a valid revision"
                 continue
             main = main_of(revision_key)
             revision = max(revision, main)
-            if (
-                not record and main <= compacted
-            ):  # left by a restore with --bump-revision (spec/bbolt.md R5)
+            # A restore with --bump-revision leaves an empty record (spec/bbolt.md R5).
+            if not record and main <= compacted:
                 continue
             try:
                 kv = kv_pb2.KeyValue.FromString(record)
@@ -223,21 +227,32 @@ def _check_version(
     if is_tombstone(revision_key):
         return
     if kv.mod_revision != main:
-        yield f"The record of revision {main} says that it is of revision {kv.mod_revision}"
+        yield f"The record of revision {main} has the wrong mod_revision {kv.mod_revision}"
     elif before is None or main <= compacted:
         # Earlier versions may have been compacted.
-        if (kv.version == 1) != (kv.create_revision == main):
-            yield f"Revision {main}: version {kv.version} was created at {kv.create_revision}"
+        is_first_version = kv.version == 1
+        is_creation = kv.create_revision == main
+        if is_first_version != is_creation:
+            yield (
+                f"Revision {main}: version {kv.version} doesn't match the create_revision "
+                f"{kv.create_revision}"
+            )
     elif kv.version != before.version + 1:
         yield f"Revision {main}: version {kv.version} follows version {before.version}"
     elif kv.create_revision != (before.create_revision or main):
-        yield f"Revision {main}: the key was created at {before.create_revision or main}"
+        expected = before.create_revision or main
+        yield f"Revision {main}: the create_revision should be {expected}"
+
+
+def _items_if_present(database: Database, bucket: str) -> Iterator[list[Pair]]:
+    if bucket in database.buckets():
+        yield from database.items(bucket)
 
 
 def _leases(database: Database) -> set[int]:
     return {
         lease_pb2.Lease.FromString(record).ID
-        for pairs in (database.items(LEASE) if LEASE in database.buckets() else ())
+        for pairs in _items_if_present(database, LEASE)
         for _, record in pairs
     }
 

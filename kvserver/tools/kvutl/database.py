@@ -71,7 +71,7 @@ class Database(Protocol):
 
 def data_directory(path: str, wal_dir: str = "") -> DataDir:
     """Return the paths of a data directory that is to be read. Raises `DataDirError` if `path` is
-    a directory of an old format, its database, or one level off."""
+    a directory or database in an old format, or is one level above or below a data directory."""
     layout = DataDir.at(path, wal_dir)
     reject_old_format(RealFileSystem(), layout)
     reject_wrong_level(RealFileSystem(), layout)
@@ -89,8 +89,8 @@ def refuse_wrong_wal_dir(
     if is_elsewhere and not (may_have_moved and has_segments(fs, layout.wal)):
         raise FatalError(
             f"the member last ran with --wal-dir {earlier}, not {layout.wal}. If the data "
-            "directory was moved or copied since, name the log's real directory, or the first "
-            "path if the log is lost"
+            "directory was moved or copied since, set --wal-dir to the log's current directory. "
+            f"If the log is lost, set it to {earlier}"
         )
 
 
@@ -172,13 +172,12 @@ class BboltDatabase:
         return self._bucket(bucket).get(key)
 
     def stats(self, bucket: str) -> TreeStats:
-        found = self._bucket(bucket)
-        pages = list(found.pages())
+        pages = list(self._bucket(bucket).pages())
         return TreeStats(
-            max((depth for _, _, depth in pages), default=0),
-            sum(flags == BRANCH for flags, _, _ in pages),
-            sum(flags == LEAF for flags, _, _ in pages),
-            sum(span - 1 for _, span, _ in pages),
+            depth=max((depth for _, _, depth in pages), default=0),
+            branch_pages=sum(1 for flags, _, _ in pages if flags == BRANCH),
+            leaf_pages=sum(1 for flags, _, _ in pages if flags == LEAF),
+            overflow_pages=sum(span - 1 for _, span, _ in pages),
         )
 
 

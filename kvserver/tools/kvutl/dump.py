@@ -80,10 +80,10 @@ def list_bucket(arguments: tuple[str, ...]) -> None:
 @dump_db.command(
     "iterate-bucket",
     arguments="<data-dir|file> <bucket>",
-    help="Print the records of a bucket, last ones first.",
+    help="Print the records of a bucket in descending order.",
 )
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of records")
-@Switch.option("--decode", help="print what records mean, not their bytes")
+@Switch.option("--decode", help="decode the records instead of printing their bytes")
 def iterate_bucket(arguments: tuple[str, ...], limit: int, decode: bool) -> None:
     path, bucket = _arguments(arguments, 2, "<data-dir|file> <bucket>")
     with open_database(path) as database:
@@ -123,12 +123,10 @@ def database_hash(database: Database) -> int:
     for bucket in database.buckets():
         value = extend_crc(value, bucket.encode())
         for pairs in database.items(bucket):
-            parts = [
-                part
-                for key, record in pairs
-                if bucket != META or key not in (CONSISTENT_INDEX, TERM, STORAGE_VERSION)
-                for part in (key, record)
-            ]
+            parts: list[bytes] = []
+            for key, record in pairs:
+                if bucket != META or key not in (CONSISTENT_INDEX, TERM, STORAGE_VERSION):
+                    parts += (key, record)
             value = extend_crc(value, b"".join(parts))
     return value
 
@@ -155,7 +153,8 @@ def _lease(key: bytes, value: bytes) -> str:
 def _auth(key: bytes, value: bytes) -> str:
     if key == b"authRevision":
         return f"key={quoted(key)}, value={int.from_bytes(value)}"
-    return f"key={quoted(key)}, value={'true' if value == b'1' or value == bytes([1]) else 'false'}"
+    is_enabled = value in (b"1", b"\x01")
+    return f"key={quoted(key)}, value={str(is_enabled).lower()}"
 
 
 def _role(key: bytes, value: bytes) -> str:
@@ -213,12 +212,17 @@ ALL_ENTRY_TYPES = "Normal,ConfigChange"
     help="Print the entries of a write-ahead log, Keydeck's or etcd's, without passwords.",
 )
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
-@click.option("--start-index", type=UNSIGNED, default=0, help="default: after the newest snapshot")
-@click.option("--end-index", type=UNSIGNED, default=0, help="the index after the last one")
+@click.option(
+    "--start-index",
+    type=UNSIGNED,
+    default=0,
+    help="the first index to print (default: after the newest snapshot)",
+)
+@click.option("--end-index", type=UNSIGNED, default=0, help="stop before this index")
 @click.option(
     "--entry-type",
     default=ALL_ENTRY_TYPES,
-    help=f"only these: {', '.join(ENTRY_TYPES)}",
+    help=f"print only these types, separated by commas: {', '.join(ENTRY_TYPES)}",
 )
 @click.option(
     "--stream-decoder",
@@ -284,14 +288,16 @@ def _read_log(layout: DataDir, start_index: int) -> StoredLog:
 
 def _wal_records(directory: str, index: int) -> Iterator[tuple[int, bytes]]:
     """Yield the type and data of each record, from the segment with `index` or the oldest one.
-    Purged segments and received snapshots leave gaps, which are no damage."""
-    fs, crc = RealFileSystem(), 0
+    Purged segments and received snapshots leave gaps, which don't count as damage."""
+    fs = RealFileSystem()
+    crc = 0
     names, _ = list_segments(fs, directory)
-    for name in select_from(names, max(index, names[0].first_index if names else 0), directory):
+    oldest_index = names[0].first_index if names else 0
+    for name in select_from(names, max(index, oldest_index), directory):
         path = f"{directory}/{name}"
         segment = SegmentReader(path, fs.read_file(path), crc, is_last=name == names[-1])
         with suppress(WalTorn):
-            yield from (record for record in segment if record[0] != RecordType.CRC)
+            yield from ((kind, data) for kind, data in segment if kind != RecordType.CRC)
         crc = segment.crc
 
 
@@ -303,7 +309,8 @@ def _head(log: StoredLog, entries: list[Entry], start_index: int) -> Iterator[st
         snapshot = log.snapshot
         yield f"term={snapshot.term} index={snapshot.index}" if snapshot else "empty"
         yield "Start dumping log entries from snapshot."
-    state, ids = log.contents.hard_state, decode_metadata(log.contents.metadata)
+    state = log.contents.hard_state
+    ids = decode_metadata(log.contents.metadata)
     yield "WAL metadata:"
     yield (
         f"nodeID={ids.node_id:x} clusterID={ids.cluster_id:x} term={state.term} "
@@ -398,7 +405,8 @@ def _without_passwords(message: Any) -> None:
 @contextmanager
 def decoder(command: str) -> Iterator[Callable[[Entry], str]]:
     """Start an external decoder program such as auger. Yield a function that sends a Raft entry to
-    the program and returns its output as extra columns."""
+    the program and returns its output as extra columns. Raises `CommandFailed` if the program
+    can't be started."""
     try:
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

@@ -38,7 +38,7 @@ from kvserver.tools.kvutl.options import one_file
 
 FILE = "<data-dir|file>"
 REVISION = click.option(
-    "--revision", "-r", type=UNSIGNED, default=0, help="as it was at this revision"
+    "--revision", "-r", type=UNSIGNED, default=0, help="read the state at this revision"
 )
 
 
@@ -68,9 +68,9 @@ class FileKeys:
             self.history_bytes[kv.key] += len(kv.key) + len(kv.value)
 
     def read(self, key: bytes, *, is_prefix: bool) -> Iterable[kv_pb2.KeyValue]:
-        names = (
-            [key] if is_prefix is False else [n for n in self._revision_keys if n.startswith(key)]
-        )
+        names = [key]
+        if is_prefix:
+            names = [name for name in self._revision_keys if name.startswith(key)]
         for name in sorted(names):
             revision_key = self._revision_keys.get(name)
             if revision_key is not None and not is_tombstone(revision_key):
@@ -124,24 +124,25 @@ def extract(
     name = key.encode()
     with open_database(path) as database:
         if keys_by_prefix:
-            found = FileKeys(database, revision).read(keys_by_prefix.encode(), is_prefix=True)
-            write_lines(one_line(kv.key) for kv in found)
+            kvs = FileKeys(database, revision).read(keys_by_prefix.encode(), is_prefix=True)
+            write_lines(one_line(kv.key) for kv in kvs)
             return
-        kept = [kv for revision_key, kv in versions(database, revision) if kv.key == name]
+        key_versions = [kv for revision_key, kv in versions(database, revision) if kv.key == name]
     if list_versions:
         rows = [
             (str(kv.version or "deleted"), str(kv.mod_revision), human_size(len(kv.value)))
-            for kv in kept
+            for kv in key_versions
         ]
         write_lines(aligned(["VERSION", "REVISION", "SIZE"], rows))
         return
     if version:
-        kept = [kv for kv in kept if kv.version == version]
-    if not kept or not kept[0].version:
-        raise CommandFailed(f"{key} is not there" + " in this version" * bool(version))
+        key_versions = [kv for kv in key_versions if kv.version == version]
+    if not key_versions or not key_versions[0].version:
+        missing = f"version {version} of {key}" if version else key
+        raise CommandFailed(f"{missing} was not found")
     if print_key:
         write_lines([name])
-    value = kept[0].value
+    value = key_versions[0].value
     if raw:
         sys.stdout.buffer.write(value)
     else:
@@ -156,8 +157,9 @@ def extract(
 @REVISION
 def analyze(arguments: tuple[str, ...], revision: int) -> None:
     if not 1 <= len(arguments) <= 2:
-        bad_arguments("analyze needs a file, and maybe a prefix")
-    path, prefix = [*arguments, f"{ETCD_PREFIX}/"][:2]
+        bad_arguments("analyze needs a file, and optionally a prefix")
+    path = arguments[0]
+    prefix = arguments[1] if len(arguments) > 1 else f"{ETCD_PREFIX}/"
     with open_database(path) as database:
         keys = FileKeys(database, revision)
         print_sizes(keys.read(prefix.encode(), is_prefix=True), keys.history_bytes)
@@ -166,16 +168,16 @@ def analyze(arguments: tuple[str, ...], revision: int) -> None:
 @kubernetes.command(
     "checksum",
     arguments=FILE,
-    help="Print a hash of the keys' history, to compare members at the same revision. It is the "
-    "one of `kvctl endpoint hashkv`.",
+    help="Print a hash of the keys' history, to compare members at the same revision. "
+    "`kvctl endpoint hashkv` prints the same hash.",
 )
 @REVISION
 def checksum(arguments: tuple[str, ...], revision: int) -> None:
     with open_database(one_file(arguments, "checksum")) as database:
-        found = hash_history(database, revision)
-    print(f"checksum: {found.hash}")
-    print(f"compact-revision: {found.compact_revision}")
-    print(f"revision: {found.revision}")
+        result = hash_history(database, revision)
+    print(f"checksum: {result.hash}")
+    print(f"compact-revision: {result.compact_revision}")
+    print(f"revision: {result.revision}")
 
 
 kubernetes.add_command(decode_command)

@@ -37,8 +37,10 @@ RETRY_SECONDS = 0.1
 
 @contextmanager
 def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
-    """Lock a data directory, waiting up to `wait_seconds` (0: forever) for its member to stop."""
-    fs, clock = RealFileSystem(), SystemClock()
+    """Lock a data directory, waiting up to `wait_seconds` (0: forever) for its member to stop.
+    Raises `DataDirLocked` after that time, and `CommandFailed` if there is no database."""
+    fs = RealFileSystem()
+    clock = SystemClock()
     if not fs.exists(layout.database):
         raise CommandFailed(f"{layout.root!r} isn't a member's data directory")
     deadline = clock.monotonic() + wait_seconds
@@ -62,13 +64,14 @@ def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
 @utl_command(
     "defrag",
     arguments=" ",
-    help="Give the free space of a stopped member's database back to the file system. `kvctl "
-    "defrag` does it with a running one.",
+    help="Give the free space of a stopped member's database back to the file system. For a "
+    "running member, use `kvctl defrag`.",
 )
 @click.option("--data-dir", required=True, help="the member's data directory")
 @click.pass_obj
 def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> None:
-    fs, layout = RealFileSystem(), DataDir.at(data_dir)
+    fs = RealFileSystem()
+    layout = DataDir.at(data_dir)
     with (
         locked(layout, settings.timeout),
         etcd_excluded(fs, layout),
@@ -83,26 +86,26 @@ def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> 
 @utl_command(
     "hashkv",
     arguments="<data-dir|file>",
-    help="Print the hash of the keys' history. It is equal to the one of `kvctl endpoint hashkv`.",
+    help="Print the hash of the keys' history. `kvctl endpoint hashkv` prints the same hash.",
 )
 @click.option("--rev", type=INTEGER, default=0, help="up to this revision (default: the newest)")
 @click.pass_obj
 def hashkv(settings: UtlSettings, arguments: tuple[str, ...], rev: int) -> None:
     path = one_file(arguments, "hashkv")
     with open_database(path) as database:
-        found = hash_history(database, rev)
-    row = (str(found.hash), str(found.revision), str(found.compact_revision))
+        result = hash_history(database, rev)
+    row = (str(result.hash), str(result.revision), str(result.compact_revision))
     Output(settings.write_out).show(
         [", ".join(row)],
         data={
-            "hash": found.hash,
-            "hashRevision": found.revision,
-            "compactRevision": found.compact_revision,
+            "hash": result.hash,
+            "hashRevision": result.revision,
+            "compactRevision": result.compact_revision,
         },
         fields=[
-            f'"Hash" : {row[0]}',
-            f'"Hash revision" : {row[1]}',
-            f'"Compact revision" : {row[2]}',
+            f'"Hash" : {result.hash}',
+            f'"Hash revision" : {result.revision}',
+            f'"Compact revision" : {result.compact_revision}',
         ],
         table=[("hash", "hash revision", "compact revision"), row],
     )
@@ -124,13 +127,13 @@ class KeyTableScanner:
             if piece is None:
                 break
             self._waiting += piece
-        taken = [pair for pair in self._waiting[:limit] if pair[0] < last]
+        taken = [(key, record) for key, record in self._waiting[:limit] if key < last]
         del self._waiting[: len(taken)]
         return taken
 
 
 def check_revision(database: Database, revision: int) -> tuple[int, int]:
-    """Return the revision of the last compaction and the newest one. Raises CommandFailed if
+    """Return the compact revision and the newest revision. Raises CommandFailed if
     `revision` is compacted or in the future."""
     compacted = database.get(META, SCHEDULED_COMPACT_REVISION)
     compact_revision = main_of(compacted) if compacted else -1
@@ -175,9 +178,9 @@ class LiveRecordFilter:
     def __call__(self, pairs: list[Pair]) -> list[Pair]:
         newest = self._newest
         return [
-            pair
-            for pair in pairs
-            if newest.get(decode_kv(pair[1]).key) == pair[0] and not is_tombstone(pair[0])
+            (revision_key, record)
+            for revision_key, record in pairs
+            if newest.get(decode_kv(record).key) == revision_key and not is_tombstone(revision_key)
         ]
 
 
@@ -194,17 +197,24 @@ class LiveRecordFilter:
     "program",
     required=True,
     type=click.Choice(("etcd", "keydeck")),
-    help="the program",
+    help="the program that will use the directory",
 )
 @click.option("--data-dir", required=True, help="the member's data directory")
-@click.option("--wal-dir", default="", help="a log directory outside of it")
-@click.option("--quota-backend-bytes", type=INTEGER, default=0, help="as for kvserver")
-@click.option("--max-learners", type=INTEGER, default=1, help="as for kvserver")
+@click.option("--wal-dir", default="", help="a log directory outside of the data directory")
+@click.option(
+    "--quota-backend-bytes",
+    type=INTEGER,
+    default=0,
+    help="the member's value of this kvserver flag",
+)
+@click.option(
+    "--max-learners", type=INTEGER, default=1, help="the member's value of this kvserver flag"
+)
 @click.option(
     "--v2-deprecation",
     type=click.Choice(("write-only", "write-only-drop-data")),
     default="write-only",
-    help="whether keys of the v2 API may get lost",
+    help="write-only-drop-data allows dropping the keys of the v2 API",
 )
 @click.pass_obj
 def migrate(
@@ -219,9 +229,11 @@ def migrate(
 ) -> None:
     quota_bytes = quota_backend_bytes or QUOTA_BYTES_DEFAULT
     limits = Limits(quota_bytes, max_learners, drops_v2_keys=v2_deprecation != "write-only")
-    fs, layout = RealFileSystem(), DataDir.at(data_dir, wal_dir)
+    fs = RealFileSystem()
+    layout = DataDir.at(data_dir, wal_dir)
     with locked(layout, settings.timeout):
-        if holds_etcd_database(fs, layout) == (program == "etcd"):
+        current_program = "etcd" if holds_etcd_database(fs, layout) else "keydeck"
+        if program == current_program:
             print(f"{data_dir} is already in the format of {program}.")
         elif program == "etcd":
             version = to_etcd(fs, layout, limits)

@@ -30,7 +30,8 @@ def message_text(message: Message, quote: Callable[[bytes], str] = octal_quoted)
 
 def _fields(message: Message, quote: Callable[[bytes], str]) -> Iterator[Message | str]:
     for field, value in message.ListFields():
-        for item in value if field.is_repeated else [value]:
+        items = value if field.is_repeated else [value]
+        for item in items:
             if isinstance(item, Message):
                 yield from (f"{field.name}:<", item, "> ")
             else:

@@ -53,24 +53,33 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
     """Read the entries after the one with the index `after` and the given `term`, without changing
     or locking a file. Raises `OSError` if the log may be intact, but can't be read, and
     `FatalError` if it belongs to another member."""
-    reader, end, problem = LogReader((after, None)), read_end(fs, layout.member), ""
+    reader = LogReader((after, None))
+    end = read_end(fs, layout.member)
+    problem = ""
     try:
         read = reader.read_files(fs, layout.wal, end)
         committed = [entry for entry in read.entries if entry.index <= read.hard_state.commit]
-        last_term = max([term, *(e.term for e in committed), *(s.term for s in read.snapshots)])
+        entry_terms = [entry.term for entry in committed]
+        snapshot_terms = [snapshot.term for snapshot in read.snapshots]
+        last_term = max([term, *entry_terms, *snapshot_terms])
         if end is not None and end.lost_term and last_term <= end.lost_term:
             problem = "the member hasn't finished its repair"
     except (WalDamaged, FileNotFoundError) as error:
         problem = str(error).split(". ")[0]  # without the advice
     contents = reader.contents
-    if contents.metadata and (record := read_record(fs, layout.member)):
+    record = read_record(fs, layout.member) if contents.metadata else None
+    if record:
         with_ids_of_log(record, contents.metadata)
-    known = max([contents.hard_state.commit, *(record.index for record in contents.snapshots)])
-    if not problem and known > after + len(contents.entries):
-        problem = f"the log lacks the entries up to {known}"
+    snapshot_indexes = [snapshot.index for snapshot in contents.snapshots]
+    known_commit = max([contents.hard_state.commit, *snapshot_indexes])
+    if not problem and known_commit > after + len(contents.entries):
+        problem = f"the log lacks the entries up to {known_commit}"
     # A restore writes a snapshot record right after the entries that add the members.
-    first = next((e.index for e in contents.entries if e.type == EntryType.NORMAL), None)
-    is_restored = first is None or any(0 < s.index < first for s in contents.snapshots)
+    normal_indexes = (entry.index for entry in contents.entries if entry.type == EntryType.NORMAL)
+    first_normal = next(normal_indexes, None)
+    is_restored = first_normal is None or any(
+        0 < index < first_normal for index in snapshot_indexes
+    )
     has_all_writes = not after and not is_restored
     owner = decode_metadata(contents.metadata).node_id if contents.metadata else 0
     return IntactLog(contents.entries, contents.hard_state.commit, problem, has_all_writes, owner)
@@ -113,7 +122,8 @@ class Replay:
 
     def _apply(self, entry: Entry) -> None:
         if entry.type != EntryType.NORMAL:
-            if isinstance(change := decode_conf_change(entry), ConfChange):
+            change = decode_conf_change(entry)
+            if isinstance(change, ConfChange):
                 change_membership(change, entry.index, self.state.membership)
         elif entry.data:
             kind, request, identity = decode_command(entry.data, entry.index)

@@ -1,4 +1,4 @@
-"""`kvutl salvage`: makes a new cluster of what is intact in a damaged data directory.
+"""`kvutl salvage`: creates a new cluster from the intact data in a damaged data directory.
 
 The intact rows of the database and the log's entries after them go into a temporary database, which
 is then restored like a backup. A log that still begins with the cluster's first entry replaces a
@@ -45,28 +45,33 @@ SET_ASIDE_GUIDE = "damage#get-back-the-data-that-a-repair-has-set-aside"
 @utl_command(
     "salvage",
     arguments="<data-dir>",
-    help="Copy what is intact in a stopped member's damaged data directory into a new one, for a "
-    "new cluster of one member, and list what is lost. The damaged directory isn't changed.",
+    help="Copy the intact data of a damaged data directory into a new directory. The member must "
+    "be stopped. The copy is for a new cluster of one member. The command lists the lost data, and "
+    "doesn't change the damaged directory.",
 )
 @click.option("--output", "-o", required=True, help="the new data directory")
 @click.option("--wal-dir", default="", help="the damaged member's log, if outside its directory")
 @click.option("--name", default="default", help="the new member's name")
 @click.option(
-    "--initial-advertise-peer-urls", "urls", default="http://localhost:2380", help="URL,…"
+    "--initial-advertise-peer-urls",
+    "urls",
+    default="http://localhost:2380",
+    help="the new member's peer URLs: URL,…",
 )
 def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, urls: str) -> None:
-    fs, target = RealFileSystem(), DataDir.at(output)
+    fs = RealFileSystem()
+    target = DataDir.at(output)
     source = data_directory(one_file(arguments, "salvage"), wal_dir)
     members = ",".join(f"{name}={url}" for url in urls.split(","))
     cluster = new_cluster(name, members, random_token(), urls)
     _check_directories(fs, source, target)
     if record := read_record(fs, source.member):
         refuse_wrong_wal_dir(fs, source, record, may_have_moved=bool(wal_dir))
-    kept = [path for path in data_files(fs, source) if path.endswith(DAMAGED_SUFFIX)]
-    if kept:
+    set_aside = [path for path in data_files(fs, source) if path.endswith(DAMAGED_SUFFIX)]
+    if set_aside:
         print(
-            f"! A repair has set {len(kept)} files aside as *{DAMAGED_SUFFIX}. They aren't read, "
-            f"and may hold other data: {guides.command(SET_ASIDE_GUIDE)}"
+            f"! A repair has set {len(set_aside)} files aside as *{DAMAGED_SUFFIX}. They aren't "
+            f"read, and may hold other data: {guides.command(SET_ASIDE_GUIDE)}"
         )
     with unwinding_on_signals(), tempfile.TemporaryDirectory(prefix="kvutl-salvage-") as directory:
         path = os.path.join(directory, "db")
@@ -77,7 +82,7 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
         print(f"✗ {loss}")
     if losses:
         print("The revision was raised, so that clients read all keys again.")
-    elif not kept:
+    elif not set_aside:
         print("Nothing is lost.")
     print(f"→ Start kvserver with --data-dir {output} --name {name}")
 
@@ -122,7 +127,8 @@ def _read(fs: FileSystem, source: DataDir) -> tuple[IntactRows | None, IntactLog
             "the cluster's first write: restore a backup"
         )
     if position is None:
-        return rows, IntactLog([], 0, "the database's position in the log is unknown", False)
+        problem = "the database's position in the log is unknown"
+        return rows, IntactLog(entries=[], commit=0, problem=problem, has_all_writes=False)
     return rows, read_intact_log(fs, source, applied, int.from_bytes(meta.get(TERM, b"")))
 
 
@@ -137,9 +143,12 @@ def _copy(rows: IntactRows, backend: Backend) -> Iterator[str]:
         for key, value in rows.items(table):
             backend.put(table, key, value)
     for table in rows.incomplete_tables():
-        found, written = rows.count(table), rows.totals.tables[table].rows
-        lost = f"has lost {written - found} of {written} rows"
-        yield f"The table {table} {lost if found < written else 'has outdated rows'}"
+        intact = rows.count(table)
+        written = rows.totals.tables[table].rows
+        if intact < written:
+            yield f"The table {table} has lost {written - intact} of {written} rows"
+        else:
+            yield f"The table {table} has outdated rows"
         if table == AUTH:
             yield "Authentication may be disabled: check it before clients can connect"
     for before, after, count in rows.gaps():

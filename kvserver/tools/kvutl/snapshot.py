@@ -39,8 +39,9 @@ from kvserver.tools.kvutl.database import open_database, refuse_compressed
 from kvserver.tools.kvutl.options import UtlSettings, one_file
 
 BUMP_MAX = 2**62
-GROWTH_MAX, GROWTH_BYTES_MAX = 1.1, 4_000_000
-"""A restore warns if the database exceeds the snapshot by more than both."""
+GROWTH_MAX = 1.1
+GROWTH_BYTES_MAX = 4_000_000
+"""A restore warns if the database exceeds the snapshot by both that factor and this size."""
 
 
 snapshot = Group("snapshot", help="Save, check and restore backups.")
@@ -60,29 +61,29 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     if not os.path.exists(path):
         raise CommandFailed(f"stat {path}: no such file or directory")
     with open_backup(path, needs_digest=False) as contents:
-        found = image_status(contents)
+        summary = image_status(contents)
     row = (
-        f"{found.hash:x}",
-        str(found.revision),
-        str(found.total_keys),
-        human_size(found.total_bytes),
-        found.version,
+        f"{summary.hash:x}",
+        str(summary.revision),
+        str(summary.total_keys),
+        human_size(summary.total_bytes),
+        summary.version,
     )
     out.show(
         [", ".join(row)],
         data={
-            "hash": found.hash,
-            "revision": found.revision,
-            "totalKey": found.total_keys,
-            "totalSize": found.total_bytes,
-            "version": found.version,
+            "hash": summary.hash,
+            "revision": summary.revision,
+            "totalKey": summary.total_keys,
+            "totalSize": summary.total_bytes,
+            "version": summary.version,
         },
         fields=[
-            f'"Hash" : {found.hash}',
-            f'"Revision" : {found.revision}',
-            f'"Keys" : {found.total_keys}',
-            f'"Size" : {found.total_bytes}',
-            f'"Version" : {found.version}',
+            f'"Hash" : {summary.hash}',
+            f'"Revision" : {summary.revision}',
+            f'"Keys" : {summary.total_keys}',
+            f'"Size" : {summary.total_bytes}',
+            f'"Version" : {summary.version}',
         ],
         table=[("hash", "revision", "total keys", "total size", "version"), row],
     )
@@ -109,24 +110,37 @@ def verify(arguments: tuple[str, ...]) -> None:
 @snapshot.command(
     "restore",
     arguments="<file|url>",
-    help="Make a data directory of a snapshot file, or of a moment of a continuous backup (by "
-    "default the newest).",
+    help="Create a data directory from a snapshot file or a continuous backup. By default, a "
+    "continuous backup is restored to its newest state.",
 )
 @moment_options
 @click.option("--data-dir", default="", help="where to restore to (default NAME.etcd)")
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
 @click.option("--name", default="default", help="this member's name")
-@click.option("--initial-cluster", default="default=http://localhost:2380", help="NAME=URL,…")
+@click.option(
+    "--initial-cluster",
+    default="default=http://localhost:2380",
+    help="all members of the new cluster: NAME=URL,…",
+)
 @click.option("--initial-cluster-token", help="the new cluster's token (default etcd-cluster)")
-@click.option("--initial-advertise-peer-urls", default="http://localhost:2380", help="URL,…")
-@Switch.option("--skip-hash-check", help="for a file copied from a data directory")
+@click.option(
+    "--initial-advertise-peer-urls",
+    default="http://localhost:2380",
+    help="this member's peer URLs: URL,…",
+)
+@Switch.option(
+    "--skip-hash-check",
+    help="skip the SHA-256 check; needed for a file copied from a data directory",
+)
 @Switch.option(
     "--new-cluster",
     "is_new_cluster",
     help="choose a random token, and a revision above all that clients have seen; for one member",
 )
-@click.option("--bump-revision", type=INTEGER, default=0, help="go on so many revisions later")
-@Switch.option("--mark-compacted", help="all revisions before; with --bump-revision")
+@click.option("--bump-revision", type=INTEGER, default=0, help="raise the revision by this amount")
+@Switch.option(
+    "--mark-compacted", help="mark all earlier revisions as compacted; needs --bump-revision"
+)
 @click.option("--initial-memory-map-size", type=INTEGER, default=0, hidden=True)
 def restore(
     arguments: tuple[str, ...],
@@ -155,13 +169,14 @@ def restore(
     if is_new_cluster:
         _check_new_cluster(cluster, bump)
         bump = ClockBump(SystemClock().wall())
-    fs, target = RealFileSystem(), DataDir.at(root, wal_dir)
+    fs = RealFileSystem()
+    target = DataDir.at(root, wal_dir)
     refuse_used_target(fs, target)  # before a long download
     write = partial(restore_files, fs, target=target, cluster=cluster, bump=bump)
     if "://" not in path and not os.path.isdir(path):
         if at or rev or timeline:
             text = "--timeline needs" if timeline else "--at and --rev need"
-            raise CommandFailed(f"{text} a continuous backup, and {path} is none")
+            raise CommandFailed(f"{text} a continuous backup, but {path} is not a directory or URL")
         with unwinding_on_signals(), progress_bar(counts_bytes=True) as update:
             write(path, skip_hash_check=skip_hash_check, on_progress=update)
         print(f"restored {path} to {root}", file=sys.stderr)
@@ -210,7 +225,8 @@ def _checksum(path: str, cluster: NewCluster, bump_revision: int) -> str:
 
 
 def _warn_of_growth(snapshot_bytes: int, target: DataDir) -> None:
-    """Values of a few kilobytes take more space than in etcd, whose quota may be too small."""
+    """Warn if the database is much larger than the snapshot. Values of a few kilobytes take more
+    space in Keydeck than in etcd, so the old quota may be too small."""
     size_bytes = os.path.getsize(target.database)
     if size_bytes > max(snapshot_bytes * GROWTH_MAX, snapshot_bytes + GROWTH_BYTES_MAX):
         print(
@@ -244,6 +260,7 @@ def new_cluster(name: str, initial_cluster: str, token: str, advertised_urls: st
 
 
 def bump_of(revisions: int, *, is_marked: bool) -> Bump | None:
+    """Return the bump for `--bump-revision`, if any. Raises `CommandFailed` for invalid options."""
     if bool(revisions) != is_marked:
         raise CommandFailed("--mark-compacted required if --bump-revision, and the other way round")
     if not 0 <= revisions <= BUMP_MAX:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+import click
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,8 +14,10 @@ from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.printing import aligned, quoted, unquoted
 from kvserver.tools.kvctl.edit import problem
 from kvserver.tools.kvctl.keys import parse_comparison, split_words
-from kvserver.tools.kvctl.main import kvctl
-from tests.tools.cli.calling import call
+from kvserver.tools.kvctl.main import kvctl, run_kvctl
+from kvserver.tools.kvutl.main import kvutl
+from kvserver.tools.kvutl.main import run as run_kvutl
+from tests.tools.cli.calling import Program, call
 
 
 @pytest.mark.parametrize(
@@ -95,6 +100,25 @@ def test_every_command_has_help() -> None:
         assert command.name == name
         assert call(name, "--help").out.startswith(f"Usage: kvctl {name}")
         assert call("help", name).out == call(name, "--help").out
+
+
+def group_paths(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
+    """Yield the arguments that select `group` and each group below it."""
+    yield path
+    for name, command in group.commands.items():
+        if isinstance(command, click.Group):
+            yield from group_paths(command, *path, name)
+
+
+@pytest.mark.parametrize(
+    ("root", "program"), [(kvctl, run_kvctl), (kvutl, run_kvutl)], ids=["kvctl", "kvutl"]
+)
+def test_help_of_every_group_has_whole_summaries(root: click.Group, program: Program) -> None:
+    for path in group_paths(root):
+        output = call(*path, "--help", program=program).out
+        usage, _, description = output.partition("\n\n")
+        assert usage.startswith(f"Usage: {root.name}"), path
+        assert "..." not in description, path
 
 
 def test_table_for_a_terminal_has_aligned_columns() -> None:

@@ -27,7 +27,7 @@ def test_record_is_compared_with_the_previous_one_of_its_key() -> None:
     puts = [put(b"a", 2, 2, 1), put(b"b", 3, 3, 1), put(b"a", 4, 2, 3), put(b"b", 5, 2, 2)]
     assert problems(puts) == [
         "Revision 4: version 3 follows version 1",
-        "Revision 5: the key was created at 3",
+        "Revision 5: the create_revision should be 3",
     ]
 
 

@@ -148,7 +148,7 @@ def test_kubernetes_extract_reads_old_versions(sources: dict[str, Get]) -> None:
     assert [line.split()[0] for line in versions] == ["VERSION", "2", "1"]
     keys = extract("extract", "--keys-by-prefix=/registry/pods/default/").out
     assert keys == "/registry/pods/default/web\n/registry/pods/default/web-2\n"
-    assert extract("extract", "-k", "/registry/x").err == "Error: /registry/x is not there\n"
+    assert extract("extract", "-k", "/registry/x").err == "Error: /registry/x was not found\n"
 
 
 def test_kubernetes_decode_then_encode_returns_the_stored_bytes(tmp_path: Path) -> None:

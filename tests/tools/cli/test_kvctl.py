@@ -99,7 +99,7 @@ def test_edit_does_not_store_invalid_json(
     done("put", "edit/b", '{"n": 1}')
     result = kvctl("edit", "edit/b", VISUAL=editor("printf '{' > $1"))
     assert result.code == 1
-    assert "this is no valid JSON" in result.err
+    assert "the value is not valid JSON" in result.err
     assert Path(result.err.split()[-1]).read_text() == "{"
     assert done("get", "edit/b") == 'edit/b\n{"n": 1}\n'
     done("put", "edit/b", '{"n": 1, "n": 1}')  # a value that was invalid before can be edited
@@ -113,7 +113,7 @@ def test_edit_does_not_overwrite_a_concurrent_change(
     other = f"{PROGRAMS}/kvctl --endpoints={server.client_url} put edit/c other && printf mine > $1"
     result = kvctl("edit", "edit/c", VISUAL=editor(other))
     assert result.code == 1
-    assert "was changed by somebody else meanwhile" in result.err
+    assert "was changed by another client meanwhile" in result.err
     assert done("get", "edit/c") == "edit/c\nother\n"
 
 
