@@ -136,14 +136,14 @@ def snapshot_value(message: raft_pb2.Snapshot) -> Snapshot:
 
 def _snapshot(pb: raft_pb2.Snapshot) -> Snapshot | None:
     """Convert a raftpb.Snapshot to a `Snapshot`. Return None if it is empty, as in the ordinary
-    messages of older etcd releases. Raise an error if its configuration is invalid."""
+    messages of older etcd releases. Raise `MalformedMessage` if its configuration is invalid."""
     if pb.metadata.index == 0:
         return None
     snapshot = snapshot_value(pb)
     with suppress(InvariantViolation):
         if restore(snapshot.conf_state).voters:
             return snapshot
-    raise MalformedMessage("a snapshot with an impossible configuration")
+    raise MalformedMessage("the snapshot's configuration is inconsistent or has no voters")
 
 
 def decode_entry(body: bytes) -> Entry:
@@ -152,7 +152,7 @@ def decode_entry(body: bytes) -> Entry:
 
 def decode_message(body: bytes) -> Message:
     """Decode a raftpb.Message from any etcd release. A message of unknown type gets the type HUP,
-    so that raft ignores it."""
+    so that raft ignores it. Raises `MalformedMessage`."""
     pb = _parse(raft_pb2.Message, body)
     return Message(
         _MESSAGE_TYPES[pb.type],
@@ -171,7 +171,7 @@ def decode_message(body: bytes) -> Message:
 
 
 def decode_conf_change(entry: Entry) -> ConfChange | ConfChangeV2:
-    """Decode the change in a CONF_CHANGE or CONF_CHANGE_V2 entry."""
+    """Decode the change in a CONF_CHANGE or CONF_CHANGE_V2 entry. Raises `MalformedMessage`."""
     if entry.type is EntryType.CONF_CHANGE:
         pb = _parse(raft_pb2.ConfChange, entry.data)
         return ConfChange(pb.ID, ConfChangeType(pb.type), pb.node_id, pb.context)

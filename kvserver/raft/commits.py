@@ -1,8 +1,12 @@
-"""Tells followers the leader's commit index (spec/raft.md §6, thesis §3.5).
+"""Sends the leader's commit index to the followers (spec/raft.md §6, thesis §3.5).
 
-The commit index is sent with entries, with heartbeats, or in an append without entries. The leader
-can also send an "early commit hint": the last index that it has synced to disk. From that, a
-follower can derive the commit index one round trip earlier (spec/raft.md §6.6)."""
+The commit index is sent with entries, with heartbeats, or in an append without entries.
+
+With up to three voters there is a shortcut, which etcd doesn't have. The leader sends an "early
+commit hint": the last index that it has synced to disk. Once a follower has synced the same
+entries, it knows that two voters have them. Two voters are a majority, so the follower commits the
+entries and answers its client, without another round trip to the leader. Every later leader needs
+the vote of one of these two members, so it has the entries too (spec/raft.md §6.6)."""
 
 from __future__ import annotations
 
@@ -51,20 +55,26 @@ def early_commit_hint(raft: Raft, to: int) -> Message | None:
     configuration = raft.configuration
     voters = configuration.voters
     progress = raft.tracker.progress.get(to)
-    if (
-        progress is None
-        or progress.state is not ProgressState.REPLICATE
-        or progress.is_paused_flow
-        or not max(log.committed, progress.sent_commit) < index < progress.next
-        or len(voters) > 3
-        or configuration.voters_outgoing
-        or to not in voters
-        or raft.id not in voters
-        or raft.pending_conf_index > log.applied  # also covers the entries of earlier terms
-        or log.term(index) != raft.term
-    ):
+    if progress is None or progress.state is not ProgressState.REPLICATE or progress.is_paused_flow:
         return None
-    kind, committed = MessageType.APPEND, log.committed
+    is_new = index > max(log.committed, progress.sent_commit)
+    is_entry_sent = index < progress.next
+    if not is_new or not is_entry_sent:
+        return None
+    # The leader and the follower must be a majority. Of five voters, for example, the other three
+    # could elect a leader that overwrites the entries, after a client has got its response.
+    if len(voters) > 3 or configuration.voters_outgoing:
+        return None
+    # For the same reason, the copy of a learner or of a removed leader doesn't count.
+    if to not in voters or raft.id not in voters:
+        return None
+    # While a configuration change isn't applied, `voters` may be out of date. A new leader also
+    # waits here until it has applied all entries of earlier terms. Otherwise the follower could
+    # sync and commit only such an entry, which may still be overwritten (see `maybe_commit`).
+    if raft.pending_conf_index > log.applied or log.term(index) != raft.term:
+        return None
+    kind = MessageType.APPEND
+    committed = log.committed
     progress.record_sent_commit(index)
     raft.early_commit_index = max(raft.early_commit_index, index)
     return Message(
@@ -73,9 +83,12 @@ def early_commit_hint(raft: Raft, to: int) -> Message | None:
 
 
 def accept_early_commit_hint(raft: Raft) -> None:
-    """On a follower, commit the entries that both the leader and this member have synced. The term
-    must be synced too: a torn write can keep entries without it, and after a crash an earlier
-    leader's append could replace them."""
+    """On a follower, commit the entries that both the leader and this member have synced.
+
+    The leader's term must be synced too, because a crash during a write can keep the entries and
+    lose the term. If the member committed those entries and crashed again, it would restart in the
+    old term. A delayed append from the old leader could then replace committed entries
+    (spec/raft.md §6.6)."""
     if raft.persisted_term == raft.term:
         log = raft.log
         log.commit_to(min(raft.early_commit_index, log.persisted))
@@ -85,4 +98,6 @@ def observable_commit_index(raft: Raft) -> int:
     """On the leader, return the highest log index that any member might have committed. A follower
     can commit entries before the leader does (`early_commit_hint`). On other members, return their
     own commit index."""
-    return max(raft.log.committed, raft.early_commit_index if raft.role is Role.LEADER else 0)
+    if raft.role is Role.LEADER:
+        return max(raft.log.committed, raft.early_commit_index)
+    return raft.log.committed

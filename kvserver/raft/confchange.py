@@ -6,7 +6,7 @@ end. etcd changes one member at a time and never enters a joint configuration (s
 but the wire format allows both.
 
 Invariants (`_checked`): no member is both voter and learner; learners_next are outgoing voters;
-both are empty unless the configuration is joint; there is at least one voter.
+only a joint configuration has `auto_leave` set; there is at least one voter.
 """
 
 from __future__ import annotations
@@ -57,6 +57,7 @@ class Configuration(NamedTuple):
 
 
 def restore(conf_state: ConfState) -> Configuration:
+    """Convert a stored configuration. Raises `InvariantViolation` if it is inconsistent."""
     configuration = Configuration(
         voters=frozenset(conf_state.voters),
         voters_outgoing=frozenset(conf_state.voters_outgoing),
@@ -68,6 +69,8 @@ def restore(conf_state: ConfState) -> Configuration:
 
 
 def change(configuration: Configuration, conf_change: ConfChangeV2) -> Configuration:
+    """Return the configuration after `conf_change`. Raises `InvariantViolation` if the change isn't
+    allowed, for example if it removes the last voter."""
     changes = conf_change.changes
     if not changes and conf_change.transition is ConfChangeTransition.AUTO:
         return _leave_joint(configuration)
@@ -79,10 +82,10 @@ def change(configuration: Configuration, conf_change: ConfChangeV2) -> Configura
 def _simple(configuration: Configuration, changes: tuple[ConfChangeSingle, ...]) -> Configuration:
     """Apply a change without a joint configuration. It may add or remove at most one voter, so that
     the old and the new majorities overlap (thesis §4.1)."""
-    check(not configuration.is_joint, "simple conf change in a joint configuration")
+    check(not configuration.is_joint, "cannot apply a simple conf change in a joint configuration")
     changed = _apply(configuration, changes)
     moved = configuration.voters ^ changed.voters
-    check(len(moved) <= 1, "a simple conf change may move one voter, not %d", len(moved))
+    check(len(moved) <= 1, "a simple conf change may add or remove one voter, not %d", len(moved))
     return _checked(changed)
 
 
@@ -153,16 +156,16 @@ def _checked(configuration: Configuration) -> Configuration:
     check(bool(configuration.voters), "the configuration has no voters left")
     check(
         not configuration.learners & configuration.all_voters,
-        "both voter and learner: %s",
+        "the members %s are both voters and learners",
         sorted(configuration.learners & configuration.all_voters),
     )
     check(
         configuration.learners_next <= configuration.voters_outgoing,
-        "learners to be that are no outgoing voters: %s",
+        "the members %s are in learners_next, but are not outgoing voters",
         sorted(configuration.learners_next - configuration.voters_outgoing),
     )
     check(
         configuration.is_joint or not configuration.auto_leave,
-        "auto_leave in a configuration that is not joint",
+        "auto_leave is set in a configuration that is not joint",
     )
     return configuration

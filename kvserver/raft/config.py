@@ -33,13 +33,17 @@ class Config:
     apply_bytes_max: int = limits.APPLY_BYTES_MAX
     """Size limit of the committed entries in one Ready. A larger entry is returned alone."""
     lost_term: int = 0
-    """The term in which this member has discarded its log, or 0. Its own term must be higher, so
-    that its forgotten vote doesn't matter. Entries that it had acknowledged may be committed, and
-    only a log that ends in a later term is certain to contain them (thesis §3.6.1). So the member
-    votes only for such a log, and campaigns only when it has applied one (spec/raft.md §5.1)."""
+    """The term in which this member discarded its log to repair itself, or 0.
+
+    The member has forgotten its vote. It must restart in a later term, or it could vote twice in
+    one term. It has also forgotten the entries that it acknowledged, which may be committed. With
+    its empty log it would vote for any candidate, and could elect a leader that lacks them. Only a
+    log that ends in a later term is certain to contain them (thesis §3.6.1). So the member votes
+    only for candidates with such a log, and campaigns only after it has applied an entry of a later
+    term (spec/raft.md §5.1)."""
 
     def __post_init__(self) -> None:
-        assert self.id > 0, "a member's ID is not 0"
+        assert self.id > 0, "a member's ID must be positive"
         assert 0 < self.heartbeat_ticks < self.election_ticks
         assert self.append_bytes_max > 0 and self.apply_bytes_max > 0
         assert self.inflight_appends_max > 0

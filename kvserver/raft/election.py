@@ -22,10 +22,12 @@ def _tick_leader(raft: Raft) -> None:
     raft.heartbeat_elapsed += 1
     if raft.election_elapsed >= raft.config.election_ticks:
         raft.election_elapsed = 0
+        # A leader that is cut off from the majority steps down. Otherwise it would keep accepting
+        # proposals that it can never commit.
         if raft.config.check_quorum and not raft.tracker.take_quorum_active(raft.id):
             raft.become_follower(raft.term, NO_ID)
             return
-        raft.transferee = NO_ID
+        raft.transferee = NO_ID  # an unfinished leader transfer has timed out
     if raft.heartbeat_elapsed >= raft.config.heartbeat_ticks:
         raft.heartbeat_elapsed = 0
         replication.broadcast_heartbeat(raft)
@@ -42,7 +44,8 @@ def hup(raft: Raft, is_transfer: bool = False) -> None:
     the election, so the pre-vote is skipped."""
     if raft.role is Role.LEADER or not raft.is_promotable:
         return
-    # The voters aren't certain while a committed configuration change isn't applied.
+    # With unapplied configuration changes, this member would count the votes of an old set of
+    # voters. It could win with them while the current voters elect a second leader.
     if raft.log.has_unapplied_conf_change():
         return
     if raft.config.pre_vote and not is_transfer:
@@ -52,6 +55,10 @@ def hup(raft: Raft, is_transfer: bool = False) -> None:
 
 
 def _pre_campaign(raft: Raft) -> None:
+    """Ask the voters whether they would elect this member, without starting a new term.
+
+    Without this step, a disconnected member would raise its term at every timeout. When it
+    reconnects, that term would force a healthy leader to step down (thesis §9.6)."""
     raft.become_pre_candidate()
     # A pre-vote needs no disk write, so this member's pre-vote counts immediately.
     if raft.tracker.record_vote(raft.id, True) is VoteResult.WON:
@@ -108,7 +115,8 @@ def count_vote(raft: Raft, voter: int, granted: bool) -> None:
 
 def _start_term(raft: Raft) -> None:
     """Become the leader and append an empty entry. Entries of older terms can only be committed
-    together with an entry of the current term."""
+    together with an entry of the current term. Without the empty entry, they and all linearizable
+    reads would wait until a client writes."""
     raft.become_leader()
     replication.append_datas(raft, [b""], EntryType.NORMAL)
     replication.broadcast_append(raft)
@@ -119,10 +127,14 @@ def _start_term(raft: Raft) -> None:
 
 def handle_vote_request(raft: Raft, message: Message) -> None:
     """Answer a request for a vote or pre-vote. The vote goes to the first candidate in a term whose
-    log is at least as up to date as this member's log.
+    log is at least as up to date as this member's log. Granting a pre-vote doesn't restrict later
+    votes.
 
-    Granting a pre-vote doesn't restrict later votes. Learners vote too, because they might have
-    been promoted without knowing it (spec/raft.md §5)."""
+    A learner votes too, because it may have been promoted without knowing it. Suppose that the
+    voters A and B promote the learner C, and A fails before C receives that entry. B now needs two
+    of three votes. If C refused, no leader could be elected, and only a leader can send C its
+    promotion. The vote of a real learner does no harm, because a candidate counts only the voters
+    of its own configuration (spec/raft.md §5)."""
     is_pre_vote = message.type is MessageType.PRE_VOTE
     may_vote = (
         raft.vote == message.from_

@@ -5,7 +5,8 @@ from enum import Enum
 from kvserver.errors import DamagedLog, FatalError, KeydeckError
 
 DIVERGED = "the members' logs have diverged"
-"""Part of the error of a member whose leader lacks a committed entry. The operator looks for it."""
+"""Part of the error message with which a member stops if its leader lacks a committed entry. The
+Kubernetes operator searches for this text."""
 
 
 class InvariantViolation(FatalError):
@@ -35,9 +36,9 @@ class MalformedMessage(KeydeckError):
 
 class DropReason(Enum):
     NO_LEADER = "no leader is known"
-    CANDIDATE = "an election is going on"
+    CANDIDATE = "an election is in progress"
     TRANSFER = "leadership is being transferred"
-    REMOVED = "the leader is no member any more"
+    REMOVED = "the leader is no longer a member"
 
 
 class ProposalDropped(KeydeckError):

@@ -36,12 +36,15 @@ def _record_leader_contact(raft: Raft, message: Message) -> None:
 
 
 def handle_append(raft: Raft, message: Message) -> None:
+    """Add the leader's entries to the log, or reject them if the entry before them doesn't match.
+    Raises `InvariantViolation` if the leader contradicts a committed entry."""
     # Hot path: `_record_leader_contact` is inlined, which saves 1 us with cold caches.
     raft.election_elapsed = 0
     raft.leader = message.from_
     log = raft.log
     entries = message.entries
-    index, term = message.index, message.log_term or 1
+    index = message.index
+    term = message.log_term or 1
     for entry in entries:
         index += 1
         if entry.index != index or not term <= entry.term <= message.term:
@@ -63,21 +66,33 @@ def handle_append(raft: Raft, message: Message) -> None:
         elif entries or log.committed == committed:
             # An append that only announces a commit needs no response (spec/raft.md §6.1).
             _acknowledge(raft, message.from_, last_new)
-    elif message.index == log.committed > 0 and message.log_term:
+    elif message.index == log.committed and log.committed > 0 and message.log_term:
+        # The leader has a different entry at this member's commit index.
         raise _diverged(message.index)
     else:
         _reject(raft, message)
 
 
 def _check_committed(raft: Raft, index: int, term: int) -> None:
-    """Stop if the leader's entry at `index` is of a later term than this member's committed one."""
+    """Raise `InvariantViolation` if this member has committed `index`, and the leader's entry there
+    has a later term.
+
+    Raft alone never causes this. It happens if a majority of the members is restarted from earlier
+    copies of their data, and writes new entries at indexes that were already used. Without the
+    check, this member would continue with different data, or a snapshot would overwrite the only
+    copy of the committed writes (spec/raft.md §5)."""
     log = raft.log
-    if index <= log.committed and term > (log.term(index) or log.term(log.committed) or term):
+    if index > log.committed:
+        return
+    # The term of a compacted entry is unknown, but is at most that of the last committed entry.
+    own_term = log.term(index) or log.term(log.committed)
+    if own_term and term > own_term:
         raise _diverged(index)
 
 
 def _diverged(index: int) -> Exception:
-    """Return an error that starts no repair, because this member may have the only copy."""
+    """Return the error for logs that differ at the committed entry `index`. The error doesn't start
+    a repair, which could discard the only copy of that entry."""
     question = "Were data directories replaced by earlier copies?"
     return violation("%s at the committed entry %d. %s", DIVERGED, index, question)
 
@@ -106,8 +121,14 @@ def _reject(raft: Raft, message: Message) -> None:
 
 
 def handle_heartbeat(raft: Raft, message: Message) -> None:
+    """Accept the leader's commit index and respond.
+
+    The leader only sends an index that this member has acknowledged. If the log ends before that
+    index, the disk has lost entries: raises `AcknowledgedEntriesLost` if the member can be
+    repaired, and otherwise `InvariantViolation`."""
     _record_leader_contact(raft, message)
-    commit, last = message.commit, raft.log.last_index
+    commit = message.commit
+    last = raft.log.last_index
     # A member that has lost its term too can't be repaired. `commit_to` stops it.
     if commit > last > 0 and raft.persisted_term == raft.term:
         raise AcknowledgedEntriesLost(
@@ -126,6 +147,8 @@ def handle_heartbeat(raft: Raft, message: Message) -> None:
 
 
 def handle_snapshot(raft: Raft, message: Message) -> None:
+    """Restore the leader's snapshot if needed, and respond. Raises `InvariantViolation` if the
+    snapshot contradicts a committed entry."""
     _record_leader_contact(raft, message)
     snapshot = message.snapshot
     if snapshot is not None and _restore(raft, snapshot):
@@ -169,6 +192,7 @@ def handle_timeout_now(raft: Raft, message: Message) -> None:
 
 
 def handle_propose(raft: Raft, message: Message) -> None:
+    """Forward a proposal to the leader. Raises `ProposalDropped` if no leader is known."""
     if raft.leader == NO_ID:
         raise ProposalDropped(DropReason.NO_LEADER)
     raft.send(message._replace(to=raft.leader, term=0))

@@ -25,11 +25,14 @@ class Inflights:
         return len(self._last_indexes)
 
     def add(self, last_index: int, size_bytes: int = 0) -> None:
-        """Record a sent append message whose last entry has `last_index`. The caller must have
-        checked that another unacknowledged message is allowed."""
+        """Record a sent append message whose last entry has `last_index`. Raises
+        `InvariantViolation` if the window is full."""
         indexes = self._last_indexes
         if self.is_full:
-            raise violation("append window of %d overrun", self.messages_max)
+            raise violation(
+                "cannot send another append: the window (up to %d messages) is full",
+                self.messages_max,
+            )
         indexes.append(last_index)
         self._sizes.append(size_bytes)
         self._bytes += size_bytes

@@ -1,7 +1,7 @@
 """Checks of raft's invariants, which also run in production.
 
 A violation means that the state of this member, or of a peer, is wrong. The member can't answer
-correctly any more, so the error is fatal.
+correctly any more, so every check raises the fatal `InvariantViolation`.
 """
 
 from __future__ import annotations
@@ -34,12 +34,10 @@ def check_cursors(log: RaftLog) -> None:
     """Check the order of the raft log's indexes: applied <= applying <= committed <= last. Also
     check that no entry is applied before it is on disk."""
     # Hot path: test the normal case without calling `check`.
-    last, persisting, persisted, applying = (
-        log.last_index,
-        log.persisting,
-        log.persisted,
-        log.applying,
-    )
+    last = log.last_index
+    persisting = log.persisting
+    persisted = log.persisted
+    applying = log.applying
     if (
         log.applied <= applying <= log.committed <= last
         and applying <= persisted <= persisting <= last
@@ -71,10 +69,11 @@ def check_cursors(log: RaftLog) -> None:
 def check_state(raft: Raft) -> None:
     """Check the order of the log's indexes, and that leader and vote fit the member's role."""
     check_cursors(raft.log)
-    role, leader = raft.role, raft.leader
+    role = raft.role
+    leader = raft.leader
     if role is Role.LEADER and leader != raft.id:
-        raise violation("a leader that follows %x", leader)
+        raise violation("this member is the leader, but follows member %x", leader)
     if role in (Role.CANDIDATE, Role.PRE_CANDIDATE) and leader != NO_ID:
-        raise violation("a candidate that follows %x", leader)
+        raise violation("this member is a candidate, but follows member %x", leader)
     if role is Role.CANDIDATE and raft.vote != raft.id:
-        raise violation("a candidate that voted for %x", raft.vote)
+        raise violation("this member is a candidate, but voted for %x instead of itself", raft.vote)

@@ -15,14 +15,16 @@ from kvserver.raft.types import NO_ID, Entry, EntryType, Message, MessageType
 
 
 def propose_datas(raft: Raft, datas: Sequence[bytes]) -> None:
-    """Append one normal entry for each item of `datas`, and send the entries to the followers."""
+    """Append one normal entry for each item of `datas`, and send the entries to the followers.
+    Raises `ProposalDropped`."""
     _check_accepts_proposals(raft)
     replication.append_datas(raft, datas, EntryType.NORMAL)
     replication.broadcast_append(raft)
 
 
 def handle_propose(raft: Raft, message: Message) -> None:
-    """Append and send proposed entries of any type, local or forwarded."""
+    """Append and send proposed entries of any type, local or forwarded. Raises
+    `ProposalDropped`."""
     entries = message.entries
     _check_accepts_proposals(raft)
     first = raft.log.last_index + 1
@@ -48,8 +50,12 @@ def _check_accepts_proposals(raft: Raft) -> None:
 
 
 def _may_change_configuration(raft: Raft, entry: Entry) -> bool:
-    """Whether the configuration change in `entry` may be appended. No other change may be in
-    progress, and the change must leave a joint configuration exactly if there is one."""
+    """Whether the configuration change in `entry` may be appended. A joint configuration accepts
+    only the change that leaves it, and other configurations reject that change.
+
+    No other change may be in progress. If A, B and C added D and E at once, A and B would be a
+    majority of the old voters, and C, D and E a majority of the new voters. Each group could elect
+    a leader (thesis §4.1)."""
     if raft.pending_conf_index > raft.log.applied:
         return False
     leaves_joint = not codec.decode_conf_change(entry).as_v2().changes
@@ -79,9 +85,11 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
         _handle_rejection(raft, message, progress)
         return
     if message.index > raft.log.last_index:
-        # The follower has committed entries that this log lacks. An append after a term that no
-        # entry has makes it stop and report that (spec/raft.md §5); etcd only rejects it.
-        to, term = message.from_, raft.term
+        # The follower has committed entries that this log lacks, so the logs have diverged. Send
+        # an append whose previous entry has an impossible term. A Keydeck follower then stops and
+        # reports the divergence; etcd only rejects the append (spec/raft.md §5).
+        to = message.from_
+        term = raft.term
         raft.send(Message(MessageType.APPEND, to, raft.id, term, term + 1, message.index))
         return
     has_advanced = progress.acknowledged(message.index)

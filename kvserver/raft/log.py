@@ -59,8 +59,8 @@ class RaftLog:
         self.last_index = last
         """A copy of `storage.last_index`, which is read very often."""
         self.history_index = last
-        """The last entry that was in the log at the start, or was committed before it reached this
-        member. The entries up to here may be of any age. It can be after `last_index`."""
+        """The index up to which entries may be old: they were in the log when the member started,
+        or were already committed when they arrived. It can be higher than `last_index`."""
         self.persisted = last
         self.persisting = last
         self.applied = self.applying = max(applied, storage.offset)
@@ -98,8 +98,12 @@ class RaftLog:
         return self.storage.term(index) == term
 
     def is_up_to_date(self, index: int, term: int) -> bool:
-        """Whether a log that ends at (index, term) is at least as up to date as this one (thesis
-        §3.6.1). One that ends before a committed entry never is (spec/raft.md §5)."""
+        """Whether a candidate's log that ends at (index, term) is at least as up to date as this
+        log (thesis §3.6.1).
+
+        Unlike in etcd, a log that ends before this member's commit index never is. A member that
+        was restarted from an earlier copy of its data can have such a log with a later term. It
+        would become a leader that lacks committed entries (spec/raft.md §5)."""
         return index >= self.committed and (term, index) >= (self.last_term, self.last_index)
 
     def entries_from(self, index: int, bytes_max: int, last: int | None = None) -> list[Entry]:
@@ -137,7 +141,8 @@ class RaftLog:
         to match. Return the index of the last of `entries`.
 
         Entries that the log already has are kept. The log is only truncated at an entry that
-        conflicts with the leader's (spec/raft.md §6.1)."""
+        conflicts with the leader's. Otherwise a delayed, shorter append would remove entries that
+        this member has already acknowledged (spec/raft.md §6.1)."""
         last_new = prev_index + len(entries)
         if prev_index == self.last_index:  # Hot path: the usual case, without overlap.
             self.storage.append(entries)
@@ -152,7 +157,8 @@ class RaftLog:
         return last_new
 
     def truncate_from(self, index: int) -> None:
-        """Remove the entry at `index` and all after it. Committed entries are never removed."""
+        """Remove the entry at `index` and all after it. Raises `InvariantViolation` if that entry
+        is committed."""
         check(
             index > self.committed,
             "entry %d conflicts with the log, which is committed up to %d",
@@ -170,8 +176,13 @@ class RaftLog:
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the whole log with a snapshot. No entries are applied until the state machine has
-        installed the snapshot."""
-        check(snapshot.index > self.committed, "snapshot %d is old", snapshot.index)
+        installed the snapshot. Raises `InvariantViolation` if the snapshot's index is already
+        committed."""
+        check(
+            snapshot.index > self.committed,
+            "snapshot %d is too old: that index is already committed",
+            snapshot.index,
+        )
         self.storage.restore(snapshot)
         self.pending_snapshot = snapshot
         self.is_snapshot_persisting = False
@@ -185,7 +196,8 @@ class RaftLog:
     # -- committing and applying
 
     def commit_to(self, index: int) -> bool:
-        """Raise the commit index, which never decreases. Returns whether it has changed."""
+        """Advance the commit index, which never decreases. Return whether it has changed. Raises
+        `InvariantViolation` if the log ends before `index`."""
         if index <= self.committed:
             return False
         last = self.last_index
@@ -213,7 +225,8 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int) -> None:
-        """Record that the state machine has reached `index`, through entries or a snapshot."""
+        """Record that the state machine has reached `index`, through entries or a snapshot. Raises
+        `InvariantViolation` if `index` goes backwards or wasn't handed out for applying."""
         snapshot = self.pending_snapshot
         if snapshot is not None:
             # The installed snapshot is the pending one, or an older one that it has replaced.
@@ -222,7 +235,7 @@ class RaftLog:
                 self.pending_snapshot = None
         if not self.applied <= index <= self.applying:
             raise violation(
-                "applied %d is outside of %d..%d, which were handed out",
+                "entry %d is reported as applied, but the range that was handed out is %d..%d",
                 index,
                 self.applied,
                 self.applying,

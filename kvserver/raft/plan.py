@@ -1,9 +1,9 @@
 """The order in which a Ready is processed (spec/raft.md §2).
 
-`plan_ready` turns a Ready into steps. The member's loop starts them in this order; a crash may
-come between any two. It decides when they finish, within the rules below. A step with
-`after_persist` waits until RawNode.persisted(n) has been called with n >= that number (0: at
-once). Steps that wait may be overtaken by those that follow, never by each other.
+`plan_ready` turns a Ready into steps. The member's loop starts them in the order below, and may
+crash between any two. A step with `after_persist` waits until the Ready with that number is on disk
+(`RawNode.persisted`); 0 means that it doesn't wait. Waiting steps keep their order, but a later
+step that needn't wait may run before them.
 
     SendMessages      at once. A leader's appends leave before its own write begins.
     SaveSnapshot      the snapshot's file, then its record in the log; synced.

@@ -95,8 +95,9 @@ class Progress:
     def may_carry_entries(self) -> bool:
         """Whether an append may contain entries: False if too much is unacknowledged.
 
-        A probe is repeated after each heartbeat response, so as often as clients read. Copies of a
-        large one would fill the send queue."""
+        A probe is repeated after each heartbeat response, and every read can cause a heartbeat.
+        Without a limit, the copies of a large probe would fill the send queue
+        (spec/raft.md §6.3)."""
         return not self.inflights.is_full and self.probe_bytes < APPEND_BYTES_MAX
 
     def sent(self, count: int, commit: int, size_bytes: int = 0) -> None:

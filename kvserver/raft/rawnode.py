@@ -179,12 +179,12 @@ class RawNode:
         else:
             entries = tuple([Entry(0, 0, EntryType.NORMAL, data) for data in datas])
             context = SUPPORTS_EARLY_COMMIT if raft.config.supports_early_commit else b""
-            kind, id_ = MessageType.PROPOSE, raft.id
-            step(raft, Message(kind, from_=id_, entries=entries, context=context))
+            kind = MessageType.PROPOSE
+            step(raft, Message(kind, from_=raft.id, entries=entries, context=context))
 
     def propose_conf_change(self, change: ConfChange | ConfChangeV2) -> None:
         """Propose a configuration change. If an earlier change is still pending, the leader appends
-        an empty entry instead of the new change."""
+        an empty entry instead of the new change. Raises `ProposalDropped`."""
         kind = codec.conf_change_entry_type(change)
         entry = Entry(0, 0, kind, codec.encode_conf_change(change))
         raft = self._raft
@@ -213,15 +213,16 @@ class RawNode:
     def is_read_index_applied(self) -> bool:
         """Whether `read_index` would at once return an index that is already applied.
 
-        A sole voter needs no confirmation. It must still have applied all that it has committed: a
-        learner whose promotion is among those entries may already answer clients."""
+        A sole voter needs no confirmation, but it must have applied all committed entries. These
+        may include a learner's promotion. The promoted member may then already have shown those
+        entries to a client, and a read here would return older data (spec/raft.md §7)."""
         raft = self._raft
         return (
             raft.tracker.sole_voter == raft.id
             and raft.role is Role.LEADER
             and raft.log.applied == raft.log.committed
             and replication.has_committed_in_term(raft)
-            and not self.has_ready()  # the result would wait behind it
+            and not self.has_ready()  # the result would wait for the pending Ready
         )
 
     def transfer_leader(self, transferee: int) -> None:
@@ -289,7 +290,8 @@ class RawNode:
     def has_ready(self) -> bool:
         raft = self._raft
         log = raft.log
-        hard_state, soft_state = self._hard_state, self._soft_state
+        hard_state = self._hard_state
+        soft_state = self._soft_state
         return bool(
             raft.messages_now
             or raft.messages_after_persist
@@ -317,11 +319,13 @@ class RawNode:
         must_sync = bool(entries) or snapshot is not None
         hard_state = soft_state = None
         saves_commit_first = False
-        now, before = HardState(raft.term, raft.vote, log.committed), self._hard_state
+        now = HardState(raft.term, raft.vote, log.committed)
+        before = self._hard_state
         if now != before:
             hard_state = self._hard_state = now
             invariants.check_hard_state(before, now)
-            must_sync |= now.term != before.term or now.vote != before.vote
+            if now.term != before.term or now.vote != before.vote:
+                must_sync = True
             if raft.pending_conf_index > before.commit:
                 removed = replication.removed_of_two_voters(raft, before.commit, now.commit)
                 saves_commit_first = bool(removed)
@@ -347,7 +351,9 @@ class RawNode:
             log.last_pending_write,
             saves_commit_first,
         )
-        raft.read_states, raft.messages_now, raft.messages_after_persist = [], [], []
+        raft.read_states = []
+        raft.messages_now = []
+        raft.messages_after_persist = []
         return ready
 
     def persisted(self, number: int) -> None:
@@ -356,7 +362,8 @@ class RawNode:
         finished = raft.log.persisted_up_to(number)
         if finished is None:
             return
-        raft.persisted_term, raft.persisted_vote = finished.term, finished.vote
+        raft.persisted_term = finished.term
+        raft.persisted_vote = finished.vote
         if raft.role is Role.LEADER:
             replication.entries_persisted(raft)
         elif raft.role is Role.CANDIDATE:

@@ -41,4 +41,5 @@ class Ready(NamedTuple):
     """The number of the newest Ready that isn't on disk yet, possibly this one."""
     saves_commit_first: bool = False
     """Whether `hard_state` must be on disk before anything else of this and later Readys is done.
-    Its commit index makes this leader the only voter."""
+    This is set if its commit index makes this leader the only voter; for the reason, see
+    `replication.removed_of_two_voters`."""

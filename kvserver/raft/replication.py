@@ -50,45 +50,56 @@ def entries_persisted(raft: Raft) -> None:
 
 def has_committed_in_term(raft: Raft) -> bool:
     """Whether this leader has committed an entry in its current term. Only then is its commit index
-    known to be up to date."""
+    known to be up to date. Before that, a read could miss a write that the previous leader has
+    committed (thesis §6.4)."""
     return raft.log.term(raft.log.committed) == raft.term
 
 
 def maybe_commit(raft: Raft) -> bool:
-    """Commit the entries that a majority has, if the last of them is of the current term (thesis
-    §3.6.2).
+    """Commit the entries that a majority has, if the last of them is of the current term. Return
+    whether the commit index has advanced. The first commit of a term releases the reads that waited
+    for it.
 
-    The first commit of a term releases the reads that waited for it.
-    """
+    A majority isn't enough for an entry of an earlier term. A member that lacks the entry, but
+    whose log ends in a later term, could still win an election and overwrite it (thesis §3.6.2)."""
     log = raft.log
     index = raft.tracker.committed_index()
     if index <= log.committed or log.term(index) != raft.term:
         return False
     if raft.pending_conf_index > log.committed and must_hand_over(raft):
         return False
-    is_first_of_term = bool(raft.read_only.postponed)
+    has_postponed_reads = bool(raft.read_only.postponed)
     log.commit_to(index)
-    if is_first_of_term:
+    if has_postponed_reads:
         release_postponed_reads(raft)
     return True
 
 
 def removed_of_two_voters(raft: Raft, after: int, last: int) -> int:
-    """If there are two voters and a leader's entry in (`after`, `last`] removes one of them, return
-    its ID, otherwise `NO_ID`. The survivor of such a change must have the commit index on disk
-    before anyone learns of it: it could never get it from the removed member (spec/raft.md §10)."""
-    voters, last = raft.configuration.voters, min(last, raft.pending_conf_index)
-    if len(voters) == 2 and after < last:
-        for entry in raft.log.storage.slice(after + 1, last):
-            if entry.type is not EntryType.NORMAL:
-                for change in decode_conf_change(entry).as_v2().changes:
-                    if change.type is ConfChangeType.REMOVE_NODE and change.node_id in voters:
-                        return change.node_id
+    """Return the ID of the voter that an entry in (`after`, `last`] of the leader's log removes.
+    Return `NO_ID` if there is no such entry, or if there aren't exactly two voters.
+
+    This change needs care, because the removed member stops once it learns of the commit. If the
+    remaining voter missed the commit, or lost it in a crash, it would still count two voters, and
+    wait for ever for the stopped member's vote. So the remaining voter must commit the change
+    itself (`must_hand_over`), and sync the commit index before it sends or applies anything
+    (`Ready.saves_commit_first`, spec/raft.md §10)."""
+    voters = raft.configuration.voters
+    last = min(last, raft.pending_conf_index)
+    if len(voters) != 2 or after >= last:
+        return NO_ID
+    for entry in raft.log.storage.slice(after + 1, last):
+        if entry.type is EntryType.NORMAL:
+            continue
+        for change in decode_conf_change(entry).as_v2().changes:
+            if change.type is ConfChangeType.REMOVE_NODE and change.node_id in voters:
+                return change.node_id
     return NO_ID
 
 
 def must_hand_over(raft: Raft) -> bool:
-    """Whether this leader's own removal is next, and the only other voter has to commit it."""
+    """Whether this leader must transfer the leadership to the only other voter, instead of
+    committing its own removal. See `removed_of_two_voters` for the reason."""
     return removed_of_two_voters(raft, raft.log.committed, raft.log.last_index) == raft.id
 
 
@@ -117,7 +128,7 @@ def maybe_send_append(raft: Raft, to: int, progress: Progress, *, sends_empty: b
     whether a message was sent.
 
     With `sends_empty`, a message with the commit index is sent even if there are no entries."""
-    # Hot: for every member, whenever something is proposed.
+    # Hot path: this runs for every member whenever entries are proposed.
     if progress.is_paused_flow or progress.state is ProgressState.SNAPSHOT:
         return False
     log = raft.log
@@ -153,9 +164,9 @@ def _maybe_send_snapshot(raft: Raft, to: int, progress: Progress) -> bool:
 def broadcast_heartbeat(raft: Raft) -> None:
     """Send heartbeats to all members. They prevent elections and confirm pending reads.
 
-    A member accepts the commit index of a heartbeat without comparing logs, so it must not be
-    higher than what the member is known to have (spec/raft.md §13.4).
-    """
+    A member accepts the commit index of a heartbeat without comparing logs, so the leader sends at
+    most the index that the member has acknowledged. With a higher index, the member could commit an
+    old leader's entries that have yet to be replaced (spec/raft.md §13.4)."""
     context = raft.read_only.heartbeat_context
     committed = raft.log.committed
     for member, progress in raft.tracker.progress.items():
@@ -175,16 +186,25 @@ def broadcast_heartbeat(raft: Raft) -> None:
 
 
 def request_read(raft: Raft, from_: int, context: bytes, sender_term: int = 0) -> None:
-    """Start a read index request on the leader. The request waits for the first commit of the term.
-    Then a majority must confirm the leadership.
+    """Start a read index request on the leader. `sender_term` is the term of member `from_` after
+    its read began, or 0 if unknown.
 
-    `sender_term` is the term of `from_` after its read began, or 0 if unknown. If that is the
-    leader's term, the request proves the same as a heartbeat response (spec/raft.md §7)."""
-    # A follower may have committed up to the last hint (spec/raft.md §6.6).
+    The request waits for the first commit of the term. Then a majority must confirm the leadership,
+    normally by answering heartbeats. Otherwise a leader that was replaced without noticing would
+    return an index that misses the new leader's writes.
+
+    With up to three voters there is a shortcut, which etcd doesn't have. If `sender_term` is the
+    leader's term, both members were still in this term after the read began. If both are voters,
+    they are a majority, so no later leader was elected before the read, and no heartbeats are
+    needed. A request with another term proves nothing: its sender may already have voted for a new
+    leader (spec/raft.md §7)."""
+    # After an early commit hint, a follower may answer a put before the leader has committed it.
+    # A later read that waited only for the leader's commit would miss the put (spec/raft.md §6.6).
     index = max(raft.log.committed, raft.early_commit_index)
+    confirming_member = from_ if sender_term == raft.term else raft.id
     if not has_committed_in_term(raft):
         raft.read_only.postponed.append((from_, context))
-    elif _is_majority(raft, from_ if sender_term == raft.term else raft.id):
+    elif _is_majority(raft, confirming_member):
         respond_to_read(raft, from_, context, index)
     else:
         raft.read_only.add(from_, context, index)
@@ -193,12 +213,14 @@ def request_read(raft: Raft, from_: int, context: bytes, sender_term: int = 0) -
 
 def _is_majority(raft: Raft, member: int) -> bool:
     """Whether this leader and `member`, which may be the leader itself, are a majority."""
-    votes, configuration = {raft.id: True, member: True}, raft.configuration
+    votes = {raft.id: True, member: True}
+    configuration = raft.configuration
     return joint_vote(configuration.voters, configuration.voters_outgoing, votes) is VoteResult.WON
 
 
 def release_postponed_reads(raft: Raft) -> None:
-    postponed, raft.read_only.postponed = raft.read_only.postponed, []
+    postponed = raft.read_only.postponed
+    raft.read_only.postponed = []
     for from_, context in postponed:
         request_read(raft, from_, context)
 

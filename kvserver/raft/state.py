@@ -27,9 +27,12 @@ _AFTER_PERSIST: Final = frozenset(
         MessageType.PRE_VOTE_RESPONSE,
     }
 )
-"""The message types that must not be sent until this member's raft state is on disk (spec/raft.md
-§2). They include vote requests, so that a member can't win the same term again after a crash
-(§5)."""
+"""The message types that must not be sent until this member's raft state is on disk.
+
+Otherwise a crash could make the member forget entries that the leader has counted for a commit, or
+forget its vote and vote again in the same term. Vote requests wait too: a candidate that forgot its
+campaign could start the same term again, and count the votes for its first campaign
+(spec/raft.md §2, §5)."""
 
 
 class Raft:
@@ -63,7 +66,7 @@ class Raft:
         self.tracker = ProgressTracker(config.inflight_appends_max)
         self.term = self.persisted_term = storage.hard_state.term
         self.vote = self.persisted_vote = storage.hard_state.vote
-        assert not self.may_lack_lost_entries(self.term), "the term of a lost log is over"
+        assert not self.may_lack_lost_entries(self.term), "the term must be after lost_term"
         self.role = Role.FOLLOWER
         self.leader = NO_ID
         self.election_elapsed = 0
@@ -113,9 +116,12 @@ class Raft:
     @property
     def is_repairing(self) -> bool:
         """Whether this member has discarded its log, and has applied no entry of a later term yet.
-        Until then its data and its configuration may be of any age (spec/raft.md §5.1)."""
+
+        Until then it replays old configurations, and must not campaign. If it was once the only
+        voter, it would elect itself while the cluster has another leader (spec/raft.md §5.1)."""
         log = self.log
-        return self.may_lack_lost_entries(log.term(max(log.applied, log.storage.offset)) or 0)
+        applied_term = log.term(max(log.applied, log.storage.offset)) or 0
+        return self.may_lack_lost_entries(applied_term)
 
     def may_lack_lost_entries(self, last_term: int) -> bool:
         """Whether a log that ends in `last_term` may lack entries that this member acknowledged

@@ -49,15 +49,15 @@ def _check_term(raft: Raft, message: Message) -> bool:
     if message.term > NUMBER_MAX:
         return False
     kind = message.type
-    # A member with an active leader ignores candidates (thesis §4.2.3), except during a leadership
-    # transfer.
+    # A member with an active leader ignores candidates, except during a leadership transfer.
+    # Otherwise a removed member, which gets no heartbeats, could force the leader to step down
+    # with every campaign (thesis §4.2.3).
     is_vote = kind in (MessageType.VOTE, MessageType.PRE_VOTE)
     if is_vote and raft.is_in_lease and message.context != CAMPAIGN_TRANSFER:
         return False
-    keeps_term = kind is MessageType.PRE_VOTE or (
-        # A granted pre-vote contains the next term, which only starts with the real election.
-        kind is MessageType.PRE_VOTE_RESPONSE and not message.reject
-    )
+    # These two messages contain the next term, which only starts with the real election.
+    is_granted_pre_vote = kind is MessageType.PRE_VOTE_RESPONSE and not message.reject
+    keeps_term = kind is MessageType.PRE_VOTE or is_granted_pre_vote
     if not keeps_term:
         raft.become_follower(message.term, message.from_ if kind in _FROM_LEADER else NO_ID)
     return True
@@ -69,7 +69,8 @@ def _respond_to_stale(raft: Raft, message: Message) -> None:
     if not (raft.config.check_quorum or raft.config.pre_vote):
         return
     if message.type in (MessageType.HEARTBEAT, MessageType.APPEND):
-        # Make the stale leader step down. It ignores our vote requests while it is in its lease.
+        # Make the stale leader step down. Otherwise this member could never rejoin: it ignores the
+        # leader's appends, and the leader ignores its vote requests (spec/raft.md §3).
         raft.send(Message(MessageType.APPEND_RESPONSE, to=message.from_, term=raft.term))
     elif message.type is MessageType.PRE_VOTE:
         raft.send(

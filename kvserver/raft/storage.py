@@ -4,6 +4,7 @@ A running member reads its log from here; the write-ahead log has the same entri
 is filled from disk at start, by `RaftLog` afterwards, and shortened by the runtime after a snapshot
 (`create_snapshot`, then `compact`). Invariants: entries are contiguous; the position before the
 first entry is known by index and term; the stored snapshot is not behind it.
+A call that would break an invariant, or reads compacted entries, raises `InvariantViolation`.
 
 Used only on the event loop."""
 
@@ -17,6 +18,7 @@ from kvserver.raft.errors import check, violation
 from kvserver.raft.types import ConfState, Entry, HardState, Snapshot
 
 TERM_STARTS_MAX = 1000
+"""The maximum length of `Snapshot.term_starts`."""
 
 
 class MemoryStorage:
@@ -42,7 +44,9 @@ class MemoryStorage:
         self.offset_term = self.snapshot.term
         self.entries: list[Entry] = list(entries)
         for position, entry in enumerate(self.entries, self.offset + 1):
-            check(entry.index == position, "entry %d found where %d belongs", entry.index, position)
+            check(
+                entry.index == position, "found entry %d; expected entry %d", entry.index, position
+            )
 
     @property
     def first_index(self) -> int:
@@ -65,7 +69,8 @@ class MemoryStorage:
     def term_starts(self, last: int) -> tuple[tuple[int, int], ...]:
         """Return `Snapshot.term_starts` for the entries up to index `last`, which must not be
         before the stored snapshot."""
-        starts, term = list(self.snapshot.term_starts), self.snapshot.term
+        starts = list(self.snapshot.term_starts)
+        term = self.snapshot.term
         while term < (self.term(last) or 0):
             first = self.entries[bisect_right(self.entries, term, key=attrgetter("term"))]
             term = first.term
@@ -76,7 +81,7 @@ class MemoryStorage:
         """Return the entries from `first` to `last`, inclusive. None of them may be compacted."""
         offset = self.offset
         if first <= offset:
-            raise violation("entry %d is compacted up to %d", first, offset)
+            raise violation("cannot read entry %d: the log is compacted up to %d", first, offset)
         return self.entries[first - offset - 1 : last - offset]
 
     def append(self, entries: Sequence[Entry]) -> None:
@@ -85,12 +90,19 @@ class MemoryStorage:
             stored = self.entries
             last = self.offset + len(stored)
             if entries[0].index != last + 1:
-                raise violation("entry %d appended after %d", entries[0].index, last)
+                raise violation(
+                    "cannot append entry %d: the log ends at %d", entries[0].index, last
+                )
             stored.extend(entries)
 
     def truncate_from(self, index: int) -> None:
         """Remove the entry at `index` and all later ones."""
-        check(index > self.offset, "cannot cut at %d, compacted up to %d", index, self.offset)
+        check(
+            index > self.offset,
+            "cannot truncate at %d: the log is compacted up to %d",
+            index,
+            self.offset,
+        )
         del self.entries[index - self.offset - 1 :]
 
     def create_snapshot(self, index: int, conf_state: ConfState, data: bytes = b"") -> Snapshot:
@@ -99,9 +111,19 @@ class MemoryStorage:
 
         The entry at `index` must have been applied. Must not be called while a snapshot from the
         leader waits to be installed."""
-        check(index >= self.snapshot.index, "snapshot %d behind %d", index, self.snapshot.index)
+        check(
+            index >= self.snapshot.index,
+            "cannot create a snapshot at %d: there is a newer snapshot at %d",
+            index,
+            self.snapshot.index,
+        )
         term = self.term(index)
-        check(term is not None, "snapshot at %d, last entry %d", index, self.last_index)
+        check(
+            term is not None,
+            "cannot create a snapshot at %d: the log ends at %d",
+            index,
+            self.last_index,
+        )
         self.snapshot = Snapshot(index, term or 0, conf_state, data, self.term_starts(index))
         return self.snapshot
 
@@ -109,14 +131,23 @@ class MemoryStorage:
         """Remove the entries up to and including `index`. The stored snapshot must cover them."""
         if index <= self.offset:
             return
-        check(index <= self.snapshot.index, "compact %d, snapshot %d", index, self.snapshot.index)
+        check(
+            index <= self.snapshot.index,
+            "cannot compact up to %d: the snapshot ends at %d",
+            index,
+            self.snapshot.index,
+        )
         term = self.term(index)
-        check(term is not None, "compact %d, last entry %d", index, self.last_index)
+        check(
+            term is not None, "cannot compact up to %d: the log ends at %d", index, self.last_index
+        )
         del self.entries[: index - self.offset]
-        self.offset, self.offset_term = index, term or 0
+        self.offset = index
+        self.offset_term = term or 0
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace all entries with a snapshot."""
         self.snapshot = snapshot
         self.entries.clear()
-        self.offset, self.offset_term = snapshot.index, snapshot.term
+        self.offset = snapshot.index
+        self.offset_term = snapshot.term

@@ -1,7 +1,7 @@
 """The value types of Raft: messages, entries, states and configuration changes.
 
-Nothing here changes after construction. Entry and Message are tuples because they are made by
-the hundred thousand a second: a tuple costs 0.13 us where a frozen dataclass costs 0.53 us.
+Nothing here changes after construction. Entry and Message are tuples because a busy member creates
+very many of them: a tuple costs 0.13 us, and a frozen dataclass 0.53 us.
 Read their fields by name: mypyc compiles `entry.data` to the same code as `entry[3]`.
 
 Field meanings by message type: spec/raft.md §4. Numbers: spec/raft-wire.md §1.

@@ -71,7 +71,7 @@ class TestStorage:
 
     def test_log_cannot_be_compacted_beyond_its_snapshot(self) -> None:
         storage = log(2, 3, 4).storage
-        with pytest.raises(InvariantViolation, match="compact 2, snapshot 0"):
+        with pytest.raises(InvariantViolation, match="up to 2: the snapshot ends at 0"):
             storage.compact(2)
 
     def test_snapshot_index_must_be_in_the_log(self) -> None:
