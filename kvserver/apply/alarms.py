@@ -5,7 +5,9 @@ from __future__ import annotations
 from kvserver.membership.membership import Tables
 from kvserver.proto import rpc_pb2
 
-NONE, NOSPACE, CORRUPT = 0, 1, 2
+NONE = 0
+NOSPACE = 1
+CORRUPT = 2
 
 
 def alarm_name(kind: int) -> str:
@@ -33,7 +35,7 @@ class Alarms:
 
     def pairs(self, kind: int = NONE) -> list[tuple[int, int]]:
         """Return the active (member, type) pairs, optionally of one type only."""
-        return [pair for pair in self._pairs if kind in (NONE, pair[1])]
+        return [(member, active) for member, active in self._pairs if kind in (NONE, active)]
 
     def activate(self, member: int, kind: int) -> list[tuple[int, int]]:
         """Activate an alarm and return the (member, type) pairs for the response. This is
@@ -43,7 +45,7 @@ class Alarms:
         pair = (member, kind)
         if pair not in self._pairs:
             self._pairs[pair] = None
-            self._tables.put("alarm", _record(pair), b"")
+            self._tables.put("alarm", _record(member, kind), b"")
             self._refresh()
         return [pair]
 
@@ -53,7 +55,7 @@ class Alarms:
         if pair not in self._pairs:
             return []
         del self._pairs[pair]
-        self._tables.delete("alarm", _record(pair))
+        self._tables.delete("alarm", _record(member, kind))
         self._refresh()
         return [pair]
 
@@ -63,5 +65,5 @@ class Alarms:
         self.has_corrupt = CORRUPT in kinds
 
 
-def _record(pair: tuple[int, int]) -> bytes:
-    return rpc_pb2.AlarmMember(memberID=pair[0], alarm=pair[1]).SerializeToString()  # type: ignore[arg-type]
+def _record(member: int, kind: int) -> bytes:
+    return rpc_pb2.AlarmMember(memberID=member, alarm=kind).SerializeToString()  # type: ignore[arg-type]

@@ -66,7 +66,8 @@ class Applier:
         """Whether a write was applied although the backend is full. The member then activates the
         NOSPACE alarm."""
         self.is_quota_suspended = False
-        """Whether the backend's size says nothing about the cluster's data (`QuotaAlarm`)."""
+        """Whether the quota is ignored, because the member replays old entries or reclaims space.
+        Its backend may then be larger than the cluster's data (`QuotaAlarm`)."""
         self._backend = store.backend
         self.is_near_quota = True
         self._on_compaction = on_compaction
@@ -100,9 +101,11 @@ class Applier:
         monotonic time `now` is used only for the deadlines of leases and tokens. `is_awaited` says
         whether a client waits for the result.
 
-        A transaction that isn't plain has an empty body; `txn_response` reads it from `choice`. If
-        `choice` isn't complete after one more step, nothing changes and `ComparesUnfinished` is
-        raised."""
+        Raises `RequestError` if the command is rejected.
+
+        For a transaction other than a `PlainTxn`, the returned body is empty; `txn_response` builds
+        it later from `choice`. This call evaluates one more step of the compares in `choice`. If
+        compares remain, it changes nothing and raises `ComparesUnfinished`."""
         if self.alarms.has_corrupt or self._auth_store.is_enabled:
             self._check_allowed(kind, request, identity)
         if kind is Kind.TXN:

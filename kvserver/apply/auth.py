@@ -82,14 +82,16 @@ class AuthApplier:
 
     def apply(self, kind: Kind, request: Any, index: int, now: float) -> bytes:
         """Apply an auth operation and return the response body. `index` is the raft entry's index,
-        which is used to build simple auth tokens. Their TTL counts from `now`."""
+        which is used to build simple auth tokens. Their TTL counts from `now`. Raises
+        `RequestError`."""
         if kind is Kind.AUTHENTICATE:
             token = self.store.authenticate(request.name, request.simple_token, index, now)
             return rpc_pb2.AuthenticateResponse(token=token).SerializeToString()
         return self._handlers[kind](request)
 
     def answer(self, kind: Kind, request: Any, identity: Identity) -> bytes:
-        """Authorize and run a read-only auth request without raft, and return the response body."""
+        """Authorize and run a read-only auth request without raft, and return the response body.
+        Raises `RequestError`."""
         if self.store.is_enabled:
             self.authorize(kind, request, identity)
         return self._handlers[kind](request)
@@ -149,8 +151,10 @@ class AuthApplier:
                 return self.store.hash_password(password)
             except PasswordTooLong:
                 return None
-        text = hashed.replace("\r", "").replace("\n", "")  # all that Go's decoder skips
-        return base64.b64decode(text) if len(text) % 4 == 0 and BASE64.fullmatch(text) else None
+        text = hashed.replace("\r", "").replace("\n", "")  # Go's decoder skips only line breaks
+        if len(text) % 4 != 0 or not BASE64.fullmatch(text):
+            return None
+        return base64.b64decode(text)
 
     # -- roles
 

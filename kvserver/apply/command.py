@@ -82,11 +82,10 @@ def encode_command(kind: Kind, request: Any, header: bytes) -> bytes:
 def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
     """Decode an entry's data into its kind, its request and the proposer's identity.
 
-    An operation we do not know is fatal: skipping it would let this member's state differ from the
-    others' (spec/raft-wire.md W2).
-    """
+    Raises `FatalError` if the entry is damaged or its operation is unknown. Skipping the entry
+    would let this member's state differ from the others' (spec/raft-wire.md W2)."""
     try:
-        number, body, user = plain_operation(data)  # hot on a follower and at a start
+        number, body, user = plain_operation(data)  # hot path on followers and during a restart
         if number == _PUT:
             put = plain_put(body) or decode_trusted(rpc_pb2.PutRequest, body)[0]
             return Kind.PUT, put, _identity(user) if user else NOBODY

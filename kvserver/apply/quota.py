@@ -16,10 +16,13 @@ def txn_cost(request: rpc_pb2.TxnRequest | PlainTxn) -> int:
     if isinstance(request, PlainTxn):
         return 0 if request.put is None else put_cost(request.put)
     txns = [request]
-    branches: list[tuple[int, list[int]]] = []  # the cost of its puts, and its nested transactions
+    # Two branches for each item of `txns`. A branch is the cost of its puts, and the positions of
+    # its nested transactions in `txns`.
+    branches: list[tuple[int, list[int]]] = []
     for txn in txns:  # the list grows; recursion would overflow on the deepest transactions
         for ops in (txn.success, txn.failure):
-            cost, nested = 0, []
+            cost = 0
+            nested = []
             for op in ops:
                 kind = op.WhichOneof("request")
                 if kind == "request_put":
@@ -29,7 +32,10 @@ def txn_cost(request: rpc_pb2.TxnRequest | PlainTxn) -> int:
                     txns.append(op.request_txn)
             branches.append((cost, nested))
     costs = [0] * len(txns)
+    # Go backwards, so that a nested transaction's cost is known before its parent needs it.
     for number in reversed(range(len(branches))):
         cost, nested = branches[number]
-        costs[number // 2] = max(costs[number // 2], cost + sum([costs[at] for at in nested]))
+        branch_cost = cost + sum([costs[position] for position in nested])
+        txn_position = number // 2
+        costs[txn_position] = max(costs[txn_position], branch_cost)
     return costs[0]
