@@ -19,6 +19,7 @@ class Checkpoints:
     def __init__(self, leases: Mapping[int, Lease]) -> None:
         self._leases = leases
         self._heap: list[tuple[float, int]] = []
+        """Pairs of (time, lease ID). A pair is outdated if `_times` has another time."""
         self._times: dict[int, float] = {}
         self.proposed: set[int] = set()
         """The leases whose checkpoint was due, and isn't applied yet."""
@@ -49,8 +50,8 @@ class Checkpoints:
     def due(self, now: float, count_max: int) -> list[tuple[int, int]]:
         """Return the ID and remaining seconds (rounded up) of each lease that is due for a
         checkpoint, and schedule its next one."""
-        found: list[tuple[int, int]] = []
-        while self._heap and self._heap[0][0] <= now and len(found) < count_max:
+        checkpoints: list[tuple[int, int]] = []
+        while self._heap and self._heap[0][0] <= now and len(checkpoints) < count_max:
             when, lease_id = heappop(self._heap)
             lease = self._leases.get(lease_id)
             if lease is None:
@@ -61,6 +62,6 @@ class Checkpoints:
             self.schedule(lease_id, lease, now)
             remaining = ceil(lease.deadline - now)
             if 0 < remaining < lease.ttl_seconds:
-                found.append((lease_id, remaining))
+                checkpoints.append((lease_id, remaining))
                 self.proposed.add(lease_id)
-        return found
+        return checkpoints

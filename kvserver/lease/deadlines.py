@@ -27,6 +27,7 @@ class Deadlines:
     def __init__(self, leases: Mapping[int, Lease]) -> None:
         self._leases = leases
         self._heap: list[tuple[float, int]] = []
+        """Pairs of (time, lease ID)."""
 
     def __len__(self) -> int:
         return len(self._heap)
@@ -54,31 +55,37 @@ class Deadlines:
         """Return the IDs of up to `count_max` expired leases, earliest first. A lease that still
         exists after `retry_seconds` is returned again."""
         heap = self._heap
-        found: list[int] = []
-        while heap and heap[0][0] <= now and len(found) < count_max:
+        expired: list[int] = []
+        while heap and heap[0][0] <= now and len(expired) < count_max:
             when, lease_id = heappop(heap)
             lease = self._leases.get(lease_id)
             if lease is None or lease.queued_at != when:
                 continue
-            if lease.deadline > when:  # renewed since, so its turn comes later
+            if lease.deadline > when:  # the lease was renewed after it was queued
                 self.queue(lease_id, lease, lease.deadline)
             else:
-                found.append(lease_id)
+                expired.append(lease_id)
                 self.queue(lease_id, lease, now + retry_seconds)
             heap = self._heap  # queueing may have rebuilt it
-        return found
+        return expired
 
 
 def spread(times: list[tuple[float, int]], per_second: int) -> list[tuple[float, int]]:
     """Postpone lease expiries so that about `per_second` fall into each second (spec/lease.md P2).
 
-    `times` must be sorted. No expiry becomes earlier."""
+    `times` is a sorted list of (expiry, lease ID). No expiry becomes earlier."""
     spread_times = []
-    begin = until = times[0][0] if times else 0.0
+    # The current window of time, and the number of expiries in it.
+    begin = 0.0
+    if times:
+        begin, _ = times[0]
+    until = begin
     count = 0
     for when, lease_id in times:
         if when > until:
-            begin, until, count = when, when + 1.0, 0
+            begin = when
+            until = when + 1.0
+            count = 0
         count += 1
         if count > per_second:
             when = max(when, begin + count / per_second)

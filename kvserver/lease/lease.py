@@ -24,8 +24,8 @@ class Lease:
         self.deadline = inf
         self.queued_at = inf
         self.seen_at = -inf
-        # A list of one key would be larger than all the rest. More keys are kept in order, because
-        # sorting them for a revocation would block the event loop.
+        # A single key is stored directly, because a list would be larger than the rest of the
+        # lease. Several keys are kept sorted: sorting them for a revocation would block the loop.
         self._keys: bytes | SortedList | None = None
 
     def attach(self, key: bytes) -> None:
@@ -46,6 +46,7 @@ class Lease:
             self._keys = None
 
     def keep(self, keys: list[bytes]) -> None:
+        """Replace the attached keys with `keys`."""
         self._keys = SortedList(keys)
 
     def keys(self) -> Sequence[bytes]:

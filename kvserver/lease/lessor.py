@@ -5,7 +5,7 @@ aren't replicated: only the primary (the leader) has them. Nothing expires here:
 proposes to revoke the leases that are `due`, and until that is applied they and their keys remain.
 A lease past its deadline can't be renewed (spec/lease.md K4).
 
-Used only on the event loop. Without a clock: `now` is a monotonic time in seconds."""
+Used only on the event loop. The lessor reads no clock: `now` is a monotonic time in seconds."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ three quarters of the maximum revocation rate (spec/lease.md P2)."""
 def ttl_seconds_min(election_ticks: int, heartbeat_seconds: float) -> int:
     """Return the shortest TTL that outlasts an election (spec/lease.md G4)."""
     beats = 3 * election_ticks // 2
-    return ceil(round(beats * heartbeat_seconds, 6))  # 30 beats of 0.1 s are 3 s, not a bit more
+    # Round first, so that a floating-point error doesn't add a whole second.
+    return ceil(round(beats * heartbeat_seconds, 6))
 
 
 class Lessor:
@@ -66,10 +67,11 @@ class Lessor:
         the leader."""
         return sum(map(len, self._waiting.values())) + len(self._waiting_for_promotion)
 
-    # -- through the log
+    # -- changes that come from the log
 
     def grant(self, lease_id: int, ttl_seconds: int, now: float) -> int:
-        """Create a lease and return the granted TTL (spec/lease.md G3, G4)."""
+        """Create a lease and return the granted TTL (spec/lease.md G3, G4). Raises
+        `LeaseTTLTooLarge` or `LeaseExist`."""
         if ttl_seconds > LEASE_TTL_SECONDS_MAX:
             raise LeaseTTLTooLarge
         if lease_id in self._leases:
@@ -88,13 +90,13 @@ class Lessor:
 
     def revoke(self, lease_id: int) -> list[bytes]:
         """Remove a lease and return its keys in ascending order, for the store to delete
-        (spec/lease.md V1, V2)."""
+        (spec/lease.md V1, V2). Raises `LeaseNotFound`."""
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             raise LeaseNotFound
         self.revoked_total += 1
         self._notify_ended(lease_id)
-        # A slice is a list, copied in a third of the time of iterating.
+        # Slicing returns a list, and is three times as fast as `list()`.
         return cast(list[bytes], lease.keys()[:])
 
     def checkpoint(self, lease_id: int, remaining_seconds: int, now: float) -> bool:
@@ -132,7 +134,8 @@ class Lessor:
         return lease_id in self._leases
 
     def attach(self, lease_id: int, key: bytes) -> None:
-        """Attach a key to a lease. The caller has already detached it from any previous lease."""
+        """Attach a key to a lease. The caller has already detached it from any previous lease.
+        Raises `LeaseNotFound`."""
         lease = self._leases.get(lease_id)
         if lease is None:
             raise LeaseNotFound
@@ -145,7 +148,7 @@ class Lessor:
             lease.detach(key)
 
     def keep_keys(self, lease_id: int, keys: list[bytes]) -> None:
-        """Detach all keys but the sorted `keys` from an existing lease."""
+        """Keep only `keys` attached. They must be sorted, and the lease must exist."""
         self._leases[lease_id].keep(keys)
 
     def keys(self, lease_id: int) -> Sequence[bytes]:
@@ -159,7 +162,8 @@ class Lessor:
 
     def note_renewed(self, lease_id: int, now: float) -> None:
         """Record that the leader has renewed a lease at this member's request."""
-        if (lease := self._leases.get(lease_id)) is not None:
+        lease = self._leases.get(lease_id)
+        if lease is not None:
             lease.seen_at = now
 
     def is_probably_live(self, lease_id: int, now: float) -> bool:
@@ -174,7 +178,7 @@ class Lessor:
 
         Return None without renewing if the lease has expired. Also return None if a remaining TTL
         was saved or proposed (a checkpoint), which must first be cleared through raft
-        (spec/lease.md K4, K10)."""
+        (spec/lease.md K4, K10). Raises `NotPrimary` unless this member is the leader."""
         if not self.is_primary:
             raise NotPrimary
         lease = self._leases.get(lease_id)
@@ -212,7 +216,7 @@ class Lessor:
 
     def time_to_live(self, lease_id: int, now: float) -> tuple[int, int]:
         """Return the remaining whole seconds and the granted TTL, or (-1, 0) for an unknown lease
-        (spec/lease.md T1, T2)."""
+        (spec/lease.md T1, T2). Raises `NotPrimary` unless this member is the leader."""
         if not self.is_primary:
             raise NotPrimary
         lease = self._leases.get(lease_id)
@@ -234,7 +238,8 @@ class Lessor:
         return self._deadlines.due(now, count_max, self._retry_seconds)
 
     def take_if_due(self, lease_id: int, now: float) -> bool:
-        """Like `due` for one lease, even if others have expired before it."""
+        """Whether the revocation of this lease should be proposed now, even if other leases expired
+        earlier. If so, the lease isn't due again until the retry time has passed."""
         lease = self._leases.get(lease_id)
         if lease is None or max(lease.deadline, lease.queued_at) > now:
             return False
@@ -254,7 +259,8 @@ class Lessor:
         self.is_primary = True
         begin = now + extend_seconds
         times = sorted(
-            (begin + lease.seconds_after_promotion(), i) for i, lease in self._leases.items()
+            (begin + lease.seconds_after_promotion(), lease_id)
+            for lease_id, lease in self._leases.items()
         )
         if len(times) >= SPREAD_LEASES_MIN:
             times = spread(times, SPREAD_PER_SECOND)
@@ -264,7 +270,8 @@ class Lessor:
         self._deadlines.rebuild()
         if self._checkpoints is not None:
             self._checkpoints.schedule_all(now)
-        waiting, self._waiting_for_promotion = self._waiting_for_promotion, []
+        waiting = self._waiting_for_promotion
+        self._waiting_for_promotion = []
         for callback in waiting:
             callback()
 
