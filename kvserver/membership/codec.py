@@ -13,8 +13,13 @@ from typing import Any
 from kvserver.membership.member import Member
 from kvserver.platform.json_object import UINT64, JsonObject
 
-_GO_ESCAPES = {"<": "\\u003c", ">": "\\u003e", "&": "\\u0026", "\u2028": "\\u2028"}
-_GO_ESCAPES["\u2029"] = "\\u2029"
+_GO_ESCAPES = {
+    "<": "\\u003c",
+    ">": "\\u003e",
+    "&": "\\u0026",
+    "\u2028": "\\u2028",
+    "\u2029": "\\u2029",
+}
 
 
 def _dump(fields: dict[str, Any]) -> bytes:
@@ -45,7 +50,10 @@ def encode_conf_context(
     """Encode the context of a conf change. `peer_urls=None` is written as null, as in a
     promotion. etcd ignores `learners_max` (see `decode_learners_max`)."""
     fields = member_fields(member)
-    fields["peerURLs"] = None if peer_urls is None else list(peer_urls or member.peer_urls)
+    if peer_urls is None:
+        fields["peerURLs"] = None
+    elif peer_urls:
+        fields["peerURLs"] = list(peer_urls)
     if is_promote:
         fields["isPromote"] = True
     if learners_max is not None:
@@ -60,8 +68,9 @@ def decode_conf_context(context: bytes) -> tuple[Member, bool]:
 
 
 def decode_learners_max(context: bytes) -> int | None:
-    """Return the `--max-learners` of the Keydeck member that proposed a learner. With it, the entry
-    has the same effect whenever it is applied, whatever the flag is then. Raises ValueError."""
+    """Return the `--max-learners` of the Keydeck member that proposed a learner, or None if the
+    context has no limit. The limit is stored in the entry so that changing the flag later doesn't
+    change the entry's effect. Raises ValueError."""
     fields = JsonObject.parse(context)
     return fields.number("maxLearners") if "maxLearners" in fields else None
 
@@ -85,7 +94,9 @@ def encode_member(member: Member) -> bytes:
 
 
 def decode_member(record: bytes) -> Member:
-    return decode_conf_context(record)[0]
+    """Decode a record of the `members` table. Raises ValueError."""
+    member, _ = decode_conf_context(record)
+    return member
 
 
 def encode_peer_attributes(member: Member) -> str:

@@ -24,7 +24,7 @@ def parse_id(text: str) -> int:
     """Parse a hexadecimal ID. Raises ValueError."""
     number = int(text, 16)
     if number < 0 or number.bit_length() > 64:
-        raise ValueError(f"{text[:40]!r} is no member ID")
+        raise ValueError(f"{text[:40]!r} is not a member ID; expected up to 16 hexadecimal digits")
     return number
 
 

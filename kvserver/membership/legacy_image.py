@@ -2,7 +2,7 @@
 (spec/raft-wire.md §6).
 
 etcd up to 3.5 reads its membership from this JSON when it installs a snapshot, so the format must
-match exactly."""
+match exactly. The directory /0 describes the cluster, and /1 contains the keys of the v2 API."""
 
 from __future__ import annotations
 
@@ -30,25 +30,23 @@ class LegacyMembership(NamedTuple):
 
 def encode_legacy_image(membership: Membership) -> bytes:
     """Encode the membership as minimal v2 store JSON that etcd 3.4 and later accept."""
-    members = {
-        format_id(member.id): _directory(
-            f"/0/members/{format_id(member.id)}",
-            {
-                "raftAttributes": (encode_peer_attributes(member)),
-                **({"attributes": encode_attributes(member)} if member.is_started else {}),
-            },
-        )
-        for member in membership.members()
-    }
-    zero: dict[str, Any] = {"members": _node("/0/members", members)}
+    members = {format_id(member.id): _member_directory(member) for member in membership.members()}
+    cluster: dict[str, Any] = {"members": _node("/0/members", members)}
     if membership.removed():
-        zero["removed_members"] = _directory(
+        cluster["removed_members"] = _directory(
             "/0/removed_members", {format_id(member_id): "" for member_id in membership.removed()}
         )
     if membership.version is not None:
-        zero["version"] = {"Path": "/0/version", "Value": membership.version}
-    root = _node("/", {"0": _node("/0", zero), "1": _node("/1", {})})
+        cluster["version"] = {"Path": "/0/version", "Value": membership.version}
+    root = _node("/", {"0": _node("/0", cluster), "1": _node("/1", {})})
     return json.dumps({"Root": root}, separators=(",", ":")).encode()
+
+
+def _member_directory(member: Member) -> dict[str, Any]:
+    files = {"raftAttributes": encode_peer_attributes(member)}
+    if member.is_started:
+        files["attributes"] = encode_attributes(member)
+    return _directory(f"/0/members/{format_id(member.id)}", files)
 
 
 def _node(path: str, children: dict[str, Any]) -> dict[str, Any]:
@@ -56,7 +54,8 @@ def _node(path: str, children: dict[str, Any]) -> dict[str, Any]:
 
 
 def _directory(path: str, files: dict[str, str]) -> dict[str, Any]:
-    return _node(path, {n: {"Path": f"{path}/{n}", "Value": v} for n, v in files.items()})
+    children = {name: {"Path": f"{path}/{name}", "Value": value} for name, value in files.items()}
+    return _node(path, children)
 
 
 def decode_legacy_image(image: bytes) -> LegacyMembership:
@@ -66,28 +65,30 @@ def decode_legacy_image(image: bytes) -> LegacyMembership:
         root = _children(JsonObject.parse(image), "Root")
         if "0" not in root:
             raise ValueError("it has no directory /0")
-        zero = _children(root, "0")
-        nodes = _children(zero, "members")
+        cluster = _children(root, "0")
+        nodes = _children(cluster, "members")
         return LegacyMembership(
-            tuple(_member(parse_id(name), _children(nodes, name)) for name in nodes.names()),
-            tuple(map(parse_id, _children(zero, "removed_members").names())),
-            zero.inner("version").text("Value"),
-            tuple(_keys(root.inner("1"))) if "1" in root else (),
+            members=tuple(
+                _member(parse_id(name), _children(nodes, name)) for name in nodes.names()
+            ),
+            removed=tuple(map(parse_id, _children(cluster, "removed_members").names())),
+            version=cluster.inner("version").text("Value"),
+            v2_keys=tuple(_keys(root.inner("1"))) if "1" in root else (),
         )
     except (ValueError, RecursionError) as error:
         raise KeydeckError(f"the snapshot's membership is unreadable: {error}") from None
 
 
-def store_legacy_membership(tables: Tables, found: LegacyMembership) -> None:
+def store_legacy_membership(tables: Tables, legacy: LegacyMembership) -> None:
     """Write a membership from etcd's v2 store into backend tables that have no members yet."""
-    for member in found.members:
+    for member in legacy.members:
         tables.put("members", format_id(member.id).encode(), encode_member(member))
-    for member_id in found.removed:
+    for member_id in legacy.removed:
         tables.put("members_removed", format_id(member_id).encode(), b"removed")
-    if found.version:
-        tables.put("cluster", b"clusterVersion", found.version.encode())
+    if legacy.version:
+        tables.put("cluster", b"clusterVersion", legacy.version.encode())
     membership = Membership(tables)
-    for key in found.v2_keys:
+    for key in legacy.v2_keys:
         membership.add_v2_key(key)
 
 

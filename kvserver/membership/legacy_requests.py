@@ -16,7 +16,7 @@ from kvserver.membership.membership import Membership
 from kvserver.platform.json_object import JsonObject
 from kvserver.proto import legacy_pb2
 
-ATTRIBUTES_PATH = re.compile("/0/members/([0-9a-f]{1,16})/attributes")
+ATTRIBUTES_PATH = re.compile("/0/members/(?P<id>[0-9a-f]{1,16})/attributes")
 KEYS_DIRECTORY = "/1"
 """The directory of the v2 store that contains the keys of the v2 API."""
 
@@ -27,12 +27,13 @@ def apply_legacy(request: legacy_pb2.Request, membership: Membership) -> None:
     raw: str | bytes = request.Path  # bytes if it isn't UTF-8
     path = raw if isinstance(raw, str) else raw.decode(errors="replace")
     is_put = request.Method == "PUT"
+    attributes_path = ATTRIBUTES_PATH.fullmatch(path)
     if is_put and path == "/0/version":
         membership.set_version(request.Val)
-    elif is_put and (member := ATTRIBUTES_PATH.fullmatch(path)):
+    elif is_put and attributes_path:
         fields = JsonObject.parse(request.Val)
         urls = fields.texts("clientURLs")
-        membership.set_attributes(int(member[1], 16), fields.text("name"), urls)
+        membership.set_attributes(int(attributes_path["id"], 16), fields.text("name"), urls)
     elif path.startswith(KEYS_DIRECTORY):
         key = path.removeprefix(KEYS_DIRECTORY)
         if request.Method in ("PUT", "POST") and not request.Dir:

@@ -1,8 +1,9 @@
 """The membership state machine: conf changes, attributes, the cluster version.
 
-Used only on the event loop. Every member checks a conf change in the same way, in the order of
-spec/raft-wire.md §4: removed id; promote: unknown, not a learner; add: exists, URL in use, too many
-learners; remove and update: unknown; update: another member's URL."""
+Every member must accept or reject a conf change in the same way, so the checks run in the same
+order as in etcd (spec/raft-wire.md §4).
+
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -45,8 +46,8 @@ class Membership:
         self, tables: Tables, learners_max: int = 1, joined_members: Iterable[Member] = ()
     ) -> None:
         self.joined_members = tuple(joined_members)
-        """The list that the cluster gave to this member when it joined or began a repair. It is
-        cleared when the member has applied as much."""
+        """The member list that this member received when it joined or began a repair. It is cleared
+        once the member has applied its own addition and isn't repairing."""
         self._tables = tables
         self.learners_max = learners_max
         self._members: dict[int, Member] = {}
@@ -58,7 +59,8 @@ class Membership:
         """The target version of the current downgrade, or "" (spec/cluster.md §6.4)."""
 
     def restore(self) -> None:
-        """Reload the members, the removed IDs and the cluster version from the backend."""
+        """Reload the members, the removed IDs and the cluster version from the backend. Raises
+        `FatalError` if that version is newer than this release."""
         self._members = {}
         for _, record in self._tables.items("members"):
             member = decode_member(record)
@@ -79,8 +81,8 @@ class Membership:
         return [self._members[member_id] for member_id in sorted(self._members)]
 
     def known_members(self) -> list[Member]:
-        """Return the members to connect to. The list that a new or repairing member replays has old
-        addresses and lacks later members, so `joined_members` replaces it."""
+        """Return the members to connect to. A new or repairing member uses `joined_members`: while
+        it replays the log, its own list has old addresses and lacks the newer members."""
         return sorted(self.joined_members, key=lambda member: member.id) or self.members()
 
     def get(self, member_id: int) -> Member | None:
@@ -112,8 +114,9 @@ class Membership:
         is_promote: bool = False,
         learners_max: int | None = None,
     ) -> None:
-        """Raise an error if this membership change is currently invalid (spec/raft-wire.md §4).
-        `learners_max` is the limit that the change names, if any."""
+        """Raise `RequestError` if this membership change is currently invalid
+        (spec/raft-wire.md §4). `learners_max` is the learner limit that is stored in the change, if
+        any."""
         if member.id in self._removed:
             raise errors.MemberNotFound
         known = self._members.get(member.id)
@@ -126,7 +129,7 @@ class Membership:
             raise errors.MemberNotFound
         elif kind == UPDATE:
             self._check_urls(member)
-        elif self.voters() == [known]:  # two removals crossed; etcd crashes here
+        elif self.voters() == [known]:  # concurrent removals would leave no voter; etcd crashes
             raise errors.MemberNotEnoughStarted
 
     def _check_promote(self, known: Member | None) -> None:
@@ -166,9 +169,11 @@ class Membership:
             self._save(member)
 
     def assume_learners_max(self) -> int:
-        """Return the limit for a learner's addition that etcd has proposed. Since 3.6, etcd applies
-        it with a flag whose value at that time is in no entry. So this member's flag is only a
-        guess, and the list is unconfirmed until `confirm`."""
+        """Return the learner limit for applying an addition that an etcd member has proposed.
+
+        Since 3.6, etcd checks the addition against its `--max-learners` flag, and the log doesn't
+        record that value. This member uses its own flag as a guess, and marks its member list as
+        unconfirmed until `confirm` is called."""
         if self.rules_version() < (3, 6):
             return 1
         self.is_unconfirmed = True
@@ -176,8 +181,8 @@ class Membership:
         return self.learners_max
 
     def confirm(self, listed: Iterable[Member]) -> list[tuple[int, int]]:
-        """Adopt the list that another member has after the same conf changes. Return the changes
-        that raft needs for it, as (kind, member ID)."""
+        """Adopt `listed`, the member list of another member that has applied the same conf changes.
+        Return the changes to make to raft's configuration, as (kind, member ID)."""
         changes: list[tuple[int, int]] = []
         unlisted = dict(self._members)
         for member in listed:
@@ -202,6 +207,7 @@ class Membership:
         return True
 
     def set_version(self, version: str) -> None:
+        """Store the cluster version. Raises `FatalError` if it is newer than this release."""
         self.version = version
         self._check_version()
         self._tables.put("cluster", b"clusterVersion", version.encode())

@@ -44,9 +44,9 @@ def check_add(members: Iterable[Member], is_learner: bool, connected: Set[int]) 
 def check_remove(
     members: Iterable[Member], target: int, local_id: int, connected: Set[int], is_target_up: bool
 ) -> None:
-    """Raise an error if removing the member `target` would leave the cluster without a quorum.
-    `connected` holds the members with a stable connection. `is_target_up` says whether the target
-    is connected right now, however briefly."""
+    """Raise `MemberNotEnoughStarted` or `Unhealthy` if removing the member `target` would leave the
+    cluster without a quorum. `connected` holds the members with a stable connection. `is_target_up`
+    says whether the target is connected right now, however briefly."""
     voters = _voters(members)
     if target not in {voter.id for voter in voters}:
         return
@@ -56,13 +56,13 @@ def check_remove(
     if target != local_id and not is_target_up:
         return
     connected_voters = sum(1 for voter in voters if voter.id in connected)
-    if connected_voters - 1 < 1 + (len(voters) - 1) // 2:
+    if connected_voters - 1 < quorum(len(voters) - 1):
         raise errors.Unhealthy
 
 
 def check_promote(members: Iterable[Member]) -> None:
-    """Raise an error if too few voters have started to form a quorum after a learner is promoted.
-    The learner counts as started."""
+    """Raise `MemberNotEnoughStarted` if too few voters have started to form a quorum after a
+    learner is promoted. The learner counts as started."""
     voters = _voters(members)
     if _started(voters) + 1 < quorum(len(voters) + 1):
         raise errors.MemberNotEnoughStarted
