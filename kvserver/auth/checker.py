@@ -23,7 +23,8 @@ class Checker:
         self._lease_keys = lease_keys
 
     def permit(self, identity: Identity, request: Any) -> None:
-        """Raise an error unless the user has permission for all keys that the request accesses.
+        """Raise `RequestError` unless the user has permission for all keys that the request
+        accesses.
 
         A request that accesses no keys, such as an empty transaction, needs no credentials. A user
         with the root role can revoke a lease even if the user's token predates a change to users or
@@ -33,19 +34,18 @@ class Checker:
             return
         kind = type(request)
         permissions: UserPermissions | None
-        if kind is rpc_pb2.RangeRequest:  # hot: it requires one permission
+        if kind is rpc_pb2.RangeRequest:  # hot path: a range requires only one permission
             permissions = store.user_permissions(identity)
-            if not permissions.is_root and not permissions.allows(
-                READ, request.key, request.range_end
-            ):
+            if permissions.is_root:
+                return
+            if not permissions.allows(READ, request.key, request.range_end):
                 raise errors.PermissionDenied
             return
         if kind is rpc_pb2.LeaseRevokeRequest and store.is_admin(identity.username):
             return
         permissions = None
-        for is_write, key, range_end in required_permissions(
-            request, partial(self._keys_to_check, identity)
-        ):
+        lease_keys = partial(self._keys_to_check, identity)
+        for is_write, key, range_end in required_permissions(request, lease_keys):
             if permissions is None:
                 permissions = store.user_permissions(identity)
                 if permissions.is_root:
@@ -66,14 +66,16 @@ class Checker:
         ]
 
     def permit_keys(self, identity: Identity, is_write: bool, keys: Sequence[bytes]) -> None:
-        """Raise an error unless the user has permission for all `keys`: write permission if
-        `is_write`, otherwise read permission. `keys` must be sorted. These are the keys of a lease,
-        for which an outdated token is enough if there are none, or if the user has role root."""
+        """Raise `RequestError` unless the user has permission for all `keys` of a lease: write
+        permission if `is_write`, otherwise read permission. `keys` must be sorted.
+
+        An outdated token is accepted if the lease has no keys, or if the user has role root."""
         self.permit_user(identity)
         if not self.store.is_enabled or not keys or self.store.is_admin(identity.username):
             return
         permissions = self.store.user_permissions(identity)
-        if (permissions.write if is_write else permissions.read).first_missing(keys) is not None:
+        granted = permissions.write if is_write else permissions.read
+        if granted.first_missing(keys) is not None:
             raise errors.PermissionDenied
 
     def may_read(self, username: str, key: bytes, range_end: bytes) -> bool:
@@ -87,13 +89,13 @@ class Checker:
         return permissions.allows(READ, key, range_end)
 
     def permit_user(self, identity: Identity) -> None:
-        """Raise an error unless the request was made with credentials. As in etcd, they may be
+        """Raise `UserEmpty` unless the request was made with credentials. As in etcd, they may be
         outdated, and their user may not exist."""
         if self.store.is_enabled and not identity.username:
             raise errors.UserEmpty
 
     def permit_admin(self, identity: Identity) -> None:
-        """Raise unless the identity has role root."""
+        """Raise `RequestError` unless the identity has role root."""
         if not self.store.is_enabled:
             return
         if not identity.username:
@@ -104,12 +106,12 @@ class Checker:
             raise errors.PermissionDenied
 
     def permit_user_get(self, identity: Identity, name: str) -> None:
-        """Raise unless the identity is an admin or the user `name`. The error doesn't reveal
-        whether that user exists (spec/auth.md §9)."""
+        """Raise `RequestError` unless the identity is an admin or the user `name`. The error
+        doesn't reveal whether that user exists (spec/auth.md §9)."""
         if not identity.username or name != identity.username:
             self.permit_admin(identity)
 
     def permit_role_get(self, identity: Identity, role: str) -> None:
-        """Raise unless the identity is an admin or a user that has the role."""
+        """Raise `RequestError` unless the identity is an admin or a user that has the role."""
         if not self.store.has_role(identity.username, role):
             self.permit_admin(identity)

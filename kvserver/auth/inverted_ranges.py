@@ -16,6 +16,7 @@ from kvserver.auth.intervals import OPEN_END
 
 Bound = tuple[bool, bytes]
 """An interval's bound as (is_infinite, key). An open end and an empty key sort after all keys."""
+INFINITE: Final[Bound] = (True, b"")
 LEFT: Final = 0
 RIGHT: Final = 1
 
@@ -38,12 +39,14 @@ class GrantTree:
         self._orders_by_end = orders_by_end
         self._root: _Node | None = None
         for key, range_end in grants:
-            end = (True, b"") if range_end == OPEN_END else (False, range_end or key + b"\0")
-            self._root = self._insert(self._root, _Node((not key, key), end))
+            first = (False, key) if key else INFINITE
+            end = INFINITE if range_end == OPEN_END else (False, range_end or key + b"\0")
+            self._root = self._insert(self._root, _Node(first, end))
             self._root.is_red = False
 
     def allows(self, key: bytes, range_end: bytes) -> bool:
-        first, end = (False, key), (False, range_end)
+        first = (False, key)
+        end = (False, range_end)
         pending = [self._root]
         while pending:
             node = pending.pop()
@@ -61,18 +64,23 @@ class GrantTree:
         """Insert `new` into the subtree at `node` and return the subtree's new root."""
         if node is None:
             return new
-        is_tie = self._orders_by_end and new.first == node.first
-        side = LEFT if (new.end < node.end if is_tie else new.first < node.first) else RIGHT
+        if self._orders_by_end and new.first == node.first:
+            is_before = new.end < node.end
+        else:
+            is_before = new.first < node.first
+        side = LEFT if is_before else RIGHT
+        other_side = 1 - side
         child = node.children[side] = self._insert(node.children[side], new)
         if not child.is_red or not any(map(_is_red, child.children)):
             return node
+        # A red node has a red child. Fix that by recolouring, or else by rotating.
         node.is_red = True
-        sibling = node.children[1 - side]
+        sibling = node.children[other_side]
         if sibling is not None and sibling.is_red:
             child.is_red = sibling.is_red = False
             return node
-        if _is_red(child.children[1 - side]):
-            node.children[side] = _raise_child(child, 1 - side)
+        if _is_red(child.children[other_side]):
+            node.children[side] = _raise_child(child, other_side)
         top = _raise_child(node, side)
         top.is_red = False
         return top
@@ -86,5 +94,6 @@ def _raise_child(node: _Node, side: int) -> _Node:
     """Rotate the child on `side` into the node's position and return it."""
     child = node.children[side]
     assert child is not None
-    node.children[side], child.children[1 - side] = child.children[1 - side], node
+    node.children[side] = child.children[1 - side]
+    child.children[1 - side] = node
     return child

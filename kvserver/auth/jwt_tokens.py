@@ -59,6 +59,7 @@ class JwtTokens:
         return ""
 
     def sign(self, username: str, revision: int) -> str | None:
+        """Return a signed token. Raises `VerifyOnly` if this member has no private key."""
         if self._sign_key is None:
             raise VerifyOnly
         expires = int(self._wall() + self._ttl_seconds)
@@ -66,6 +67,8 @@ class JwtTokens:
         return self._jwt.encode(claims, self._sign_key, algorithm=self._method)
 
     def resolve(self, token: str, revision: int, applied_index: int) -> Identity:
+        """Return the token's identity. Raises `InvalidAuthToken` if the token is invalid or
+        expired, and `RevisionAhead` if it was issued after the auth revision `revision`."""
         checked = self._checked.get(token)
         if checked is None:
             checked = self._check(token)
@@ -81,7 +84,8 @@ class JwtTokens:
 
     def _check(self, token: str) -> tuple[Identity, float]:
         try:
-            # PyJWT parses before it verifies, and a forged megabyte would block the event loop.
+            # Verify the signature first. PyJWT parses a token before it verifies it, so a large
+            # forged token would block the event loop.
             signed, _, signature = token.encode().rpartition(b".")
             signature = urlsafe_b64decode(signature + b"=" * (-len(signature) % 4))
             algorithm = jwt.get_algorithm_by_name(self._method)
@@ -91,7 +95,8 @@ class JwtTokens:
         except (jwt.PyJWTError, ValueError, RecursionError):
             raise errors.InvalidAuthToken from None
         username = claims.get("username")
-        revision, expires = _number(claims, "revision"), _number(claims, "exp")
+        revision = _number(claims, "revision")
+        expires = _number(claims, "exp")
         if not isinstance(username, str) or not 0 <= revision < 2**64:
             raise errors.InvalidAuthToken
         username = username.encode(errors="replace").decode()  # JSON allows lone surrogates
@@ -127,7 +132,7 @@ def load_keys(method: str, private: bytes, public: bytes) -> tuple[Any, Any]:
         else:  # detect a bad key now, not at the first login
             jwt.encode({}, sign_key, algorithm=method)
     except (ValueError, TypeError, jwt.PyJWTError) as error:
-        raise errors.FatalError(f"auth: the keys do not serve {method}: {error}") from None
+        raise errors.FatalError(f"auth: the keys cannot be used with {method}: {error}") from None
     if sign_key is not None and _pem(sign_key.public_key()) != _pem(verify_key):
         raise errors.FatalError("auth: public and private keys don't match")
     return sign_key, verify_key
@@ -140,5 +145,6 @@ def _public_key(pem: bytes) -> Any:
 
 
 def _pem(key: Any) -> bytes:
-    encoding, form = serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+    encoding = serialization.Encoding.PEM
+    form = serialization.PublicFormat.SubjectPublicKeyInfo
     return bytes(key.public_bytes(encoding, form))

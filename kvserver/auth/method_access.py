@@ -6,9 +6,13 @@ from __future__ import annotations
 
 from enum import Enum
 
-_KV, _LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
-_CLUSTER, _MAINTENANCE = "/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/"
-_AUTH, _LOCK, _ELECTION = "/etcdserverpb.Auth/", "/v3lockpb.Lock/", "/v3electionpb.Election/"
+_KV = "/etcdserverpb.KV/"
+_LEASE = "/etcdserverpb.Lease/"
+_CLUSTER = "/etcdserverpb.Cluster/"
+_MAINTENANCE = "/etcdserverpb.Maintenance/"
+_AUTH = "/etcdserverpb.Auth/"
+_LOCK = "/v3lockpb.Lock/"
+_ELECTION = "/v3electionpb.Election/"
 
 
 class MethodAccess(Enum):

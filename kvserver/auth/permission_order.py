@@ -37,7 +37,8 @@ def _quicksort(items: list[Permission], low: int, high: int) -> None:
         if was_balanced and was_partitioned and keys == sorted(keys):
             return
         quarter = len(keys) // 4
-        pivot = low + sorted([quarter, 2 * quarter, 3 * quarter], key=keys.__getitem__)[1]
+        _, median, _ = sorted([quarter, 2 * quarter, 3 * quarter], key=keys.__getitem__)
+        pivot = low + median
         items[low], items[pivot] = items[pivot], items[low]
         if low and items[low - 1].key >= items[low].key:  # the pivot is the smallest key
             low, _ = _partition(items, low, high, takes_equal=True)
@@ -60,7 +61,9 @@ def _partition(
     """Partition `items[low:high]` around the pivot `items[low]`, as Go's quicksort does. Smaller
     keys move to the front; with `takes_equal`, equal keys do too. Return the index at which the
     front part ends, and whether the items were already partitioned."""
-    bound = items[low].key + b"\0" * takes_equal
+    bound = items[low].key
+    if takes_equal:
+        bound += b"\0"  # the next possible key
     front = {at for at in range(low + 1, high) if items[at].key < bound}
     end = low + 1 + len(front)
     misplaced = [at for at in range(low + 1, end) if at not in front]
@@ -71,7 +74,8 @@ def _partition(
 
 def _shuffle_middle(items: list[Permission], low: int, high: int) -> None:
     """Swap three middle items to pseudo-random positions, exactly as Go's quicksort does."""
-    length = state = high - low
+    length = high - low
+    state = length  # the seed of a xorshift random number generator
     middle = low + length // 4 * 2
     for at in (middle - 1, middle, middle + 1):
         state ^= state << 13 & UINT64_MAX

@@ -11,7 +11,8 @@ from typing import Any
 from kvserver.proto import rpc_pb2
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
-READ, WRITE = False, True
+READ = False
+WRITE = True
 RequiredPermission = tuple[bool, bytes, bytes]
 """A permission that a request requires: (is_write, key, range_end)."""
 LeaseKeys = Callable[[int], Sequence[bytes]]
@@ -19,6 +20,8 @@ LeaseKeys = Callable[[int], Sequence[bytes]]
 
 
 def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[RequiredPermission]:
+    """Yield the permissions that `request` requires. Raises `TypeError` for an unknown type of
+    request."""
     if isinstance(request, PlainTxn):
         request = request.message()
     kind = type(request)
@@ -48,7 +51,7 @@ def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[Requir
         for txn in txns:  # the list grows; recursion would overflow on the deepest transactions
             for compare in txn.compare:
                 yield READ, compare.key, compare.range_end
-            for op in (*txn.success, *txn.failure):  # both, whichever will run
+            for op in (*txn.success, *txn.failure):  # both branches, although only one runs
                 name = op.WhichOneof("request")
                 if name == "request_txn":
                     txns.append(op.request_txn)

@@ -9,6 +9,7 @@ Used only on the event loop."""
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import chain
 from typing import Protocol
 
 from kvserver import errors
@@ -21,8 +22,11 @@ from kvserver.limits import AUTH_NAME_BYTES_MAX
 from kvserver.proto import auth_pb2
 from kvserver.version import OWN_MINOR
 
-FLAGS, USERS, ROLES = "auth", "authUsers", "authRoles"
-ENABLED, REVISION = b"authEnabled", b"authRevision"
+FLAGS = "auth"
+USERS = "authUsers"
+ROLES = "authRoles"
+ENABLED = b"authEnabled"
+REVISION = b"authRevision"
 FIRST_REVISION = 1
 
 
@@ -35,7 +39,7 @@ class NameTooLong(errors.RequestError):
     instead."""
 
     code = errors.Code.INVALID_ARGUMENT
-    message = f"auth: a name has at most {AUTH_NAME_BYTES_MAX} bytes"
+    message = f"auth: a name must be at most {AUTH_NAME_BYTES_MAX} bytes"
 
 
 class Tables(Protocol):
@@ -118,11 +122,14 @@ class AuthStore:
         return self._users.get(name)
 
     def predates_password(self, identity: Identity) -> bool:
-        """Whether a JWT may be from before its user's current password. Members can differ in this
-        after a restart, so it must not decide how an entry is applied."""
+        """Whether a JWT may have been issued before its user's password was last set. After a
+        restart, members can give different answers, so the result must not decide how an entry is
+        applied."""
         return identity.revision < self._password_revisions.get(identity.username, 0)
 
     def check_revision(self, identity: Identity) -> None:
+        """Raise `UserEmpty` if the credentials are missing, or `AuthOldRevision` if users or roles
+        have changed since they were issued."""
         if not identity.revision or not identity.username:
             raise errors.UserEmpty
         if identity.revision < self.revision:
@@ -132,23 +139,24 @@ class AuthStore:
         """Return a user's permissions. Raises `RequestError` if the credentials are missing or
         outdated."""
         self.check_revision(identity)
-        found = self._permissions.get(identity.username)
-        if found is None:
-            found = self._derive_permissions(identity.username)
-            self._permissions[identity.username] = found
-        return found
+        permissions = self._permissions.get(identity.username)
+        if permissions is None:
+            permissions = self._derive_permissions(identity.username)
+            self._permissions[identity.username] = permissions
+        return permissions
 
     def _derive_permissions(self, name: str) -> UserPermissions:
         if name not in self._users:
             raise errors.PermissionDenied
         granted = [self._roles[role] for role in self.roles_of(name) if role in self._roles]
-        permissions = (p for role in granted for p in role.keyPermission)
+        permissions = chain.from_iterable(role.keyPermission for role in granted)
         return UserPermissions(self.is_admin(name), permissions, self.rules_version)
 
     # -- on and off
 
     def enable(self) -> None:
-        """Enable authentication. This doesn't change the auth revision (spec/auth.md §2)."""
+        """Enable authentication. This doesn't change the auth revision (spec/auth.md §2). Raises
+        `RootUserNotExist` or `RootRoleNotExist`."""
         if self.is_enabled:
             return
         if ROOT not in self._users:
@@ -171,18 +179,21 @@ class AuthStore:
     def authenticate(self, name: str, prefix: str, index: int, at: float | None = None) -> str:
         """Issue an auth token for a user whose password is already verified. A "simple" token
         consists of the random `prefix` and the raft index `index - 1`, or `index` in etcd 3.4
-        (spec/auth.md §7.1). For `at`, see `Tokens.assign`."""
+        (spec/auth.md §7.1). For `at`, see `Tokens.assign`. Raises `AuthNotEnabled` or
+        `AuthFailed`."""
         if not self.is_enabled:
             raise errors.AuthNotEnabled
         user = self._users.get(name)
         if user is None or user.options.no_password:
             raise errors.AuthFailed
-        return self.tokens.assign(name, prefix, index - (self.rules_version() >= (3, 5)), at)
+        token_index = index - 1 if self.rules_version() >= (3, 5) else index
+        return self.tokens.assign(name, prefix, token_index, at)
 
     # -- users
 
     def add_user(self, name: str, password_hash: bytes | None, no_password: bool) -> None:
-        """Add a user. `password_hash` is None if the request contained an invalid hash."""
+        """Add a user. `password_hash` is None if the request contained an invalid hash. Raises
+        `UserEmpty`, `UserAlreadyExist`, `NameTooLong` or `NoPasswordUser`."""
         if not name:
             raise errors.UserEmpty
         if name in self._users:
@@ -196,6 +207,8 @@ class AuthStore:
         self._password_revisions[name] = self.revision
 
     def delete_user(self, name: str) -> None:
+        """Delete a user. Raises `UserNotFound`, or `InvalidAuthMgmt` for root while authentication
+        is enabled."""
         if self.is_enabled and name == ROOT:
             raise errors.InvalidAuthMgmt
         self._existing_user(name)
@@ -206,6 +219,8 @@ class AuthStore:
         self._increment_revision()
 
     def change_password(self, name: str, password_hash: bytes | None) -> None:
+        """Set a user's password and invalidate the user's tokens. Raises `UserNotFound` or
+        `NoPasswordUser`."""
         user = self._existing_user(name)
         _set_password(user, password_hash)
         self._save_user(name, user)
@@ -214,16 +229,19 @@ class AuthStore:
         self._password_revisions[name] = self.revision
 
     def grant_role(self, name: str, role: str) -> None:
+        """Grant a role to the user `name`. Raises `UserNotFound` or `RoleNotFound`."""
         user = self._existing_user(name)
         if role != ROOT and role not in self._roles:
             raise errors.RoleNotFound
         if _bytes(role) in user.roles:
-            return  # no change, no revision
+            return  # nothing changes, so the revision stays the same
         user.roles[:] = sorted([*user.roles, _bytes(role)])
         self._save_user(name, user)
         self._increment_revision()
 
     def revoke_role(self, name: str, role: str) -> None:
+        """Revoke a role from the user `name`. Raises `UserNotFound`, `RoleNotGranted`, or
+        `InvalidAuthMgmt` if root would lose the role root while authentication is enabled."""
         if self.is_enabled and name == ROOT and role == ROOT:
             raise errors.InvalidAuthMgmt
         user = self._existing_user(name)
@@ -234,6 +252,7 @@ class AuthStore:
         self._increment_revision()
 
     def roles_of(self, name: str) -> list[str]:
+        """Return the names of a user's roles. Raises `UserNotFound`."""
         return list(map(_text, self._existing_user(name).roles))
 
     def user_names(self) -> list[str]:
@@ -242,6 +261,7 @@ class AuthStore:
     # -- roles
 
     def add_role(self, name: str) -> None:
+        """Add a role. Raises `RoleEmpty`, `RoleAlreadyExist` or `NameTooLong`."""
         if not name:
             raise errors.RoleEmpty
         if name in self._roles:
@@ -251,7 +271,8 @@ class AuthStore:
         self._increment_revision()
 
     def delete_role(self, name: str) -> None:
-        """Delete a role, and revoke it from every user that has it."""
+        """Delete a role, and revoke it from every user that has it. Raises `RoleNotFound`, or
+        `InvalidAuthMgmt` for root while authentication is enabled."""
         if self.is_enabled and name == ROOT:
             raise errors.InvalidAuthMgmt
         self._existing_role(name)
@@ -266,11 +287,13 @@ class AuthStore:
     def grant_permission(self, name: str, permission: auth_pb2.Permission | None) -> None:
         """Grant a permission to the role `name`. As in etcd, only the role's first permission with
         the same key is considered for replacement. It is replaced if its range end matches too;
-        otherwise the new permission is added (spec/auth.md §4)."""
+        otherwise the new permission is added (spec/auth.md §4).
+
+        Raises `RoleNotFound` and the errors of `checked_permission`."""
         permission = checked_permission(permission)
         role = self._existing_role(name)
         granted = list(role.keyPermission)
-        first = next((p for p in granted if p.key == permission.key), None)
+        first = next((old for old in granted if old.key == permission.key), None)
         if first is not None and first.range_end == permission.range_end:
             first.permType = permission.permType
         else:
@@ -279,16 +302,18 @@ class AuthStore:
         self._increment_revision()
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> None:
-        """Revoke the role's read or write permission on exactly this key range."""
+        """Revoke the role's read or write permission on exactly this key range. Raises
+        `RoleNotFound` or `PermissionNotGranted`."""
         role = self._existing_role(name)
-        kept = [p for p in role.keyPermission if _range_of(p) != (key, range_end)]
+        kept = [old for old in role.keyPermission if _range_of(old) != (key, range_end)]
         if len(kept) == len(role.keyPermission):
             raise errors.PermissionNotGranted
         self._save_role(name, auth_pb2.Role(name=role.name, keyPermission=kept))
         self._increment_revision()
 
     def permissions_of(self, name: str) -> list[auth_pb2.Permission]:
-        """Return a role's permissions. The role root always reports all permissions."""
+        """Return a role's permissions. The role root always reports all permissions. Raises
+        `RoleNotFound`."""
         role = self._existing_role(name)
         if name == ROOT:
             return [auth_pb2.Permission(permType=READWRITE, range_end=OPEN_END)]  # type: ignore[arg-type]
@@ -334,7 +359,8 @@ class AuthStore:
 
 
 def checked_permission(permission: auth_pb2.Permission | None) -> auth_pb2.Permission:
-    """Validate a permission for granting, and return it without unknown fields."""
+    """Validate a permission for granting, and return it without unknown fields. Raises
+    `PermissionNotGiven`, or `InvalidAuthMgmt` for an invalid key range."""
     if permission is None:
         raise errors.PermissionNotGiven
     key, range_end = _range_of(permission)
@@ -353,6 +379,7 @@ def _set_password(user: auth_pb2.User, password_hash: bytes | None) -> None:
 
 
 def check_name(name: str) -> None:
+    """Raise `NameTooLong` if the name of a user or role exceeds the limit."""
     if len(_bytes(name)) > AUTH_NAME_BYTES_MAX:
         raise NameTooLong
 

@@ -30,7 +30,7 @@ def make_tokens(
     if kind == "":
         return NoTokens()
     if kind != "jwt":
-        raise FatalError(f"{INVALID}: unknown token type {kind!r}")
+        raise FatalError(f"{INVALID}: unknown token type {kind!r}; expected simple or jwt")
     options = _options(rest)
     for name in options.keys() - set(JWT_OPTIONS):
         warn(f"unknown JWT option {name!r} is ignored")
@@ -38,13 +38,15 @@ def make_tokens(
 
 
 def _options(text: str) -> dict[str, str]:
-    found: dict[str, str] = {}
+    options: dict[str, str] = {}
     for part in text.split(",") if text else ():
         name, equals, value = part.partition("=")
-        if not equals or name in found:
-            raise FatalError(f"{INVALID}: {part!r}")
-        found[name] = value
-    return found
+        if not equals:
+            raise FatalError(f"{INVALID}: {part!r} must have the form name=value")
+        if name in options:
+            raise FatalError(f"{INVALID}: {name!r} is given more than once")
+        options[name] = value
+    return options
 
 
 def _jwt(
@@ -54,7 +56,8 @@ def _jwt(
 
     method = options.get("sign-method", "")
     if method not in jwt_tokens.METHODS:
-        raise FatalError(f"{INVALID}: sign-method {method!r}")
+        expected = ", ".join(sorted(jwt_tokens.METHODS))
+        raise FatalError(f"{INVALID}: sign-method must be one of {expected}, not {method!r}")
     ttl_seconds = JWT_TTL_SECONDS_DEFAULT
     if "ttl" in options:
         try:
@@ -67,6 +70,8 @@ def _jwt(
         try:
             contents[name] = read_file(path) if path else b""
         except OSError as error:
-            raise FatalError(f"auth: {name} {path!r}: {error.strerror or error}") from None
+            raise FatalError(
+                f"auth: cannot read {name} {path!r}: {error.strerror or error}"
+            ) from None
     sign_key, verify_key = jwt_tokens.load_keys(method, contents["priv-key"], contents["pub-key"])
     return jwt_tokens.JwtTokens(method, sign_key, verify_key, ttl_seconds, wall)

@@ -91,10 +91,12 @@ class SimpleTokens:
         return None
 
     def resolve(self, token: str, revision: int, applied_index: int) -> Identity:
-        found = self._tokens.pop(token, None)
-        if found is None:
+        """Return the token's identity and renew the token. Raises `InvalidAuthToken`, or its
+        subclass `TokenAhead` if an entry that isn't applied yet may create the token."""
+        stored = self._tokens.pop(token, None)
+        if stored is None:
             raise self._rejection(token, applied_index)
-        identity, deadline = found
+        identity, deadline = stored
         now = self._monotonic()
         if deadline <= now:
             raise errors.InvalidAuthToken
@@ -113,7 +115,9 @@ class SimpleTokens:
 
     def drop_user(self, username: str) -> None:
         self._tokens = {
-            t: entry for t, entry in self._tokens.items() if entry[0].username != username
+            token: (identity, deadline)
+            for token, (identity, deadline) in self._tokens.items()
+            if identity.username != username
         }
 
     def clear(self) -> None:

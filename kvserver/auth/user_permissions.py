@@ -8,14 +8,24 @@ from kvserver.auth.intervals import OPEN_END, Intervals
 from kvserver.auth.inverted_ranges import GrantTree
 from kvserver.proto import auth_pb2
 
-READ, WRITE, READWRITE = 0, 1, 2
+READ = 0
+WRITE = 1
+READWRITE = 2
 
 
 class UserPermissions:
     """The keys that a user can read and the keys that the user can write, at one auth revision.
     Write permission doesn't include read permission."""
 
-    __slots__ = ("_grants", "_rules_version", "_trees", "is_root", "read", "write")
+    __slots__ = (
+        "_read_grants",
+        "_rules_version",
+        "_trees",
+        "_write_grants",
+        "is_root",
+        "read",
+        "write",
+    )
 
     def __init__(
         self,
@@ -24,24 +34,29 @@ class UserPermissions:
         rules_version: Callable[[], tuple[int, int]],
     ) -> None:
         self.is_root = is_root
-        granted = [(p.permType, (p.key, p.range_end)) for p in permissions]
-        self._grants = {
-            False: [pair for kind, pair in granted if kind in (READ, READWRITE)],
-            True: [pair for kind, pair in granted if kind in (WRITE, READWRITE)],
-        }
-        self.read = Intervals(self._grants[False])
-        self.write = Intervals(self._grants[True])
+        self._read_grants: list[tuple[bytes, bytes]] = []
+        self._write_grants: list[tuple[bytes, bytes]] = []
+        for permission in permissions:
+            key_range = (permission.key, permission.range_end)
+            if permission.permType in (READ, READWRITE):
+                self._read_grants.append(key_range)
+            if permission.permType in (WRITE, READWRITE):
+                self._write_grants.append(key_range)
+        self.read = Intervals(self._read_grants)
+        self.write = Intervals(self._write_grants)
         self._rules_version = rules_version
         self._trees: dict[tuple[bool, bool], GrantTree] = {}
 
     def allows(self, is_write: bool, key: bytes, range_end: bytes) -> bool:
-        if range_end and range_end <= key and range_end != OPEN_END:
+        if range_end and range_end <= key and range_end != OPEN_END:  # an inverted range
             return self._tree(is_write).allows(key, range_end)
-        return (self.write if is_write else self.read).covers(key, range_end)
+        granted = self.write if is_write else self.read
+        return granted.covers(key, range_end)
 
     def _tree(self, is_write: bool) -> GrantTree:
         orders_by_end = self._rules_version() >= (3, 7)
         if (is_write, orders_by_end) not in self._trees:
-            tree = GrantTree(self._grants[is_write], orders_by_end=orders_by_end)
+            grants = self._write_grants if is_write else self._read_grants
+            tree = GrantTree(grants, orders_by_end=orders_by_end)
             self._trees[is_write, orders_by_end] = tree
         return self._trees[is_write, orders_by_end]

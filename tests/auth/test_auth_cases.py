@@ -472,7 +472,7 @@ def test_user_and_role_names_are_limited_to_32768_bytes(
     do("Auth/RoleAdd", name=name)
     do("Auth/UserGrantRole", user=name, role=name)
     for method in ("Auth/UserAdd", "Auth/RoleAdd"):
-        assert do.outcome(method, name=name + "n") == "auth: a name has at most 32768 bytes"
+        assert do.outcome(method, name=name + "n") == "auth: a name must be at most 32768 bytes"
         assert code_of(do, method, name=name + "n") == INVALID_ARGUMENT
     do("Maintenance/Defragment")  # all of it is on the disk
     member.terminate()

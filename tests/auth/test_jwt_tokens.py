@@ -257,12 +257,12 @@ def test_cached_jwt_is_resolved_like_one_that_is_verified_again(
             "jwt,sign-method=RS256,priv-key=rsa,pub-key=rsa2.pub",
             "auth: public and private keys don't match",
         ),
-        ("jwt,sign-method=RS256,priv-key=gone", "auth: priv-key 'gone': No such file"),
-        ("jwt,sign-method=RS256,priv-key=ec", "auth: the keys do not serve RS256"),
-        ("jwt,sign-method=RS256,priv-key=secret", "auth: the keys do not serve RS256"),
-        ("jwt,sign-method=ES256,priv-key=ec384", "auth: the keys do not serve ES256"),
-        ("jwt,sign-method=RS256,pub-key=ec.pub", "auth: the keys do not serve RS256"),
-        ("jwt,sign-method=HS256,priv-key=rsa.pub", "auth: the keys do not serve HS256"),
+        ("jwt,sign-method=RS256,priv-key=gone", "auth: cannot read priv-key 'gone': No such file"),
+        ("jwt,sign-method=RS256,priv-key=ec", "auth: the keys cannot be used with RS256"),
+        ("jwt,sign-method=RS256,priv-key=secret", "auth: the keys cannot be used with RS256"),
+        ("jwt,sign-method=ES256,priv-key=ec384", "auth: the keys cannot be used with ES256"),
+        ("jwt,sign-method=RS256,pub-key=ec.pub", "auth: the keys cannot be used with RS256"),
+        ("jwt,sign-method=HS256,priv-key=rsa.pub", "auth: the keys cannot be used with HS256"),
     ],
 )
 def test_invalid_jwt_options_are_rejected(make: Make, flag: str, text: str) -> None:
