@@ -34,7 +34,8 @@ def decode_request(kind: type[M], body: bytes) -> M:
     """Decode a client's request and drop its unknown fields. Raises `DecodeError`, and `TooManyOps`
     for a transaction with more than `TXN_DEPTH_MAX` levels."""
     request: M
-    # A2 begins the tag of a nested transaction if it is padded to more than one byte.
+    # Each nested transaction needs a tag, so counting these bytes gives an upper bound of the
+    # depth. The tag starts with 0xA2 if it is padded to more than one byte.
     if kind is rpc_pb2.TxnRequest and (
         body.count(_NESTED_TXN_TAG) + body.count(b"\xa2") >= TXN_DEPTH_MAX
     ):
@@ -43,7 +44,8 @@ def decode_request(kind: type[M], body: bytes) -> M:
         request = kind.FromString(body)
     request.DiscardUnknownFields()
     if len(body) > _SHORT_BYTES_MAX:
-        # A message keeps the memory of every field that a later one has replaced.
+        # If a field occurs twice, the parsed message keeps the memory of both values. Parsing the
+        # canonical form frees the memory of the replaced value.
         canonical = request.SerializeToString()
         if canonical != body:
             return kind.FromString(canonical)
@@ -51,9 +53,12 @@ def decode_request(kind: type[M], body: bytes) -> M:
 
 
 def _decode_shallow_txn(body: bytes) -> Any:
-    """Decode a transaction that may be nested too deeply. It is wrapped in so many levels that the
-    library's own depth limit rejects it then."""
-    added_levels, prefix = _PARSED_TXN_LEVELS - TXN_DEPTH_MAX, b""
+    """Decode a transaction, or raise `TooManyOps` if it has more than `TXN_DEPTH_MAX` levels.
+
+    The protobuf library has a higher depth limit. The transaction is wrapped in extra levels that
+    make up the difference, so that the library checks our limit."""
+    added_levels = _PARSED_TXN_LEVELS - TXN_DEPTH_MAX
+    prefix = b""
     for tag in (_NESTED_TXN_TAG, _SUCCESS_TAG) * added_levels:
         prefix = tag + varint(len(prefix) + len(body)) + prefix
     try:
@@ -85,11 +90,13 @@ def _merge(message: Any, data: bytes) -> dict[str, str]:
     """Parse the protobuf bytes `data` into `message` in pure Python, skipping unknown fields.
     Return the string fields that aren't valid UTF-8."""
     invalid_strings: dict[str, str] = {}
-    parents: list[tuple[Any, int]] = []
+    parents: list[tuple[Any, int]] = []  # the enclosing messages, each with its end offset
     fields = _fields_by_tag(message.DESCRIPTOR)
-    position, end, groups = 0, len(data), 0
-    while position < end or parents or groups:
-        if position == end and not groups:
+    position = 0
+    end = len(data)
+    open_groups = 0
+    while position < end or parents or open_groups:
+        if position == end and not open_groups:
             message, end = parents.pop()
             fields = _fields_by_tag(message.DESCRIPTOR)
             continue
@@ -103,16 +110,16 @@ def _merge(message: Any, data: bytes) -> dict[str, str]:
         elif wire_type in WIDTHS:
             position = start + WIDTHS[wire_type]
         elif wire_type == GROUP:
-            groups += 1
+            open_groups += 1
             position = start
-        elif wire_type == GROUP_END and groups:
-            groups -= 1
+        elif wire_type == GROUP_END and open_groups:
+            open_groups -= 1
             position = start
         else:
             raise DecodeError(INVALID_DATA)
         if position > end:
             raise DecodeError(INVALID_DATA)
-        field = None if groups else fields.get(tag)
+        field = None if open_groups else fields.get(tag)
         if field is None:
             continue
         if wire_type == VARINT:
@@ -123,7 +130,8 @@ def _merge(message: Any, data: bytes) -> dict[str, str]:
             message = message.add() if is_repeated(field) else message
             message.SetInParent()
             fields = _fields_by_tag(message.DESCRIPTOR)
-            position, end = start, position
+            end = position
+            position = start
         else:
             content = data[start:position]
             if field.type == FieldDescriptor.TYPE_STRING:

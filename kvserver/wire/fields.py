@@ -30,7 +30,7 @@ def parse_fields(data: bytes, fields_max: int = sys.maxsize) -> list[WireField]:
     groups."""
     fields = UnknownFieldSet(Empty.FromString(data))
     if len(fields) > fields_max:
-        raise DecodeError("too many fields")
+        raise DecodeError(f"the message has too many fields; the limit is {fields_max}")
     parsed: list[WireField] = []
     for field in fields:  # type: ignore[attr-defined]
         if field.wire_type == GROUP:
@@ -41,7 +41,8 @@ def parse_fields(data: bytes, fields_max: int = sys.maxsize) -> list[WireField]:
 
 def parse_packed(data: bytes) -> list[int]:
     """The numbers of a packed field. Raises `DecodeError`."""
-    numbers, at = [], 0
+    numbers = []
+    at = 0
     while at < len(data):
         number, at = read_checked_varint(data, at, len(data), True)
         numbers.append(number)

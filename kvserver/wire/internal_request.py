@@ -32,7 +32,8 @@ class RequestHeaderEncoder:
 
     def encode(self, request_id: int, username: str = "", auth_revision: int = 0) -> bytes:
         """Encode a header with its tag (spec/auth.md §2). `request_id` must be at least 2^14, which
-        holds because IDs contain the time."""
+        holds because IDs contain the time. Raises `PermissionDenied` if `username` isn't valid
+        UTF-8."""
         high = request_id >> 14
         if high != self._high:
             self._high = high
@@ -50,7 +51,8 @@ class RequestHeaderEncoder:
 def encode_internal_request(field: int, operation: bytes, header: bytes) -> bytes:
     """Build an encoded `InternalRaftRequest` from an encoded `operation` and `header`. `field` is
     the operation's protobuf field number."""
-    tag, length = varint(field << 3 | BYTES), varint(len(operation))
+    tag = varint(field << 3 | BYTES)
+    length = varint(len(operation))
     if field < _HEADER_FIELD:
         return b"%b%b%b%b" % (tag, length, operation, header)
     return b"%b%b%b%b" % (header, tag, length, operation)
@@ -61,20 +63,20 @@ def plain_operation(data: bytes) -> tuple[int, bytes, bytes]:
     operation, and the header's fields after the request ID. The field number is 0 unless the data
     consists of one short operation and a short header that starts with the ID."""
     size = len(data)
-    if size < 3 or data[0] & 0x87 != BYTES:
+    if size < 3 or data[0] & 0x87 != BYTES:  # not the one-byte tag of a length-delimited field
         return 0, b"", b""
     start, end = extent(data, 1)
     id_start = end + 4  # after the header's tag (two bytes), its length, and the tag of the ID
     if (
-        not start
-        or not id_start < size < id_start + 0x7F
+        not start  # the operation is long, or its length is padded
+        or not id_start < size < id_start + 0x7F  # the header's length must fit in one byte
         or data[end : end + 2] != _HEADER_TAG
-        or data[end + 2] != size - end - 3
+        or data[end + 2] != size - end - 3  # the header must fill the rest of the data
         or data[end + 3] != _ID_TAG
     ):
         return 0, b"", b""
     for position in range(id_start, min(id_start + VARINT_BYTES_MAX, size)):
-        if data[position] < 0x80:
+        if data[position] < 0x80:  # the last byte of the ID
             return data[0] >> 3, data[start:end], data[position + 1 :]
     return 0, b"", b""
 

@@ -15,6 +15,12 @@ from typing import Final
 from kvserver.proto import kv_pb2
 from kvserver.wire.varint import read_varint, varint
 
+_KEY_TAG: Final = 0x0A
+_CREATE_REVISION_TAG: Final = 0x10
+_MOD_REVISION_TAG: Final = 0x18
+_VERSION_TAG: Final = 0x20
+_VALUE_TAG: Final = 0x2A
+
 _BETWEEN_KEY_AND_VALUE: Final = re.compile(
     rb"\x10[\x80-\xff]*[\x00-\x7f]\x18[\x80-\xff]*[\x00-\x7f]\x20[\x80-\xff]*[\x00-\x7f]"
 )
@@ -57,7 +63,7 @@ def decode_kv(record: bytes) -> kv_pb2.KeyValue:
 
 def key_of(record: bytes) -> bytes:
     """Return the key of an encoded `KeyValue`."""
-    if not record or record[0] != 0x0A:
+    if not record or record[0] != _KEY_TAG:
         return decode_kv(record).key
     size = record[1]
     if size < 0x80:
@@ -69,14 +75,19 @@ def key_of(record: bytes) -> bytes:
 def numbers_of(record: bytes) -> tuple[int, int, int]:
     """Return the create revision, the version and the lease ID of an encoded `KeyValue`. Raises
     `DecodeError` for exactly the records that `decode_kv` rejects."""
-    create_revision = version = at = 0
-    while at < len(record) and (tag := record[at]) in (0x0A, 0x10, 0x18, 0x20, 0x2A):
+    create_revision = 0
+    version = 0
+    at = 0
+    while at < len(record):
+        tag = record[at]
+        if tag not in (_KEY_TAG, _CREATE_REVISION_TAG, _MOD_REVISION_TAG, _VERSION_TAG, _VALUE_TAG):
+            break  # the protobuf library decodes leases and unknown fields
         number, at = _read_short_varint(record, at + 1)
-        if tag in (0x0A, 0x2A):  # key and value
+        if tag in (_KEY_TAG, _VALUE_TAG):
             at += number
-        elif tag == 0x10:
+        elif tag == _CREATE_REVISION_TAG:
             create_revision = number
-        elif tag == 0x20:
+        elif tag == _VERSION_TAG:
             version = number
     if at == len(record):
         return create_revision, version, 0
@@ -85,8 +96,11 @@ def numbers_of(record: bytes) -> tuple[int, int, int]:
 
 
 def _read_short_varint(data: bytes, at: int) -> tuple[int, int]:
-    """Like `read_varint`, for any data. The position is beyond the data if the varint is cut off or
-    has more than five bytes: protobuf rejects such lengths, and such numbers may be negative."""
+    """Decode a varint of up to five bytes in data that may be invalid. Return it and the position
+    after it.
+
+    If the varint is cut off or longer, return a position beyond the data, so that the caller uses
+    the protobuf library. A longer varint may be an invalid length or a negative number."""
     number = shift = 0
     while at < len(data) and shift < 35:
         byte = data[at]
@@ -101,13 +115,14 @@ def _read_short_varint(data: bytes, at: int) -> tuple[int, int]:
 def create_revision_of(record: bytes) -> int:
     """Return the create revision of an encoded `KeyValue` that isn't a tombstone."""
     at = _after_key(record)
-    if at >= len(record) or record[at] != 0x10:
+    if at >= len(record) or record[at] != _CREATE_REVISION_TAG:
         return decode_kv(record).create_revision
-    return read_varint(record, at + 1)[0]
+    create_revision, _ = read_varint(record, at + 1)
+    return create_revision
 
 
 def _after_key(record: bytes) -> int:
-    if not record or record[0] != 0x0A:
+    if not record or record[0] != _KEY_TAG:
         return 0
     size, at = read_varint(record, 1)
     return at + size
@@ -115,13 +130,14 @@ def _after_key(record: bytes) -> int:
 
 def without_value(record: bytes, keeps_lease: bool) -> bytes:
     """Return an encoded `KeyValue` without its value, for `keys_only` (spec/kv.md R11)."""
-    found = _BETWEEN_KEY_AND_VALUE.match(record, _after_key(record))
-    if found is None:
+    numbers = _BETWEEN_KEY_AND_VALUE.match(record, _after_key(record))
+    if numbers is None:
         kv = decode_kv(record)
         kv.value = b""
-        kv.lease = kv.lease if keeps_lease else 0
+        if not keeps_lease:
+            kv.lease = 0
         return kv.SerializeToString()
-    at = found.end()
+    at = numbers.end()
     head = record[:at]
     if not keeps_lease:
         return head

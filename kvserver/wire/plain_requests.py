@@ -110,9 +110,9 @@ def plain_put(body: bytes) -> PlainPut | None:
     if value_start == value_end or value_end + 1 >= size or body[value_end] != LEASE_TAG:
         return None
     lease = _last_number(body, value_end + 1, size)
-    return (
-        PlainPut(body, body[start:end], body[value_start:value_end], lease) if lease > 0 else None
-    )
+    if lease <= 0:
+        return None
+    return PlainPut(body, body[start:end], body[value_start:value_end], lease)
 
 
 def plain_get(body: bytes) -> tuple[bytes, bool]:
@@ -141,11 +141,12 @@ def plain_txn(body: bytes) -> PlainTxn | None:
     for any other transaction."""
     try:
         return _plain_txn(body)
-    except IndexError:  # cut off
+    except IndexError:  # the request is truncated
         return None
 
 
 def _plain_txn(body: bytes) -> PlainTxn | None:
+    # The compare: "the mod revision of a key equals a number".
     if body[0] != COMPARE_TAG:
         return None
     start, compare_end = extent(body, 1)
@@ -159,17 +160,22 @@ def _plain_txn(body: bytes) -> PlainTxn | None:
     mod_revision = _last_number(body, key_end + 1, compare_end)
     if mod_revision < 0 or body[compare_end] != SUCCESS_TAG:
         return None
+
+    # The success branch: one put or one delete.
     start, success_end = extent(body, compare_end + 1)
     change_start, change_end = extent(body, start + 1)
     if change_end != success_end:
         return None
-    put, deleted = None, b""
+    put = None
+    deleted = b""
     if body[start] == PUT_OP_TAG:
         put = plain_put(body[change_start:change_end])
     elif body[start] == DELETE_OP_TAG:
         deleted = _only_key(body[change_start:change_end])
     if put is None and not deleted:
         return None
+
+    # The failure branch: nothing, or one get.
     otherwise_get = b""
     if success_end != len(body):
         start, failure_end = extent(body, success_end + 1)
@@ -204,7 +210,9 @@ def _last_number(body: bytes, position: int, end: int) -> int:
         number |= (body[position] & 0x7F) << shift
         shift += 7
         position += 1
-    return number | body[position] << shift if body[position] < 0x80 else -1
+    if body[position] >= 0x80:
+        return -1
+    return number | body[position] << shift
 
 
 def extent(data: bytes, position: int) -> tuple[int, int]:

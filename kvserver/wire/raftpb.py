@@ -21,7 +21,8 @@ def encode_entries(entries: Iterable[EntryFields]) -> list[bytes]:
     last_term = last_kind = -1
     for index, term, kind, data in entries:
         if term != last_term or kind != last_kind:
-            last_term, last_kind = term, kind
+            last_term = term
+            last_kind = kind
             head = number_field(b"\x08", kind) + number_field(b"\x10", term)
         number = number_field(b"\x18", index)
         if data:

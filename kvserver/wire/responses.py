@@ -27,7 +27,8 @@ def get_response(record: bytes) -> bytes:
 def range_kvs_parts(records: list[bytes]) -> list[bytes]:
     """Encode `records` as the field `RangeResponse.kvs`. The result is a list of byte strings,
     which avoids copying a large response."""
-    # Hot: no Python per record, which is a third of the time of formatting each of them.
+    # Hot path: the even positions get the tags and lengths, and the odd positions the records.
+    # Assigning slices is three times as fast as a Python loop over the records.
     parts = records * 2
     try:
         parts[::2] = map(_KVS_TAG.__getitem__, map(len, records))

@@ -3,9 +3,9 @@
 
     frame  = length (8 bytes, little endian) · record · 0-7 zero bytes up to a multiple of 8
     length = size of the record in the low 56 bits; top byte 0x80 | padding when there is padding
-    record = protobuf {1: type, 2: crc, 3: data}; type and crc always written, data only if there
+    record = protobuf {1: type, 2: crc, 3: data}; data is omitted if it is empty
 
-Entries are hot: the protobuf classes take about 5 µs for a record of 300 bytes.
+Records are encoded by hand: the protobuf classes take about 5 µs for a record of 300 bytes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,9 @@ RECORD_BYTES_MASK: Final = (1 << 56) - 1
 
 _LENGTH: Final = struct.Struct("<Q")
 _VARINT: Final = rb"[\x80-\xff]{0,9}[\x00-\x7f]"
-_RECORD_HEAD: Final = re.compile(rb"\x08%b\x10(%b)\x1a(%b)" % (_VARINT, _VARINT, _VARINT))
+_RECORD_HEAD: Final = re.compile(
+    rb"\x08%b\x10(?P<crc>%b)\x1a(?P<length>%b)" % (_VARINT, _VARINT, _VARINT)
+)
 """Matches the start of a record: its type, its CRC and the length of its data."""
 _PADDING: Final = tuple(bytes(count) for count in range(8))
 
@@ -71,7 +73,8 @@ def encode_entries(entries: Iterable[EntryFields], crc: int, out: list[bytes]) -
     last_term = last_kind = -1
     for index, term, kind, data in entries:
         if term != last_term or kind != last_kind:
-            last_term, last_kind = term, kind
+            last_term = term
+            last_kind = kind
             prefix = b"\x08%b\x10%b\x18" % (varint(kind), varint(term))
         if data:
             entry = b"%b%b\x22%b%b" % (prefix, varint(index), varint(len(data)), data)
@@ -88,10 +91,13 @@ def intact_frame_end(image: bytes, start: int, crc: int) -> int | None:
     """Return the end offset of the WAL frame whose record begins at `image[start]`, without using
     the frame's length field. Return None if the record is incomplete, or if its checksum doesn't
     follow from the previous checksum `crc`."""
-    found = _RECORD_HEAD.match(image, start)
-    if found is None:
+    head = _RECORD_HEAD.match(image, start)
+    if head is None:
         return None
-    end = found.end() + read_varint(found[2], 0)[0]
-    if end > len(image) or extend_crc(crc, image[found.end() : end]) != read_varint(found[1], 0)[0]:
+    stored_crc, _ = read_varint(head["crc"], 0)
+    data_bytes, _ = read_varint(head["length"], 0)
+    end = head.end() + data_bytes
+    if end > len(image) or extend_crc(crc, image[head.end() : end]) != stored_crc:
         return None
-    return end + (-(end - start) & 7)
+    padding = -(end - start) & 7
+    return end + padding

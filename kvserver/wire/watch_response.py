@@ -36,7 +36,7 @@ def fragments(prefix: bytes, entries: Sequence[bytes], limit_bytes: int) -> list
     than `limit_bytes` or has a single event (spec/watch.md D6)."""
     pieces: list[list[bytes]] = []
     room = limit_bytes - len(prefix) - len(_FRAGMENT)
-    size = room
+    size = room  # makes the first entry start a fragment
     for entry in entries:
         if size + len(entry) >= room:
             pieces.append([])
