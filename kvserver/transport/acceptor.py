@@ -58,10 +58,12 @@ class Acceptor:
         self._logged_until = 0.0
 
     def should_log(self, host: str, reason: str) -> bool:
-        """Whether a rejection hasn't been logged recently. A member redials many times a second."""
+        """Record a rejection, and return False if the same rejection was logged recently. A
+        rejected member reconnects many times a second, which would flood the log."""
         now = self.context.loop.time()
         if now >= self._logged_until or len(self._logged) >= REJECTIONS_KEPT_MAX:
-            self._logged, self._logged_until = set(), now + REJECTION_LOG_SECONDS
+            self._logged = set()
+            self._logged_until = now + REJECTION_LOG_SECONDS
         is_new = (host, reason) not in self._logged
         self._logged.add((host, reason))
         return is_new
@@ -71,6 +73,9 @@ class Acceptor:
 
 
 class ProtocolDetector(asyncio.Protocol):
+    """Serves a new connection until its TLS handshake is complete and its protocol is known. Then
+    it passes the connection to an `Http1Connection` or an `Http2Connection`."""
+
     def __init__(self, acceptor: Acceptor) -> None:
         self._acceptor = acceptor
         self._context = acceptor.context
@@ -112,7 +117,8 @@ class ProtocolDetector(asyncio.Protocol):
         if self._expects_http:
             self._sniff()
             return
-        acceptor, transport = self._acceptor, self._transport
+        acceptor = self._acceptor
+        transport = self._transport
         assert transport is not None
         if self._has_hello:
             transport.pause_reading()
@@ -130,10 +136,12 @@ class ProtocolDetector(asyncio.Protocol):
             self._reject("tls: first record does not look like a TLS handshake")
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._transport = self.remote.tls = None
+        self._transport = None
+        self.remote.tls = None
         self._data = b""
         self._no_longer_pending()
-        if self._tls is None and (self._has_hello or not self._acceptor.accept_plain):
+        needs_handshake = self._has_hello or not self._acceptor.accept_plain
+        if needs_handshake and self._tls is None:
             self._reject(_ENDED)
 
     def measure(self) -> Usage:
@@ -149,7 +157,7 @@ class ProtocolDetector(asyncio.Protocol):
 
     def _begin_handshake(self) -> None:
         acceptor = self._acceptor
-        acceptor.starts.charge(STEP_SECONDS)  # as many per iteration as are accepted
+        acceptor.starts.charge(STEP_SECONDS)  # at most `accepts_per_iteration` begin at once
         if self._transport is None or self._transport.is_closing():
             return
         if len(acceptor.handshakes) >= self._context.limits.handshakes_max:
@@ -159,14 +167,18 @@ class ProtocolDetector(asyncio.Protocol):
         acceptor.steps.add(self._continue_handshake)
 
     def _continue_handshake(self) -> None:
-        source, transport = self._acceptor.tls, self._transport
+        source = self._acceptor.tls
+        transport = self._transport
         if source is None or transport is None or transport.is_closing():
             return
-        data, self._data = self._data, b""
+        data = self._data
+        self._data = b""
         try:
-            layer = self.remote.tls = self.remote.tls or TlsLayer(
-                transport, source.context(), self._context.turns, self._context.memory.grew
-            )
+            if self.remote.tls is None:
+                self.remote.tls = TlsLayer(
+                    transport, source.context(), self._context.turns, self._context.memory.grew
+                )
+            layer = self.remote.tls
             is_complete = layer.shake_hands(data)
         except TlsRefused as refusal:
             self._reject(str(refusal))
@@ -195,9 +207,11 @@ class ProtocolDetector(asyncio.Protocol):
             return
         self._acceptor.handshakes.discard(self)
         remote = self.remote
-        remote.is_tls, remote.certificate = True, layer.session.getpeercert() or None
+        remote.is_tls = True
+        remote.certificate = layer.session.getpeercert() or None
         remote.common_name = common_name_of(remote.certificate)
-        self._transport, self._expects_http = layer, True
+        self._transport = layer
+        self._expects_http = True
         layer.set_protocol(self)
         self._await_preface()
         if layer.session.selected_alpn_protocol() == "http/1.1":
@@ -222,7 +236,8 @@ class ProtocolDetector(asyncio.Protocol):
         self._no_longer_pending()
         if self._rejected:
             return
-        context, address = self._context, self.remote.address
+        context = self._context
+        address = self.remote.address
         fields: dict[str, Any] = {"remote-addr": address, "server-name": self._server_name}
         if self._tls is not None:
             fields |= _names_of(self._tls)
@@ -234,6 +249,7 @@ class ProtocolDetector(asyncio.Protocol):
         self.abort()
 
     def _sniff(self) -> None:
+        """Choose HTTP/2 or HTTP/1.1, if enough input has arrived to distinguish them."""
         data = self._data
         preface = frames.PREFACE
         if data.startswith(preface):
@@ -245,11 +261,13 @@ class ProtocolDetector(asyncio.Protocol):
                 self._become_http1()
 
     def _become_http2(self) -> None:
-        acceptor, remote = self._acceptor, self.remote
+        acceptor = self._acceptor
+        remote = self.remote
         # HTTP/2 without TLS is gRPC only (spec/wire-api.md §3.4).
         serve_http = acceptor.serve_http and remote.is_tls
         transport = self._hand_over()
-        if not acceptor.serve_grpc and not (self._tls and self._tls.selected_alpn_protocol()):
+        alpn_protocol = self._tls.selected_alpn_protocol() if self._tls else None
+        if not acceptor.serve_grpc and not alpn_protocol:
             transport.abort()
             return
         context = self._context

@@ -42,7 +42,8 @@ class Evictable:
     def evict(self, reason: str) -> None:
         """Close the oldest connection of the client address that has the most connections. Must not
         be called if there are no connections."""
-        connections = max(islice(self._by_host.values(), HOSTS_COMPARED_MAX), key=len)
+        candidates = islice(self._by_host.values(), HOSTS_COMPARED_MAX)
+        connections = max(candidates, key=len)
         connection, close = next(iter(connections.items()))
         self.discard(connection)
         close(reason)

@@ -79,8 +79,10 @@ class ServerContext:
         self.connection_closed.set()
 
     def identify(self, remote: Remote, token: str) -> None:
-        """Check the token of a request that has to wait for memory before its handler runs, so that
-        a user doesn't wait for anonymous clients. This grants no access."""
+        """Set `remote.has_user` if `token` is valid. This grants no access.
+
+        Call this when a request has to wait for memory before its handler has checked the token.
+        Otherwise an authenticated client would wait behind anonymous clients."""
         if token and not remote.has_user:
             remote.has_user = self.is_valid_token(token)
 

@@ -17,6 +17,9 @@ for the connection."""
 
 
 class ControlFrameLimiter:
+    """Counts one connection's control frames as a debt, which useful traffic and time pay off. The
+    limit is exceeded when the debt is above `burst`."""
+
     __slots__ = ("_burst", "_checked_at", "_debt", "_rate", "_spent")
 
     def __init__(self, burst: int, per_second: float, now: float) -> None:

@@ -12,7 +12,8 @@ from kvserver.transport.remote import Remote
 TEXT_HEADERS = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
 JSON_HEADERS = {"Content-Type": "application/json"}
 BODILESS = frozenset((204, 304))
-QUERY_BYTES_MAX, QUERY_FIELDS_MAX = 1024, 16
+QUERY_BYTES_MAX = 1024
+QUERY_FIELDS_MAX = 16
 
 
 class HttpError(Exception):
@@ -40,7 +41,11 @@ class HttpRequest(NamedTuple):
         """Parse the query. Raises `HttpError` unless it is small, because the parsed form is many
         times larger and no memory limit counts it."""
         if len(self.query) > QUERY_BYTES_MAX or self.query.count("&") >= QUERY_FIELDS_MAX:
-            raise HttpError(414, "the query is too long or has too many parameters")
+            raise HttpError(
+                414,
+                f"the query must have at most {QUERY_BYTES_MAX} bytes "
+                f"and {QUERY_FIELDS_MAX} parameters",
+            )
         return parse_qs(self.query, keep_blank_values=True)
 
 
@@ -75,12 +80,9 @@ def response_headers(response: HttpResponse, head_only: bool) -> list[tuple[str,
 
         headers.append(("date", formatdate(usegmt=True)))
     body = response.body
-    if (
-        isinstance(body, bytes)
-        and "content-length" not in names
-        and response.status not in BODILESS
-        and not (head_only and not body)
-    ):
+    is_length_unknown = head_only and not body  # the handler may omit the body for HEAD
+    needs_length = "content-length" not in names and response.status not in BODILESS
+    if isinstance(body, bytes) and needs_length and not is_length_unknown:
         headers.append(("content-length", str(len(body))))
     return [(name, _one_line(value)) for name, value in headers]
 
@@ -97,7 +99,8 @@ async def close_body(body: bytes | AsyncIterator[bytes]) -> None:
 
 
 async def close_body_after(sending: Awaitable[None], body: AsyncIterator[bytes]) -> None:
-    """For compiled modules, in which an `await` in `finally` never frees the pending exception."""
+    """Await `sending`, and then close `body`, even after an error. Compiled modules can't do this
+    themselves, because there an `await` in a `finally` block leaks the pending exception."""
     try:
         await sending
     finally:

@@ -53,7 +53,7 @@ class TransportLimits:
     shortage_seconds: float = 3.0
     """How long calls wait for memory before that is reported. Many clients give up after 5 s."""
     stall_seconds: float = 15.0
-    """How long a client may make no progress while it holds memory that work waits for."""
+    """A client that stalls this long is disconnected if other calls wait for its memory."""
     connections_max: int = 2**31 - 1
     """Maximum connections on all listeners of a server. At the limit, a new connection replaces one
     that hasn't sent a request yet, if there is one."""

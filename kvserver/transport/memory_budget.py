@@ -6,15 +6,19 @@ The budget has three shares (memory_share.py), so that no kind of work starves a
 - `streams`: the unsent messages of streams, such as watch events.
 - `requests`: large requests, from their arrival until they are answered.
 
-Until a large request has arrived and has room in `requests`, it is in `uploads`, which comes on top
-of the budget. So slow senders hold nothing that complete requests wait for.
+A fourth share, `uploads`, is in addition to the budget. It holds each large request until the
+request is complete and has room in `requests`. So a slow sender never delays complete requests.
 
-Connections report only that they have grown. They are all measured after enough growth, and
-repeatedly while work waits, so no code has to report that output was sent.
+Connections report when their memory grows, but not when it shrinks. Instead, the budget measures
+all connections after enough growth, and repeatedly while work waits.
 
-A connection is closed if it holds memory that work waits for, and its client has stalled. Some
-memory can't be made to wait, such as that of headers and open calls. A flood of those is stopped at
-a ceiling far above the budget. Used only on the event loop."""
+A connection is closed in two cases:
+
+- Its client has stalled, and other work waits for its memory.
+- All connections together exceed a ceiling far above the budget. The ceiling limits the memory
+  that is used without waiting, such as that of headers and open calls.
+
+Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -52,8 +56,8 @@ class Usage(NamedTuple):
     is_receiving: bool = False
     """Whether memory is reserved for a request that hasn't arrived completely."""
     shared: Sequence[tuple[int, int]] = ()
-    """The messages that other streams may be sending too: the `id` of their content, and how much
-    of `stream_bytes` each one is."""
+    """The queued messages that other streams may be sending too. They are counted only once.
+    Each is a pair: the `id` of its content, and its size within `stream_bytes`."""
 
 
 class Holder(Protocol):
@@ -135,7 +139,7 @@ class MemoryBudget:
         self._growth_bytes += size
         if self._growth_bytes > self._growth_bytes_max and not self.is_measurement_due:
             self.is_measurement_due = True
-            self._loop.call_soon(self._measure)  # the caller's connection may be closed
+            self._loop.call_soon(self._measure)  # not now: it may close the caller's connection
 
     def refresh(self) -> None:
         """Bring the shares' `used_bytes` up to date, unless they have just been measured."""
@@ -165,7 +169,7 @@ class MemoryBudget:
             self._poll()
 
     def _update_accounts(self, usages: dict[Holder, Usage]) -> None:
-        counted: dict[int, int] = {}
+        counted: dict[int, int] = {}  # the bytes already counted of each shared message
         remotes: list[Remote] = []
         for connection, usage in usages.items():
             remote = connection.remote
@@ -212,8 +216,8 @@ class MemoryBudget:
         self.shortages[share] = Shortage(seconds, address)
 
     def _close_stalled(self, usages: dict[Holder, Usage], now: float) -> None:
-        """Close the stalled connection that holds the most memory that work waits for, if there is
-        one. The next measurement shows whether that was enough."""
+        """Find the stalled connections whose memory other work waits for, and close the one that
+        holds the most. The next measurement shows whether that was enough."""
         earlier = self._progress
         self._progress = {}
         largest: Holder | None = None
@@ -237,8 +241,10 @@ class MemoryBudget:
             self._close(largest, STALLED, largest_bytes)
 
     def _close_floods(self, usages: dict[Holder, Usage]) -> None:
-        """Close connections while they hold more than the ceiling: anonymous ones first, and among
-        those the largest ones of the address that holds the most."""
+        """Close connections if together they hold more memory than the ceiling.
+
+        Anonymous connections are closed first. Among equally trusted connections, the host that
+        holds the most memory comes first, beginning with its largest connection."""
         ceiling_bytes = self._limits.memory_ceiling_bytes
         sizes = {holder: _total_bytes(holder.remote, usage) for holder, usage in usages.items()}
         if sum(sizes.values()) <= ceiling_bytes:
@@ -254,7 +260,12 @@ class MemoryBudget:
         for holder, size in sizes.items():
             by_host[holder.remote.host] += size
         ranked = sorted(
-            sizes, key=lambda one: (_anonymity(one.remote), by_host[one.remote.host], sizes[one])
+            sizes,
+            key=lambda candidate: (
+                _anonymity(candidate.remote),
+                by_host[candidate.remote.host],
+                sizes[candidate],
+            ),
         )
         while total > ceiling_bytes - self._growth_bytes_max:  # room until the next measurement
             holder = ranked.pop()
@@ -301,4 +312,9 @@ def _largest_bytes(remote: Remote) -> int:
 
 
 def _anonymity(remote: Remote) -> int:
-    return 0 if remote.has_user else 1 if remote.certificate else 2
+    """Rank a client by how little is known about it. The highest rank is disconnected first."""
+    if remote.has_user:
+        return 0
+    if remote.certificate:
+        return 1
+    return 2

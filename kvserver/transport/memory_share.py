@@ -1,12 +1,18 @@
 """A share of the memory budget, and the queues of the work that waits for it.
 
-Each connection has an `Account` in each `Share`. Its *room* is the share's free memory minus what
-it holds itself, so one connection takes at most half. The largest piece of work isn't counted,
-because a response of any size must be served.
+*Work* is anything that needs memory: a request, a response or a stream's message.
 
-Work starts if it leaves room for smaller work: twice its own size, or half of the share if it is
-larger than `ORDINARY_BYTES`. So no number of lists makes a get wait. Otherwise it queues behind its
-connection's work of a similar size, and the queues take turns.
+Each connection has an `Account` in each `Share`. An account's *room* is the share's free memory
+minus the memory that the account already holds. So one connection takes at most half of a share.
+The largest piece of work isn't counted, because a response of any size must be served.
+
+Work starts only if it leaves room for smaller work, so that a get never waits for large lists:
+
+- Work up to `ORDINARY_BYTES` must leave twice its own size.
+- Larger work must leave half of the share.
+
+Work that can't start is queued behind the same connection's work of a similar size. These queues
+take turns.
 
 Work must release what it holds in a share before it waits for that share. Then only running work
 and unsent output hold memory, and waiting can't deadlock. Used only on the event loop."""
@@ -27,7 +33,7 @@ ORDINARY_BYTES: Final = 3 * 1024 * 1024
 with the largest value and its previous value."""
 UNLIMITED_BYTES: Final = 2**60
 BATCHES_PER_SHARE: Final = 32
-"""A stream's next batch of output may take one part in this many of the room for large work."""
+"""A stream's next batch of output is limited to the room for large work divided by this number."""
 
 
 class Waiter(NamedTuple):
@@ -125,7 +131,7 @@ class Share:
     def _admit_next(self) -> None:
         self.is_admitting = False
         for key, queue in self.waiting.items():
-            account = key[0]
+            account, _ = key
             owner, waiter = next(iter(queue.items()))
             if account.fits(waiter.size, waiter.copies):
                 self.waiting.move_to_end(key)
@@ -137,8 +143,8 @@ class Share:
 
 
 class Account:
-    """The memory that one connection uses in a share. All sizes are in bytes. Work with `copies`
-    needs that many times its size, as for a conversion to JSON.
+    """The memory that one connection uses in a share. All sizes are in bytes. A piece of work needs
+    `size * copies` bytes; for example, converting a response to JSON makes several copies.
 
     An *owner* is any object that identifies a piece of work, such as its call. Every owner that
     was passed to a method must be passed to `release` in the end."""
@@ -184,7 +190,7 @@ class Account:
         return size <= SMALL_BYTES or (self.has_turn(size) and self.fits(size, copies))
 
     def has_turn(self, size: int) -> bool:
-        """Whether no waiting work comes before new work of this size."""
+        """Whether new work of this size can start without overtaking work that is waiting."""
         if self.waiting and (self, _size_class(size)) in self.share.waiting:
             return False
         return not self.share.is_admitting
@@ -204,7 +210,10 @@ class Account:
 
     def set_unsent(self, total_bytes: int, largest_bytes: int) -> None:
         """Set the size of all queued output, and that of its largest piece."""
-        growth = total_bytes - largest_bytes - (self._unsent_bytes - self._largest_unsent_bytes)
+        # Only the largest piece is tracked separately. The rest is just added to the totals.
+        rest_before = self._unsent_bytes - self._largest_unsent_bytes
+        rest_after = total_bytes - largest_bytes
+        growth = rest_after - rest_before
         self.tally.total_bytes += growth
         self.share.all_clients.total_bytes += growth
         if not self.is_anonymous:
@@ -284,5 +293,6 @@ class Account:
 
 
 def _size_class(size: int) -> int:
-    """Return 0 for all large work. The sizes in another class differ by a factor below 2."""
+    """Return the number of the queue for work of this size. All work above `ORDINARY_BYTES` is in
+    class 0. Class 1 goes down to half of that size, class 2 to a quarter, and so on."""
     return (ORDINARY_BYTES // size).bit_length()

@@ -38,6 +38,7 @@ class PacedInput:
         self._bytes_max = bytes_max
         self._held = b""
         self._handled = 0
+        """The offset up to which the buffered input (`_held`) has been parsed."""
         self._awaits_turn = False
         self._is_reading = True
 
@@ -50,18 +51,21 @@ class PacedInput:
         self._held = self.take_rest() + data
         if must_wait:
             self.await_turn()
-            self._read(False)
+            self._set_reading(False)
         self.resume()
 
     def take_rest(self) -> bytes:
+        """Remove and return the input that hasn't been parsed yet."""
         rest = self._held[self._handled :] if self._held else b""
-        self._held, self._handled = b"", 0
+        self._held = b""
+        self._handled = 0
         return rest
 
     def close(self) -> None:
         """Discard the input, and the callbacks that form a reference cycle with the connection."""
         self.take_rest()
-        self._handle, self._bytes_max = lambda data: None, lambda: 0
+        self._handle = lambda data: None
+        self._bytes_max = lambda: 0
 
     def push_back(self, data: bytes) -> None:
         """Put `data` back into the input buffer, because the parser can't process it yet."""
@@ -72,7 +76,10 @@ class PacedInput:
         if self._awaits_turn:
             return
         used = 0
-        while self._handled < len(self._held) and (size := self._bytes_max()):
+        while self._handled < len(self._held):
+            size = self._bytes_max()
+            if not size:
+                break
             if used and (used >= SLICE_BYTES or self._turns.check_clock()):
                 self.await_turn()
                 break
@@ -81,8 +88,9 @@ class PacedInput:
             used += len(piece)
             self._handle(piece)
         if self._handled >= len(self._held):
-            self._held, self._handled = b"", 0
-        self._read(not self._held)
+            self._held = b""
+            self._handled = 0
+        self._set_reading(not self._held)
 
     def await_turn(self) -> None:
         """Resume after other connections have run."""
@@ -94,7 +102,7 @@ class PacedInput:
         self._awaits_turn = False
         self.resume()
 
-    def _read(self, is_wanted: bool) -> None:
+    def _set_reading(self, is_wanted: bool) -> None:
         if is_wanted is self._is_reading or self._transport.is_closing():
             return
         self._is_reading = is_wanted

@@ -48,7 +48,8 @@ def address_of(transport: asyncio.BaseTransport) -> str:
     """Return the remote host:port in etcd's format; empty for a Unix socket."""
     name = transport.get_extra_info("peername")
     if isinstance(name, tuple) and len(name) >= 2:
-        return host_and_port(_host(name), name[1])
+        port = name[1]
+        return host_and_port(_host(name), port)
     return str(name or "")
 
 
@@ -70,7 +71,9 @@ def _host(name: tuple[Any, ...]) -> str:
 def common_name_of(certificate: Any) -> str | None:
     """Return the common name of a certificate's subject (the last one, as in Go)."""
     subject = (certificate or {}).get("subject", ())
-    names = [
-        value for relative_name in subject for key, value in relative_name if key == "commonName"
-    ]
-    return str(names[-1]) if names else None
+    common_name: str | None = None
+    for relative_name in subject:
+        for key, value in relative_name:
+            if key == "commonName":
+                common_name = str(value)
+    return common_name

@@ -94,16 +94,16 @@ class Server:
         accept_plain: bool = False,
         reuse_port: bool = False,
     ) -> tuple[str, int]:
-        """Start a listener (see `Acceptor`); returns the address it is bound to."""
+        """Start a listener (see `Acceptor`), and return its host and port. Raises `OSError`."""
         loop = asyncio.get_running_loop()
         accept = Acceptor(self.context, tls, serve_grpc, serve_http, accept_plain)
         bound = await bound_socket(host, port, reuse_port=reuse_port)
-        name = bound.getsockname()
+        bound_host, bound_port, *_ = bound.getsockname()
         # uvloop accepts one connection per descriptor and iteration.
         copies = [bound.dup() for _ in range(self.context.limits.accepts_per_iteration - 1)]
         for sock in (bound, *copies):
             self._listeners.append(await loop.create_server(accept, sock=sock, backlog=BACKLOG))
-        return name[0], name[1]
+        return bound_host, bound_port
 
     async def listen_unix(
         self,
@@ -114,7 +114,7 @@ class Server:
         *,
         accept_plain: bool = False,
     ) -> str:
-        """Start listening on the Unix socket `path`. The file is removed at shutdown."""
+        """Listen on the Unix socket `path`, which is removed at shutdown. Raises `OSError`."""
         loop = asyncio.get_running_loop()
         accept = Acceptor(self.context, tls, serve_grpc, serve_http, accept_plain)
         self._listeners.append(await loop.create_unix_server(accept, path, backlog=BACKLOG))

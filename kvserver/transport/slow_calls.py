@@ -88,7 +88,8 @@ class SlowCallMonitor:
     def _check(self) -> None:
         self.start()
         now = self._loop.time()
-        before, self._first_seen = self._first_seen, {}
+        before = self._first_seen
+        self._first_seen = {}
         for call in self._open_calls():
             since = before.get(call, now)
             if now - since >= self._threshold_seconds:

@@ -21,13 +21,18 @@ _NO_IPV6 = frozenset((errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL))
 
 
 async def address_to_listen_at(host: str) -> str:
-    """Return the IP address to bind for the `host` of a listen URL."""
+    """Return the IP address to bind for the `host` of a listen URL. Raises `OSError`."""
     loop = asyncio.get_running_loop()
     if host in _ANY_HOSTS:
         return ANY_ADDRESS
-    found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    addresses = [str(address[0]) for family, *_, address in found if family == socket.AF_INET]
-    return addresses[0] if addresses else str(found[0][4][0])
+    resolved = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    other_addresses = []
+    for family, *_, socket_address in resolved:
+        address = str(socket_address[0])
+        if family == socket.AF_INET:
+            return address
+        other_addresses.append(address)
+    return other_addresses[0]
 
 
 async def bound_socket(host: str, port: int, *, reuse_port: bool = False) -> socket.socket:

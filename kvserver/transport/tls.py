@@ -17,14 +17,15 @@ HANDSHAKE_BYTES_MAX = 32 * 1024
 """How much a client may send in a handshake. That is enough for about twenty certificates."""
 USUAL_HANDSHAKE_BYTES = 4 * 1024
 SESSION_BYTES = 96 * 1024
-"""The flat amount of memory that a session with a usual handshake is charged."""
+"""The estimated memory of an established session whose handshake had the usual size."""
 HANDSHAKING_BYTES = 256 * 1024
-"""The memory that a session is charged while its handshake is incomplete."""
+"""The estimated memory of a session while its handshake is incomplete."""
 LINGER_SECONDS = 30.0
 """How long a client may take to read the last output of a closed connection, and to close it."""
 
 _CLIENT_HELLO = 1
 _SERVER_NAME = 0
+_MESSAGE_TYPE_OFFSET = 5
 _RECORD_AND_MESSAGE_BYTES = 5 + 4
 _VERSION_AND_RANDOM_BYTES = 2 + 32
 
@@ -48,7 +49,8 @@ class TlsSource(Protocol):
 
 
 class TlsLayer(asyncio.Transport, asyncio.Protocol):
-    """The server's side of TLS: the protocol of a socket, and the transport of a connection.
+    """The server's side of TLS, between a socket and an HTTP connection. The socket uses this layer
+    as its asyncio protocol, and the connection uses it as its transport.
 
     The event loop's own TLS layer can't be measured, and keeps buffers as large as its largest read
     and write until the connection ends. This layer gives OpenSSL one record at a time, and leaves
@@ -85,11 +87,12 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     @property
     def memory_bytes(self) -> int:
-        """The memory that the session is charged, with its buffered input. OpenSSL keeps what it
+        """The estimated memory of the session, with its buffered input. OpenSSL keeps what it
         has parsed, so a handshake of twice the usual size counts as two sessions."""
         sessions = 1 + self._handshake_bytes // USUAL_HANDSHAKE_BYTES
-        size = sessions * (SESSION_BYTES if self._is_established else HANDSHAKING_BYTES)
-        return size + len(self._early) + (self._input.held_bytes if self._input else 0)
+        session_bytes = SESSION_BYTES if self._is_established else HANDSHAKING_BYTES
+        input_bytes = self._input.held_bytes if self._input else 0
+        return sessions * session_bytes + len(self._early) + input_bytes
 
     def shake_hands(self, data: bytes) -> bool:
         """Process input of the handshake. Return whether it is complete. Raises `ssl.SSLError`, or
@@ -155,7 +158,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if self._outgoing.pending > RECORD_BYTES or self.session.version() is None:
             self.abort()
             return
-        if self._linger is None and (plain := b"".join(parts)):
+        plain = b"".join(parts)
+        if plain and self._linger is None:
             self._protocol.data_received(plain)
         if has_ended:  # TLS can't half-close
             self.close()
@@ -260,16 +264,17 @@ def _server_name(hello: memoryview) -> str:
     for kind, at, _ in _extensions(hello):
         if kind == _SERVER_NAME:
             # list size (2), kind of name (1), size of name (2), name
-            length = _number(hello, at + 3)
-            if at + 5 + length > len(hello):
+            name_start = at + 5
+            name_end = name_start + _number(hello, at + 3)
+            if name_end > len(hello):
                 return ""
-            return bytes(hello[at + 5 : at + 5 + length]).decode("ascii", "replace")
+            return bytes(hello[name_start:name_end]).decode("ascii", "replace")
     return ""
 
 
 def _extensions(hello: memoryview) -> Iterator[tuple[int, int, int]]:
     """Yield the type, offset and size of each extension of a ClientHello. Raises IndexError."""
-    if hello[5] != _CLIENT_HELLO:
+    if hello[_MESSAGE_TYPE_OFFSET] != _CLIENT_HELLO:
         return
     at = _RECORD_AND_MESSAGE_BYTES + _VERSION_AND_RANDOM_BYTES
     at += 1 + hello[at]  # session id
@@ -285,4 +290,5 @@ def _extensions(hello: memoryview) -> Iterator[tuple[int, int, int]]:
 
 
 def _number(data: memoryview, at: int) -> int:
+    """Read a 16-bit big-endian integer."""
     return data[at] << 8 | data[at + 1]

@@ -18,7 +18,8 @@ from kvserver.transport.grpc.method import Method
 
 SLOTS_PER_SECOND: Final = 100
 EMPTY_SLOTS_MAX: Final = 1000
-"""Slots whose calls have all ended are removed early, because a deadline may be days away."""
+"""About how many empty slots may accumulate before they are removed. Waiting for them to expire
+isn't enough, because a deadline may be days away."""
 TIMER_SECONDS: Final = 0.001
 """The resolution of uvloop's timers, which may fire this much too early."""
 WRITE_GRACE_SECONDS: Final = 1.0
@@ -50,6 +51,7 @@ class DeadlineWheel:
         self._slots: dict[int, set[Expiring]] = {}
         self._slots_max = EMPTY_SLOTS_MAX
         self._order: list[int] = []
+        """A heap of the slots' numbers, with the earliest slot first."""
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, deadline: float, call: Expiring) -> set[Expiring]:
@@ -59,7 +61,8 @@ class DeadlineWheel:
         if slot is None:
             if len(self._slots) >= self._slots_max:
                 self._remove_empty_slots()
-            slot = self._slots[number] = set()
+            slot = set()
+            self._slots[number] = slot
             heappush(self._order, number)
             if self._order[0] == number:
                 self._arm()

@@ -41,7 +41,10 @@ def message_length(data: bytes, at: int) -> int:
 def is_one_message(data: bytes, size_max: int) -> bool:
     """Whether `data` is exactly one uncompressed message of at most `size_max` bytes."""
     size = len(data) - PREFIX_BYTES
-    return 0 <= size <= size_max and not data[0] and message_length(data, 0) == size
+    if not 0 <= size <= size_max:
+        return False
+    is_compressed = data[0] != 0
+    return not is_compressed and message_length(data, 0) == size
 
 
 def message(body: bytes) -> bytes:
@@ -55,7 +58,8 @@ def too_large(size: int, size_max: int) -> RpcError:
 
 
 def decompress(data: bytes, encoding: bytes, size_max: int) -> bytes:
-    """Decompress a gRPC message. The result may have at most `size_max` bytes."""
+    """Decompress a gRPC message. Raises `RpcError` if the data or its encoding is invalid, or if
+    the result has more than `size_max` bytes."""
     window_bits = _WINDOW_BITS.get(encoding)
     if window_bits is None:
         raise RpcError(INTERNAL, "grpc: compressed flag set with identity or empty encoding")
@@ -67,7 +71,9 @@ def decompress(data: bytes, encoding: bytes, size_max: int) -> bytes:
     if len(body) > size_max:
         raise too_large(len(body), size_max)
     if not decoder.eof or decoder.unused_data:
-        raise RpcError(INTERNAL, "grpc: failed to decompress the message: not one whole stream")
+        raise RpcError(
+            INTERNAL, "grpc: failed to decompress the message: it is truncated or has trailing data"
+        )
     return body
 
 
@@ -109,8 +115,10 @@ class MessageReader:
         return bool(self._buffer) and self._buffer[0] == 1
 
     def feed(self, data: bytes) -> list[bytes | Compressed]:
-        """Add received bytes, and return the gRPC messages that are now complete. Must not be
-        called again after it has raised RpcError."""
+        """Add received bytes, and return the gRPC messages that are now complete.
+
+        Raises `RpcError` for a message that is too large or has an invalid prefix. The reader must
+        not be used after that."""
         buffer = self._buffer
         if buffer:
             buffer += data
@@ -125,14 +133,15 @@ class MessageReader:
             size = message_length(data, position)
             if size > self._size_max:
                 raise too_large(size, self._size_max)
-            if data[position] > 1:
-                raise RpcError(INTERNAL, f"grpc: unexpected payload format {data[position]}")
+            compressed_flag = data[position]
+            if compressed_flag > 1:
+                raise RpcError(INTERNAL, f"grpc: unexpected payload format {compressed_flag}")
             end = position + PREFIX_BYTES + size
             if end > len(data):
                 self.bytes_needed += size
                 break
             body = data[position + PREFIX_BYTES : end]
-            messages.append(Compressed(body) if data[position] else body)
+            messages.append(Compressed(body) if compressed_flag else body)
             position = end
         buffer += data[position:]
         return messages

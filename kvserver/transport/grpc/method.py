@@ -78,7 +78,7 @@ class Method:
         self.request_bytes_max = request_bytes_max
         self.is_unary = kind == "unary"
         self.is_task = inspect.iscoroutinefunction(handler)
-        assert self.is_unary or self.is_task, f"{path}: a stream handler is a coroutine function"
+        assert self.is_unary or self.is_task, f"{path}: a stream handler must be async"
         self.counters = MethodCounters()
         self.on_handled: Callable[[float], None] | None = None
         """Optional callback for the duration of each unary call, in seconds."""

@@ -82,7 +82,8 @@ class Http1Connection(asyncio.Protocol):
 
     @property
     def open_streams(self) -> int:
-        return len(self._queue) + (self._task is not None)
+        running = 0 if self._task is None else 1
+        return len(self._queue) + running
 
     def begin_drain(self) -> None:
         self._draining = True
@@ -92,7 +93,8 @@ class Http1Connection(asyncio.Protocol):
     def measure(self) -> Usage:
         requests = self._input.held_bytes + self._head_bytes + self._request_bytes()
         requests += sum(self._unanswered) + self.remote.request_bytes
-        requests += 0 if self._stream is None else self._stream.memory_bytes
+        if self._stream is not None:
+            requests += self._stream.memory_bytes
         is_receiving = self._is_body_admitted and not self.open_streams
         return self._socket.usage(requests, is_receiving=is_receiving)
 
@@ -111,7 +113,8 @@ class Http1Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if not self._refused:
             self._socket.count_received(len(data))
-            # Otherwise one iteration of the event loop can read megabytes from every socket.
+            # A large body waits until the memory has been measured. Otherwise one iteration of
+            # the event loop could read megabytes from every socket.
             must_wait = self._is_body_admitted and self.context.memory.is_measurement_due
             self._input.feed(data, must_wait)
 
@@ -158,7 +161,8 @@ class Http1Connection(asyncio.Protocol):
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
-            rest = data[upgrade.args[0] :]
+            request_end = upgrade.args[0]
+            rest = data[request_end:]
             if self._handshake is not None:
                 self._upgrade(self._handshake, rest + self._input.take_rest())
             else:
@@ -317,7 +321,9 @@ class Http1Connection(asyncio.Protocol):
     def _request(self, body: bytes, chunks: BodyStream | None) -> HttpRequest:
         path, _, query = self._url.decode("latin-1").partition("?")
         if not path.startswith("/") and "://" in path:  # absolute form, as proxies send it
-            path = "/" + path.partition("://")[2].partition("/")[2]
+            _, _, host_and_path = path.partition("://")
+            _, _, relative_path = host_and_path.partition("/")
+            path = "/" + relative_path
         method = self._parser.get_method().decode("latin-1")
         return HttpRequest(method, path, query, self._headers, body, self.remote, chunks)
 
@@ -408,7 +414,8 @@ class Http1Connection(asyncio.Protocol):
             response = await self.context.respond(item)
             head_only = item.method == "HEAD"
         else:
-            response, head_only = item, False
+            response = item
+            head_only = False
         keep_alive = keep_alive and not self._draining and not self.context.is_draining
         if isinstance(response.body, bytes):
             self._write(self._head(response, head_only, keep_alive) + _body_of(response, head_only))

@@ -31,11 +31,18 @@ from kvserver.transport.paced_input import PacedInput
 
 PARSED_BYTES = 128
 """How many bytes of WebSocket input are parsed in one step."""
-CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND = 20, 1.0
+CONTROL_FRAMES_BURST = 20
+CONTROL_FRAMES_PER_SECOND = 1.0
 """Rate limit for WebSocket frames without content, such as pings."""
-NORMAL, GOING_AWAY, POLICY_VIOLATION, INTERNAL = 1000, 1001, 1008, 1011
+
+# Close codes (RFC 6455 §7.4.1).
+NORMAL = 1000
+GOING_AWAY = 1001
+POLICY_VIOLATION = 1008
+INTERNAL = 1011
+
 BEARER = "Bearer"
-TOKEN_COOKIE = re.compile(r";[ \t]*token=([^;]*)")
+TOKEN_COOKIE = re.compile(r";[ \t]*token=(?P<token>[^;]*)")
 HANDSHAKE_FIELDS = ("host", "connection", "upgrade", "sec-websocket-key", "sec-websocket-version")
 HANDSHAKE_FIELD_BYTES_MAX = 1024
 PASSED = ("host", "origin", "referer", "sec-fetch-site")
@@ -73,11 +80,13 @@ def _subprotocols(request: HttpRequest) -> list[str]:
 
 
 def _token(request: HttpRequest) -> str:
-    named = _subprotocols(request)
-    if len(named) == 2 and named[0] == BEARER:
-        return named[1]
+    subprotocols = _subprotocols(request)
+    if len(subprotocols) == 2:
+        scheme, token = subprotocols
+        if scheme == BEARER:
+            return token
     cookie = TOKEN_COOKIE.search(";" + request.headers.get("cookie", ""))
-    return cookie[1].rstrip() if cookie else ""
+    return cookie["token"].rstrip() if cookie else ""
 
 
 class WebSocketConnection(asyncio.Protocol):
@@ -122,10 +131,11 @@ class WebSocketConnection(asyncio.Protocol):
 
     @property
     def open_streams(self) -> int:
-        return int(self._task is not None and not self._task.done())
+        is_running = self._task is not None and not self._task.done()
+        return 1 if is_running else 0
 
     def begin_drain(self) -> None:
-        self._close(GOING_AWAY, "the server stops")
+        self._close(GOING_AWAY, "the server is shutting down")
 
     def measure(self) -> Usage:
         requests = self._input.held_bytes + len(self._protocol.reader.buffer) + len(self._fragments)
@@ -168,9 +178,13 @@ class WebSocketConnection(asyncio.Protocol):
         if self._task is not None:
             self._task.cancel()
         # Garbage collections are rare, so reference cycles would keep the TLS buffers for hours.
-        if error := self._protocol.handshake_exc:
-            error.__traceback__ = error.__cause__ = error.__context__ = None
-        self._task = self._protocol.parser_exc = None
+        handshake_error = self._protocol.handshake_exc
+        if handshake_error is not None:
+            handshake_error.__traceback__ = None
+            handshake_error.__cause__ = None
+            handshake_error.__context__ = None
+        self._task = None
+        self._protocol.parser_exc = None
         self._protocol.parser.close()
         self._context.lost(self)
 
@@ -204,7 +218,7 @@ class WebSocketConnection(asyncio.Protocol):
         """Count a WebSocket frame without content, such as a ping. Return whether the client has
         exceeded the rate limit for such frames."""
         frames = self._control_frames
-        return frames.add() and frames.exceeded(self._context.loop.time(), 0, 0)
+        return frames.add() and frames.exceeded(self._context.loop.time(), bytes_sent=0, calls=0)
 
     def _on_body_read(self, size: int) -> None:
         if self._body.held_bytes <= self._context.limits.stream_window_bytes // 2:
@@ -215,7 +229,8 @@ class WebSocketConnection(asyncio.Protocol):
     async def _serve(self) -> None:
         handler = self._context.http_handler
         assert handler is not None
-        code, reason = NORMAL, ""
+        code = NORMAL
+        reason = ""
         try:
             request = await self._whole_request()
             await HandlerTurns(self._context.loop, self._context.turns).begin(request.body)
@@ -226,7 +241,8 @@ class WebSocketConnection(asyncio.Protocol):
         except Exception as error:
             fields = {"path": self._request.path, "error": repr(error), "exc": error}
             self._context.log("error", "http handler failed", fields)
-            code, reason = INTERNAL, "internal error"
+            code = INTERNAL
+            reason = "internal error"
         self._close(code, reason)
 
     async def _whole_request(self) -> HttpRequest:

@@ -36,8 +36,8 @@ from kvserver.transport.sockets import undelivered_bytes
 from kvserver.transport.turns import CLOCK_CHECK_BYTES, SLICE_BYTES, TASK_SECONDS
 
 COUNTED_DATA_BYTES: Final = 256
-"""How much of a DATA frame counts towards `SLICE_BYTES`. Large requests that arrive together are
-then proposed together. The clock still limits their time."""
+"""Only this much of each DATA frame counts towards `SLICE_BYTES`, so that large requests that
+arrive together are parsed in one turn and proposed together. The time limit still applies."""
 STREAMS_CANCELLED_PER_TURN: Final = 128
 STREAM_BYTES: Final = 4096
 """The typical memory of an open call with its handler, without headers and messages."""
@@ -121,7 +121,7 @@ class Http2Connection(asyncio.Protocol):
             return
         if not self._has_settings and len(data) > frames.TYPE_OFFSET:
             if data[frames.TYPE_OFFSET] != frames.SETTINGS:
-                self.fault(PROTOCOL_ERROR, "the first frame is not SETTINGS")
+                self.fault(PROTOCOL_ERROR, "the first frame must be SETTINGS")
                 return
             self._has_settings = True
         if self._turns.count():
@@ -144,8 +144,11 @@ class Http2Connection(asyncio.Protocol):
         if self._linger is not None:
             self._linger.cancel()
         # Garbage collections are rare, so reference cycles would keep the connection for hours.
-        self.writer.on_writable = self.table.on_drained = self.requests.on_first_request = _ignore
-        self._keepalive.ping = self._keepalive.lost = _ignore
+        self.writer.on_writable = _ignore
+        self.table.on_drained = _ignore
+        self.requests.on_first_request = _ignore
+        self._keepalive.ping = _ignore
+        self._keepalive.lost = _ignore
         self._cancel_streams()
 
     # Input
@@ -174,7 +177,8 @@ class Http2Connection(asyncio.Protocol):
     def _parse(self, data: bytes, position: int) -> None:
         # The output is flushed at the end of this call, which saves an iteration of the loop.
         writer = self.writer
-        flush_was_due, writer.is_flush_due = writer.is_flush_due, True
+        flush_was_due = writer.is_flush_due
+        writer.is_flush_due = True
         self._is_parsing = True
         open_before = len(self.table.streams)
         try:
@@ -190,18 +194,23 @@ class Http2Connection(asyncio.Protocol):
         if opened > 0:
             self._memory.grew(opened * STREAM_BYTES)
         if writer.closing:
-            self._held, self._handled = b"", 0
+            self._held = b""
+            self._handled = 0
         elif self._awaits_turn or writer.is_congested:
-            self._held, self._handled = data, position
+            self._held = data
+            self._handled = position
         else:
-            self._held, self._handled = data[position:], 0
+            self._held = data[position:]
+            self._handled = 0
         if not flush_was_due:
             writer.flush()
 
     def _handle_frames(self, data: bytes, position: int) -> int:
         """Handle a limited number of frames from offset `position`. Return the next offset."""
         size = len(data)
-        turns, writer, requests = self._turns, self.writer, self.requests
+        turns = self._turns
+        writer = self.writer
+        requests = self.requests
         slice_end = position + SLICE_BYTES
         check_at = position + CLOCK_CHECK_BYTES
         while size - position >= frames.HEADER_BYTES and not writer.closing:
@@ -211,7 +220,9 @@ class Http2Connection(asyncio.Protocol):
             stream_id = frames.uint31_at(data, position + frames.STREAM_ID_OFFSET)
             start = position + frames.HEADER_BYTES
             if length > frames.FRAME_BYTES_DEFAULT:
-                raise ConnectionFault(FRAME_SIZE_ERROR, "frame too long")
+                raise ConnectionFault(
+                    FRAME_SIZE_ERROR, f"a frame must not exceed {frames.FRAME_BYTES_DEFAULT} bytes"
+                )
             if start + length > size:
                 break
             if position > check_at or turns.is_over:
@@ -224,7 +235,9 @@ class Http2Connection(asyncio.Protocol):
             if kind == frames.CONTINUATION:
                 requests.on_continuation(stream_id, flags, payload)
             elif requests.continued_block is not None:
-                raise ConnectionFault(PROTOCOL_ERROR, "header block interrupted")
+                raise ConnectionFault(
+                    PROTOCOL_ERROR, "header block interrupted; expected CONTINUATION"
+                )
             elif kind == frames.HEADERS:
                 requests.on_headers(stream_id, flags, payload)
             elif kind == frames.DATA:
@@ -241,12 +254,15 @@ class Http2Connection(asyncio.Protocol):
     def measure(self) -> Usage:
         """Return the memory that the connection holds, after emptying its caches."""
         self.requests.decoder.trim()
-        writer, block = self.writer, self.requests.continued_block
+        writer = self.writer
+        block = self.requests.continued_block
         if writer.transport is None:
             return Usage(0)  # its calls are being cancelled
         heads = {stream.head for stream in self.table.streams.values()}
         requests = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
-        requests += len(self._held) + (0 if block is None else block.held_bytes)
+        requests += len(self._held)
+        if block is not None:
+            requests += block.held_bytes
         requests += self.requests.decoder.memory_bytes + getsizeof(self.table.half_open)
         requests += STREAM_TABLES * getsizeof(self.table.streams)
         largest_response = 0

@@ -34,7 +34,8 @@ class ContinuedBlock:
 
     def feed(self, fragment: bytes) -> None:
         """Decode the header block's fragment from the next frame. Raises ConnectionFault."""
-        data, position = self._rest + fragment, 0
+        data = self._rest + fragment
+        position = 0
         try:
             while position < len(data):
                 if self._string_bytes_left:
@@ -61,10 +62,13 @@ class ContinuedBlock:
     def _begin_field(self, data: bytes, position: int) -> int:
         """Parse the start of a header field (RFC 7541 §6)."""
         first = data[position]
-        if first >= 0x80 or 0x20 <= first < 0x40:  # an index, or a new size of the table
-            _, end = _integer(data, position, 0x7F if first >= 0x80 else 0x1F)
-        else:
-            name_index, end = _integer(data, position, 0x3F if first >= 0x40 else 0x0F)
+        if first >= 0x80:  # an indexed field
+            _, end = _integer(data, position, 0x7F)
+        elif 0x20 <= first < 0x40:  # a new size of the table
+            _, end = _integer(data, position, 0x1F)
+        else:  # a literal value, preceded by a literal name if `name_index` is 0
+            prefix = 0x3F if first >= 0x40 else 0x0F
+            name_index, end = _integer(data, position, prefix)
             self._strings_left = 1 if name_index else 2
         self._plain += data[position:end]
         self._fields_left -= 1
@@ -98,5 +102,9 @@ class ContinuedBlock:
 
 
 def _integer(data: bytes, position: int, prefix: int) -> tuple[int, int]:
+    """Return an HPACK integer and the position after it. `prefix` is the mask of the integer's
+    bits in the first byte. Raises `IndexError` if the integer is incomplete."""
     value = data[position] & prefix
-    return (value, position + 1) if value < prefix else long_integer(data, position + 1, prefix)
+    if value < prefix:
+        return value, position + 1
+    return long_integer(data, position + 1, prefix)

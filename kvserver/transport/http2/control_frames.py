@@ -31,6 +31,7 @@ class ControlFrames:
         self._pings = PingPolicy(limits.ping_interval_seconds_min, limits.ping_without_stream)
 
     def on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handle one frame. Raises `ConnectionFault` if it is invalid or part of a flood."""
         if kind == frames.WINDOW_UPDATE:
             self._on_window_update(stream_id, payload)
         elif kind == frames.PING:
@@ -44,24 +45,24 @@ class ControlFrames:
         elif kind == frames.GOAWAY:
             self._on_goaway(stream_id, payload)
         elif kind == frames.PUSH_PROMISE:
-            raise ConnectionFault(PROTOCOL_ERROR, "PUSH_PROMISE from a client")
+            raise ConnectionFault(PROTOCOL_ERROR, "a client must not send PUSH_PROMISE")
         else:
             self._table.count_control_frame()  # unknown types are ignored (RFC 9113 §5.5)
 
     def _on_priority(self, stream_id: int, payload: bytes) -> None:
         self._table.count_control_frame()
         if stream_id == 0:
-            raise ConnectionFault(PROTOCOL_ERROR, "PRIORITY on stream 0")
+            raise ConnectionFault(PROTOCOL_ERROR, "PRIORITY must not be sent on stream 0")
         if len(payload) != 5:
-            raise ConnectionFault(FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
+            raise ConnectionFault(FRAME_SIZE_ERROR, "PRIORITY payload must be 5 bytes")
         if frames.uint31_at(payload, 0) == stream_id:
-            raise ConnectionFault(PROTOCOL_ERROR, "stream depends on itself")
+            raise ConnectionFault(PROTOCOL_ERROR, "a stream must not depend on itself")
 
     def _on_rst_stream(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise ConnectionFault(FRAME_SIZE_ERROR, "RST_STREAM of a wrong size")
+            raise ConnectionFault(FRAME_SIZE_ERROR, "RST_STREAM payload must be 4 bytes")
         if self._table.is_idle(stream_id):
-            raise ConnectionFault(PROTOCOL_ERROR, "RST_STREAM on an idle stream")
+            raise ConnectionFault(PROTOCOL_ERROR, "RST_STREAM on a stream that was never opened")
         self._table.count_control_frame()
         self._table.half_open.pop(stream_id, None)
         stream = self._table.streams.get(stream_id)
@@ -70,13 +71,15 @@ class ControlFrames:
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
-            raise ConnectionFault(PROTOCOL_ERROR, "SETTINGS on a stream")
+            raise ConnectionFault(PROTOCOL_ERROR, "SETTINGS must be sent on stream 0")
         if flags & frames.ACK:
             if payload:
-                raise ConnectionFault(FRAME_SIZE_ERROR, "SETTINGS ack with a payload")
+                raise ConnectionFault(FRAME_SIZE_ERROR, "a SETTINGS acknowledgement must be empty")
             return
         if len(payload) % 6:
-            raise ConnectionFault(FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
+            raise ConnectionFault(
+                FRAME_SIZE_ERROR, "SETTINGS payload must be a multiple of 6 bytes"
+            )
         # A new initial window walks over all streams, so it costs more if there are many.
         self._table.count_control_frame(1 + len(self._table.streams) // 100)
         # The peer uses the new window after the acknowledgement, so send that first.
@@ -88,58 +91,60 @@ class ControlFrames:
         if key == frames.SETTING_HEADER_TABLE_SIZE:
             self._writer.change_header_table(value)
         elif key == frames.SETTING_INITIAL_WINDOW_SIZE:
-            if value > frames.WINDOW_BYTES_MAX or not self._writer.change_initial_window(
-                self._table.streams, value
-            ):
-                raise ConnectionFault(FLOW_CONTROL_ERROR, "initial window too large")
+            if value > frames.WINDOW_BYTES_MAX:
+                raise ConnectionFault(FLOW_CONTROL_ERROR, "initial window exceeds 2^31-1 bytes")
+            if not self._writer.change_initial_window(self._table.streams, value):
+                raise ConnectionFault(FLOW_CONTROL_ERROR, "stream window exceeds 2^31-1 bytes")
         elif key == frames.SETTING_MAX_FRAME_SIZE:
             if not frames.FRAME_BYTES_DEFAULT <= value <= frames.FRAME_BYTES_MAX:
-                raise ConnectionFault(PROTOCOL_ERROR, "max frame size out of range")
+                raise ConnectionFault(PROTOCOL_ERROR, "MAX_FRAME_SIZE must be from 2^14 to 2^24-1")
             self._writer.frame_bytes_max = min(value, self._table.limits.flush_bytes)
         elif key == frames.SETTING_ENABLE_PUSH and value > 1:
-            raise ConnectionFault(PROTOCOL_ERROR, "ENABLE_PUSH is 0 or 1")
+            raise ConnectionFault(PROTOCOL_ERROR, "ENABLE_PUSH must be 0 or 1")
 
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
-            raise ConnectionFault(PROTOCOL_ERROR, "PING on a stream")
+            raise ConnectionFault(PROTOCOL_ERROR, "PING must be sent on stream 0")
         if len(payload) != 8:
-            raise ConnectionFault(FRAME_SIZE_ERROR, "PING of a wrong size")
+            raise ConnectionFault(FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
         if flags & frames.ACK:
             if payload == DRAIN_PAYLOAD and self._table.is_draining:
                 self._table.stop_accepting()
             return
         self._table.count_control_frame()
-        writer, loop = self._writer, self._table.context.loop
-        seen, writer.output_seen = writer.output_seen, False
-        if seen and not writer.unsent_bytes:
+        writer = self._writer
+        loop = self._table.context.loop
+        follows_response = writer.output_seen
+        writer.output_seen = False
+        if follows_response and not writer.unsent_bytes:
             loop.call_later(PING_ACK_DELAY_SECONDS, writer.emit, frames.ping(payload, ack=True))
         else:
             writer.emit(frames.ping(payload, ack=True))
-        if self._pings.too_many(loop.time(), seen, bool(self._table.streams)):
+        if self._pings.too_many(loop.time(), follows_response, bool(self._table.streams)):
             raise ConnectionFault(ENHANCE_YOUR_CALM, "too_many_pings")
 
     def _on_goaway(self, stream_id: int, payload: bytes) -> None:
         if stream_id:
-            raise ConnectionFault(PROTOCOL_ERROR, "GOAWAY on a stream")
+            raise ConnectionFault(PROTOCOL_ERROR, "GOAWAY must be sent on stream 0")
         if len(payload) < 8:
-            raise ConnectionFault(FRAME_SIZE_ERROR, "GOAWAY of a wrong size")
+            raise ConnectionFault(FRAME_SIZE_ERROR, "GOAWAY payload must be at least 8 bytes")
         self._table.count_control_frame()
 
     def _on_window_update(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise ConnectionFault(FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong size")
+            raise ConnectionFault(FRAME_SIZE_ERROR, "WINDOW_UPDATE payload must be 4 bytes")
         self._table.count_control_frame()
         increment = frames.uint31_at(payload, 0)
         if stream_id == 0:
             self._writer.send_window += increment
             if not increment:
-                raise ConnectionFault(PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
+                raise ConnectionFault(PROTOCOL_ERROR, "WINDOW_UPDATE increment must not be 0")
             if self._writer.send_window > frames.WINDOW_BYTES_MAX:
-                raise ConnectionFault(FLOW_CONTROL_ERROR, "connection window too large")
+                raise ConnectionFault(FLOW_CONTROL_ERROR, "connection window exceeds 2^31-1 bytes")
             self._writer.pump()
             return
         if self._table.is_idle(stream_id):
-            raise ConnectionFault(PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
+            raise ConnectionFault(PROTOCOL_ERROR, "WINDOW_UPDATE on a stream that was never opened")
         stream = self._table.streams.get(stream_id)
         if stream is None:
             return

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import Final
 
+from kvserver.transport.grpc.framing import PREFIX_BYTES
 from kvserver.transport.http2 import frames, hpack_encoder
 from kvserver.transport.http2.send_order import SendOrder
 from kvserver.transport.http2.stream import Http2Stream
@@ -109,7 +110,7 @@ class FrameWriter:
 
     def emit_reply(self, stream: Http2Stream, body: bytes) -> bool:
         """Try to send a whole unary response, with one DATA frame. Return whether it was sent."""
-        size = len(body) + 5
+        size = len(body) + PREFIX_BYTES
         if (
             size > self.send_window
             or size > stream.send_window
@@ -119,18 +120,17 @@ class FrameWriter:
             return False
         self.send_window -= size
         stream_id = stream.stream_id
-        # 0 is the DATA type and no flags, then the uncompressed flag of the message.
         self._out.append(
             _pack_reply_head(
                 _HEADERS_START,
                 stream_id,
                 _RESPONSE,
-                size >> 8,
+                size >> 8,  # the DATA frame's length, in 16 + 8 bits
                 size & 0xFF,
-                0,
+                0,  # its type and flags
                 stream_id,
-                0,
-                size - 5,
+                0,  # the message isn't compressed
+                size - PREFIX_BYTES,
             )
             + body
             + _pack_tail(_TRAILERS_START, stream_id, _TRAILERS)
@@ -179,7 +179,8 @@ class FrameWriter:
     def _send_in_thread(self) -> bool:
         """Hand the pending output to a thread that writes it to the socket. Return False if that
         isn't possible, so that the caller must write the output."""
-        threads, transport = self._threads, self.transport
+        threads = self._threads
+        transport = self.transport
         if (
             threads is None
             or transport is None
@@ -189,7 +190,8 @@ class FrameWriter:
             or not threads.send(transport, self._out, self._on_thread_done)
         ):
             return False
-        parts, self._out = self._out, []
+        parts = self._out
+        self._out = []
         self.pending_bytes = 0
         self.bytes_sent += sum(map(len, parts))
         self.is_thread_sending = True
@@ -251,7 +253,8 @@ class FrameWriter:
         """Send queued DATA as flow control allows. Large responses get one write in each iteration
         of the event loop: a fast client never fills the socket, and other calls must run too."""
         sendable = self._sendable
-        limits, frame_bytes = self.limits, self.frame_bytes_max
+        limits = self.limits
+        frame_bytes = self.frame_bytes_max
         if self.unsent_bytes < limits.thread_bytes_min:
             flush_bytes = limits.flush_bytes
         elif self._threads is None:
@@ -262,10 +265,10 @@ class FrameWriter:
             stream = sendable.next()
             if stream is None:
                 break
-            count = 1
+            frame_count = 1
             if not sendable.is_alternating:
-                count += max(flush_bytes - self.pending_bytes, 0) // frame_bytes
-            size = min(self.send_window, stream.send_window, count * frame_bytes)
+                frame_count += max(flush_bytes - self.pending_bytes, 0) // frame_bytes
+            size = min(self.send_window, stream.send_window, frame_count * frame_bytes)
             size = min(size, stream.queued_bytes)
             self.send_window -= size
             stream.send_window -= size
@@ -289,19 +292,22 @@ class FrameWriter:
 
     def _emit_data(self, stream_id: int, parts: list[bytes | memoryview], size: int) -> None:
         """Emit `parts`, `size` bytes in total, as DATA frames without copying them."""
-        out, frame_bytes = self._out, self.frame_bytes_max
-        room = min(size, frame_bytes)
-        unframed = size - room
+        out = self._out
+        frame_bytes = self.frame_bytes_max
+        room = min(size, frame_bytes)  # bytes that the current frame still needs
+        unframed = size - room  # bytes for the following frames
         header = frames.header(frames.DATA, 0, stream_id, room)
         self.emit(header)
         self.pending_bytes += size
         for part in parts:
-            at, length = 0, len(part)
+            at = 0
+            length = len(part)
             if length > room:
                 view = memoryview(part)
                 while length - at > room:
                     out.append(view[at : at + room])
-                    at, room = at + room, min(unframed, frame_bytes)
+                    at += room
+                    room = min(unframed, frame_bytes)
                     unframed -= room
                     if room < frame_bytes:
                         header = frames.header(frames.DATA, 0, stream_id, room)
@@ -341,9 +347,8 @@ class FrameWriter:
         alone doesn't stop the input: lease renewals must not wait for large responses."""
         if not self.write_paused:
             return False
-        return (
-            self.bytes_sent + self.pending_bytes - self._output_at_pause > self.limits.flush_bytes
-        )
+        bytes_since_pause = self.bytes_sent + self.pending_bytes - self._output_at_pause
+        return bytes_since_pause > self.limits.flush_bytes
 
     def pause_writing(self) -> None:
         self.write_paused = True

@@ -23,7 +23,7 @@ class GrpcCall(Http2Stream):
     on_cancel: Callable[[], object] | None = None
     """A callback that runs if a stream reset, a disconnect or the deadline ends the call early."""
     response_copies = 1
-    """How many times the size of a response the call needs in memory."""
+    """The memory that the call needs for a response, as a multiple of the response's size."""
     _slot: set[Expiring] | None = None
     _task: asyncio.Task[Any] | None = None
 
@@ -47,7 +47,7 @@ class GrpcCall(Http2Stream):
         return self.table.remote
 
     def _decompress(self, data: bytes) -> bytes:
-        """Raises `RpcError`."""
+        """Decompress a received message. Raises `RpcError` if it is invalid or too large."""
         body = decompress(data, self.head.encoding, self.method.request_bytes_max)
         self.context.memory.grew(len(body))
         return body
@@ -83,14 +83,16 @@ class GrpcCall(Http2Stream):
         self.cancelled = True
         if self.done:
             return
-        on_cancel, task = self.on_cancel, self._task
+        on_cancel = self.on_cancel
+        task = self._task
         self._settle(CANCELLED)
         self._stop_handler(on_cancel, task)
 
     def _cancel_with(self, code: int, message: str) -> None:
         if self.done:
             return
-        on_cancel, task = self.on_cancel, self._task
+        on_cancel = self.on_cancel
+        task = self._task
         self.cancelled = True
         self.fail(code, message)
         self._stop_handler(on_cancel, task)
@@ -104,7 +106,7 @@ class GrpcCall(Http2Stream):
             try:
                 on_cancel()
             except Exception as error:
-                self.context.status_of(error, self.method.path)
+                self.context.status_of(error, self.method.path)  # logs an unexpected error
 
     def fail_with(self, error: BaseException) -> None:
         """End the call as if its handler had raised `error`."""

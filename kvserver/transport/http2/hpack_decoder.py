@@ -22,7 +22,9 @@ from kvserver.transport.http2 import huffman
 from kvserver.transport.http2.request_head import HeadBuilder, RequestHead
 
 Field = tuple[bytes, bytes]
+"""A header's name and value."""
 Decoded = tuple[RequestHead, float | None]
+"""A request's headers, and its timeout in seconds if it has one."""
 
 TABLE_BYTES: Final = 4096
 """Size of the HPACK dynamic table. It is the protocol's default, so it isn't announced."""
@@ -44,9 +46,22 @@ EVICTING_BYTES: Final = 256
 _TIMEOUT: Final = b"grpc-timeout"
 _VARINT_SHIFT_MAX: Final = 21
 
+# The first byte of a field starts with a bit pattern for its representation (RFC 7541 §6). The
+# remaining bits, selected by the mask, hold an integer. If all are set, more bytes of it follow.
+_INDEXED: Final = 0x80
+_INDEXED_MASK: Final = 0x7F
+_INSERTED_LITERAL: Final = 0x40
+_INSERTED_LITERAL_MASK: Final = 0x3F
+_SIZE_UPDATE: Final = 0x20
+_SIZE_UPDATE_MASK: Final = 0x1F
+_OTHER_LITERAL_MASK: Final = 0x0F
+
 
 def long_integer(block: bytes, position: int, value: int) -> tuple[int, int]:
-    """Decode the continuation bytes of an integer (RFC 7541 §5.1)."""
+    """Decode the continuation bytes of an integer whose first byte held `value` (RFC 7541 §5.1).
+    Return the integer and the position after it.
+
+    Raises `ConnectionFault` if the integer is too long, or `IndexError` if it is incomplete."""
     shift = 0
     while True:
         byte = block[position]
@@ -60,6 +75,7 @@ def long_integer(block: bytes, position: int, value: int) -> tuple[int, int]:
 
 
 def _string(block: bytes, position: int) -> tuple[bytes, int]:
+    """Return the string at `position`, and the position after it (RFC 7541 §5.2)."""
     first = block[position]
     position += 1
     length = first & 0x7F
@@ -69,7 +85,9 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
     if end > len(block):
         raise ConnectionFault(COMPRESSION_ERROR, "string runs past the header block")
     data = block[position:end]
-    return (huffman.decode(data) if first & 0x80 else data), end
+    if first & 0x80:
+        data = huffman.decode(data)
+    return data, end
 
 
 class HeaderDecoder:
@@ -107,8 +125,12 @@ class HeaderDecoder:
     @property
     def newest_head(self) -> RequestHead | None:
         """Return the request headers that were cached most recently, or None."""
-        decoded = next(reversed((self._heads or self._blocks).values()), None)
-        return None if decoded is None else decoded[0]
+        cache = self._heads or self._blocks
+        decoded = next(reversed(cache.values()), None)
+        if decoded is None:
+            return None
+        head, _ = decoded
+        return head
 
     @property
     def memory_bytes(self) -> int:
@@ -128,8 +150,8 @@ class HeaderDecoder:
         known = self._blocks.get(block)
         if known is not None:
             return known
-        version = self._first + len(self._entries)
-        size_max = self._bytes_max
+        entries_before = len(self._entries)
+        bytes_max_before = self._bytes_max
         try:
             numbers, timeout = self._walk(block)
         except (IndexError, KeyError, huffman.HuffmanError) as error:
@@ -137,8 +159,10 @@ class HeaderDecoder:
         is_cached = len(block) <= BLOCK_BYTES_MAX and len(numbers) <= FIELDS_CACHED_MAX
         decoded = self._resolve(tuple(numbers), is_cached)
         if timeout is not None:
-            decoded = (decoded[0], parse_timeout(timeout))
-        if version != self._first + len(self._entries) or size_max != self._bytes_max:
+            head, _ = decoded
+            decoded = (head, parse_timeout(timeout))
+        has_new_entries = len(self._entries) != entries_before
+        if has_new_entries or self._bytes_max != bytes_max_before:
             self._blocks.clear()
             evicted = self._oldest - self._first
             if evicted >= EVICTED_MAX or len(block) > EVICTING_BYTES:
@@ -153,22 +177,26 @@ class HeaderDecoder:
         return decoded
 
     def _walk(self, block: bytes) -> tuple[list[int | Field], bytes | None]:
+        """Parse a block, and update the dynamic table. Return the block's fields, and separately
+        the value of a literal `grpc-timeout`. A field that is in a table is returned as its entry
+        number, and any other field as (name, value)."""
         # One loop instead of a method per representation saves about 2 us per call with a deadline.
         numbers: list[int | Field] = []
         timeout = None
         position = 0
         size = len(block)
         append = numbers.append
+        # An index into the dynamic table refers to the entry with the number `base - index`.
         base = self._first + len(self._entries) + _STATIC_LENGTH
         oldest = self._oldest
         while position < size:
             first = block[position]
             position += 1
-            if first >= 0x80:
-                index = first & 0x7F
-                if index == 0x7F:
-                    index, position = long_integer(block, position, 0x7F)
-                if index > 61:
+            if first >= _INDEXED:
+                index = first & _INDEXED_MASK
+                if index == _INDEXED_MASK:
+                    index, position = long_integer(block, position, _INDEXED_MASK)
+                if index > _STATIC_LENGTH:
                     index = base - index
                     if index < oldest:
                         raise KeyError(index)
@@ -176,28 +204,30 @@ class HeaderDecoder:
                     raise KeyError(index)
                 append(index)
                 continue
-            if first >= 0x40:
-                index, prefix = first & 0x3F, 0x3F
-            elif first < 0x20:
-                index, prefix = first & 0x0F, 0x0F
+            if first >= _INSERTED_LITERAL:
+                mask = _INSERTED_LITERAL_MASK
+            elif first < _SIZE_UPDATE:
+                mask = _OTHER_LITERAL_MASK
             else:
-                position = self._resize(block, position, first & 0x1F, bool(numbers or timeout))
+                follows_field = bool(numbers or timeout)
+                position = self._resize(block, position, first & _SIZE_UPDATE_MASK, follows_field)
                 oldest = self._oldest
                 continue
-            if index == prefix:
-                index, position = long_integer(block, position, prefix)
-            if index > 61:
+            # A literal field. Its name is in a table, or follows as a string if the index is 0.
+            index = first & mask
+            if index == mask:
+                index, position = long_integer(block, position, mask)
+            if index > _STATIC_LENGTH:
                 index = base - index
                 if index < oldest:
                     raise KeyError(index)
-                name = self._field(index)[0]
-            elif index:
-                name = self._field(index)[0]
+            if index:
+                name, _ = self._field(index)
             else:
                 name, position = _string(block, position)
             value, position = _string(block, position)
             number: int | Field = (name, value)
-            if first >= 0x40:
+            if first >= _INSERTED_LITERAL:
                 number = self._insert(name, value)
                 base += 1
                 oldest = self._oldest
@@ -225,34 +255,42 @@ class HeaderDecoder:
             self._bytes -= self._sizes[self._oldest - self._first]
             self._oldest += 1
 
-    def _resize(self, block: bytes, position: int, size: int, late: bool) -> int:
-        if size == 0x1F:
-            size, position = long_integer(block, position, 0x1F)
-        if late or size > TABLE_BYTES:
-            raise ConnectionFault(COMPRESSION_ERROR, "header table update out of place")
+    def _resize(self, block: bytes, position: int, size: int, follows_field: bool) -> int:
+        """Apply an update of the dynamic table's size, and return the position after it."""
+        if size == _SIZE_UPDATE_MASK:
+            size, position = long_integer(block, position, _SIZE_UPDATE_MASK)
+        if follows_field:
+            raise ConnectionFault(COMPRESSION_ERROR, "a table size update must precede all headers")
+        if size > TABLE_BYTES:
+            raise ConnectionFault(
+                COMPRESSION_ERROR, f"the header table must not exceed {TABLE_BYTES} bytes"
+            )
         self._bytes_max = size
         self._evict()
         return position
 
     def _resolve(self, numbers: tuple[int | Field, ...], remember: bool) -> Decoded:
+        """Return the head for the fields from `_walk`. With `remember`, cache a new head."""
         known = self._heads.get(numbers)
         if known is not None:
             return known
         fields = []
-        others = []
+        numbers_without_timeout = []
         timeout = None
         for number in numbers:
             field = self._field(number) if isinstance(number, int) else number
-            if field[0] == _TIMEOUT:
-                timeout = parse_timeout(field[1])
+            name, value = field
+            if name == _TIMEOUT:
+                timeout = parse_timeout(value)
             else:
                 fields.append(field)
-                others.append(number)
+                numbers_without_timeout.append(number)
         if timeout is None:
-            decoded: Decoded = (self._build(fields), None)
-        else:
-            decoded = (self._resolve(tuple(others), remember)[0], timeout)
-        self._grew(decoded[0].memory_bytes + ENTRY_BYTES)
+            head = self._build(fields)
+        else:  # calls that differ only in their timeout share a head
+            head, _ = self._resolve(tuple(numbers_without_timeout), remember)
+        decoded: Decoded = (head, timeout)
+        self._grew(head.memory_bytes + ENTRY_BYTES)
         if remember:
             if len(self._heads) >= HEADS_MAX:
                 self._heads.clear()

@@ -23,6 +23,8 @@ _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 
 
 def integer(value: int, prefix_bits: int, first: int) -> bytes:
+    """Encode an integer (RFC 7541 §5.1). It begins in the low `prefix_bits` bits of the first byte;
+    `first` gives the other bits of that byte."""
     limit = (1 << prefix_bits) - 1
     if value < limit:
         return bytes((first | value,))
@@ -69,5 +71,6 @@ def grpc_trailers(code: int, message: str) -> bytes:
 def grpc_trailers_only(
     code: int, message: str, status: int = 200, extra: Iterable[tuple[bytes, bytes]] = ()
 ) -> bytes:
+    """Return the single header block of a gRPC response that has a status but no messages."""
     head = block(status, [(b"content-type", b"application/grpc"), *extra])
     return head + grpc_trailers(code, message)

@@ -37,7 +37,8 @@ class HttpExchange(Http2Stream):
         self._body = bytearray()
         self._drained = asyncio.Event()
         pseudo = {name: value.decode("latin-1") for name, value in self.head.fields}
-        self._method, target = pseudo[b":method"], pseudo[b":path"]
+        self._method = pseudo[b":method"]
+        target = pseudo[b":path"]
         self._path, _, self._query = target.partition("?")
 
     def start(self, ended: bool) -> None:
@@ -82,7 +83,7 @@ class HttpExchange(Http2Stream):
             self.table.writer.emit(frames.window_update(self.stream_id, size))
 
     def request_bytes(self) -> int:
-        """The headers count again, because each HTTP request has a decoded copy."""
+        """Return the memory of the request's body and of its decoded copy of the headers."""
         streamed = 0 if self._chunks is None else self._chunks.memory_bytes
         return self.head.memory_bytes + 2 * len(self._body) + streamed
 
@@ -114,7 +115,8 @@ class HttpExchange(Http2Stream):
     def _run(self, body: bytes) -> None:
         fields: dict[str, list[str]] = {}
         for name, value in self.head.fields:
-            key, text = name.decode("latin-1"), value.decode("latin-1")
+            key = name.decode("latin-1")
+            text = value.decode("latin-1")
             if key == ":authority":
                 key = "host"
             if not key.startswith(":"):

@@ -42,12 +42,14 @@ def _compose(state: int, byte: int) -> Step:
 
 
 def decode(data: bytes) -> bytes:
-    return decode_part(data, 0, True)[0]
+    """Decode a whole Huffman-coded string. Raises `HuffmanError`."""
+    decoded, _ = decode_part(data, state=0, is_last=True)
+    return decoded
 
 
 def decode_part(data: bytes, state: int, is_last: bool) -> tuple[bytes, int]:
     """Decode one part of a Huffman-coded string. Return the decoded bytes and the `state` to pass
-    with the next part. For the first part, `state` is 0."""
+    with the next part. For the first part, `state` is 0. Raises `HuffmanError`."""
     complete = True
     parts = []
     for byte in data:
@@ -56,7 +58,8 @@ def decode_part(data: bytes, state: int, is_last: bool) -> tuple[bytes, int]:
             row += [None] * 256
         step = row[byte]
         if step is None:
-            step = row[byte] = _compose(state, byte)
+            step = _compose(state, byte)
+            row[byte] = step
         state, emitted, complete = step
         if state < 0:
             raise HuffmanError("invalid Huffman code")

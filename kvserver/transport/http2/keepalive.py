@@ -28,7 +28,8 @@ class PingPolicy:
 
     def too_many(self, now: float, output_seen: bool, has_streams: bool) -> bool:
         """Record a ping from the client, and return whether the client pings too often."""
-        last, self._last = self._last, now
+        last = self._last
+        self._last = now
         if output_seen:
             self._strikes = 0
             return False

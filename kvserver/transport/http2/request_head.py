@@ -65,7 +65,7 @@ class RequestHead:
         distinct = {(id(name), id(value)): (name, value) for name, value in fields}
         kept = list(distinct.values()) if kind == "grpc" else fields
         self.memory_bytes = 2 * list_bytes(kept) + 16 * len(fields) + len(refusal)
-        """An estimate, which includes the decoded metadata."""
+        """The estimated memory of this object, including the decoded metadata."""
         self._metadata: Mapping[str, MetadataValue] | None = None
         self.parsed_metadata: Any = None
         """The gRPC metadata as `rpc.Interceptor` parsed it, cached for calls with these headers."""
@@ -128,6 +128,7 @@ def _first(fields: Sequence[Field], field_name: bytes, default: bytes = b"") -> 
 
 
 def is_grpc(content_type: bytes) -> bool:
+    """Whether the content type is `application/grpc`, alone or followed by `+` or `;`."""
     return content_type[:16].lower() == b"application/grpc" and content_type[16:17] in b"+;"
 
 
@@ -161,22 +162,22 @@ class HeadFactory:
     def __call__(self, fields: Sequence[Field]) -> RequestHead:
         limits = self._limits
         size = list_bytes(fields)
-        for name, found, limit in (
+        for name, actual, limit in (
             ("header list", size, limits.header_list_bytes_max),
             ("number of header fields", len(fields), limits.header_fields_max),
             ("path", len(_first(fields, b":path")), limits.target_bytes_max),
         ):
-            if found > limit:
-                message = f"{name} larger than max ({found} vs. {limit})"
+            if actual > limit:
+                message = f"{name} larger than max ({actual} vs. {limit})"
                 return _refused(RESOURCE_EXHAUSTED, message, status=431)
         return self._head(fields)
 
     def _head(self, fields: Sequence[Field]) -> RequestHead:
         pseudo = _pseudo_fields(fields)
         length = _first(fields, b"content-length")
-        if pseudo is None or (
-            length and (not length.isdigit() or len(length) > _LENGTH_DIGITS_MAX)
-        ):
+        if pseudo is None:
+            return RequestHead("malformed")
+        if length and (not length.isdigit() or len(length) > _LENGTH_DIGITS_MAX):
             return RequestHead("malformed")
         content_length = int(length) if length else None
         content_type = _first(fields, b"content-type")
@@ -192,13 +193,11 @@ class HeadFactory:
         content_length: int | None,
     ) -> RequestHead:
         if pseudo[b":method"] != b"POST":
-            return _refused(INTERNAL, "the :method of a gRPC call is POST", status=405)
+            return _refused(INTERNAL, "the :method of a gRPC call must be POST", status=405)
         if not is_grpc(content_type):
-            return _refused(
-                INTERNAL,
-                f"content-type {content_type[:_ECHOED_BYTES_MAX].decode('latin-1')!r} is not gRPC",
-                status=415,
-            )
+            text = content_type[:_ECHOED_BYTES_MAX].decode("latin-1")
+            message = f"content-type {text!r} is not gRPC; expected application/grpc"
+            return _refused(INTERNAL, message, status=415)
         path = pseudo[b":path"].decode("utf-8", "replace")
         method = self._methods.get(path)
         if method is None or not self._serve_grpc:

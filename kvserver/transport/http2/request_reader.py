@@ -45,13 +45,16 @@ class RequestReader:
     # Header blocks
 
     def on_headers(self, stream_id: int, flags: int, payload: bytes) -> None:
+        """Handle a HEADERS frame. Raises `ConnectionFault` for a protocol error."""
         if flags & frames.PADDED:
             payload = _unpadded(payload)
         if flags & frames.PRIORITY_FLAG:
             if len(payload) < 5:
-                raise ConnectionFault(FRAME_SIZE_ERROR, "HEADERS too short for its priority")
+                raise ConnectionFault(
+                    FRAME_SIZE_ERROR, "HEADERS with a priority must have at least 5 bytes"
+                )
             if frames.uint31_at(payload, 0) == stream_id:
-                raise ConnectionFault(PROTOCOL_ERROR, "stream depends on itself")
+                raise ConnectionFault(PROTOCOL_ERROR, "a stream must not depend on itself")
             payload = payload[5:]
         if flags & frames.END_HEADERS:
             self._on_header_block(stream_id, flags, payload)
@@ -62,6 +65,7 @@ class RequestReader:
         self.continued_block.feed(payload)
 
     def on_continuation(self, stream_id: int, flags: int, payload: bytes) -> None:
+        """Handle a CONTINUATION frame. Raises `ConnectionFault` for a protocol error."""
         block = self.continued_block
         if block is None or block.stream_id != stream_id:
             raise ConnectionFault(PROTOCOL_ERROR, "CONTINUATION without HEADERS")
@@ -76,7 +80,8 @@ class RequestReader:
         head, timeout = self.decoder.decode(block)
         ended = bool(flags & frames.END_STREAM)
         table = self._table
-        if stream_id <= table.last_stream_id or not stream_id & 1:
+        is_client_stream = stream_id % 2 == 1
+        if stream_id <= table.last_stream_id or not is_client_stream:
             self._on_later_headers(stream_id, ended)
             return
         if not table.last_stream_id:
@@ -116,7 +121,7 @@ class RequestReader:
                 self._table.count_control_frame()
                 return
             code = STREAM_CLOSED if stream_id & 1 else PROTOCOL_ERROR
-            raise ConnectionFault(code, "HEADERS on a stream that cannot be opened")
+            raise ConnectionFault(code, "a new stream's ID must be odd and above all earlier IDs")
         if stream.ended:
             self._table.reset(stream, STREAM_CLOSED)
         elif not ended:
@@ -140,14 +145,17 @@ class RequestReader:
     # DATA
 
     def on_data(self, stream_id: int, flags: int, payload: bytes) -> None:
-        frame_bytes, full = len(payload), self._limits.connection_window_bytes
+        """Handle a DATA frame. Raises `ConnectionFault` for a protocol error."""
+        frame_bytes = len(payload)
+        full_window = self._limits.connection_window_bytes
         self._window -= frame_bytes
         ended = bool(flags & frames.END_STREAM)
-        if self._window < full // 2 or (not ended and self._is_update_due()):
+        if self._window < full_window // 2 or (not ended and self._is_update_due()):
             if self._window < 0:
-                raise ConnectionFault(FLOW_CONTROL_ERROR, "connection window overrun")
-            self._writer.emit(frames.window_update(0, full - self._window))
-            self._window, self._restored_at = full, self._table.context.loop.time()
+                raise ConnectionFault(FLOW_CONTROL_ERROR, "DATA exceeds the connection's window")
+            self._writer.emit(frames.window_update(0, full_window - self._window))
+            self._window = full_window
+            self._restored_at = self._table.context.loop.time()
         if flags & frames.PADDED:
             payload = _unpadded(payload)
         if not payload and not ended:
@@ -163,8 +171,10 @@ class RequestReader:
             self._deliver(stream, payload, ended)
 
     def _is_update_due(self) -> bool:
-        """On a slow link, a client's keepalive ping waits behind its request. The client closes the
-        connection unless it receives something else meanwhile."""
+        """Whether to send a WINDOW_UPDATE early, to show the client that the server is alive.
+
+        On a slow link, a client's keepalive ping waits behind its request. The client closes the
+        connection unless it receives another frame meanwhile."""
         limits = self._limits
         return (
             limits.connection_window_bytes - self._window >= frames.FRAME_BYTES_DEFAULT
@@ -176,7 +186,7 @@ class RequestReader:
             if ended:
                 del self._table.half_open[stream_id]
         elif self._table.is_idle(stream_id):
-            raise ConnectionFault(PROTOCOL_ERROR, "DATA on an idle stream")
+            raise ConnectionFault(PROTOCOL_ERROR, "DATA on a stream that was never opened")
         else:
             self._table.count_control_frame()
             self._writer.emit(frames.rst_stream(stream_id, STREAM_CLOSED))
@@ -193,6 +203,7 @@ class RequestReader:
 
 
 def _unpadded(payload: bytes) -> bytes:
+    """Remove the padding of a frame. The payload's first byte is the length of the padding."""
     if not payload or payload[0] >= len(payload):
-        raise ConnectionFault(PROTOCOL_ERROR, "padding as long as its frame")
+        raise ConnectionFault(PROTOCOL_ERROR, "padding must be shorter than the frame's payload")
     return payload[1 : len(payload) - payload[0]]

@@ -26,7 +26,9 @@ class SendOrder:
     @property
     def is_alternating(self) -> bool:
         """Whether `next` would return different streams in turn."""
-        return len(self._others) > (0 if self._large else 1)
+        if self._large:
+            return len(self._others) > 0
+        return len(self._others) > 1
 
     def add(self, stream: Http2Stream) -> None:
         stream_id = stream.stream_id

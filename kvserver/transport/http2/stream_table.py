@@ -36,7 +36,8 @@ class StreamTable:
         on_drained: Callable[[], None],
     ) -> None:
         """Create the table. `on_drained` is called when the last stream ends during shutdown."""
-        limits = self.limits = context.limits
+        limits = context.limits
+        self.limits = limits
         self.context = context
         self.remote = remote
         self.writer = writer
@@ -74,8 +75,9 @@ class StreamTable:
         return any(isinstance(owner, Http2Stream) and not owner.ended for owner in owners)
 
     def reserve(self, stream: Http2Stream, size: int, start: Callable[[], None]) -> None:
-        """Reserve `size` bytes of the memory budget for a whole request, and then call `start`, at
-        once if there is room. So a request that is arriving never waits for another one."""
+        """Reserve `size` bytes of the memory budget for a request, and then call `start`. If there
+        is room, `start` is called at once. The whole request is reserved in one step, so that
+        partly received requests never wait for each other."""
         account = self.remote.uploads
         if account.has_room(size):
             account.hold(stream, size)
@@ -173,13 +175,14 @@ class StreamTable:
                 self.on_drained()
 
     def count_control_frame(self, cost: int = 1) -> None:
-        """Count a frame without request data, such as PING, against the limit on such frames."""
+        """Count a frame without request data, such as PING, against the limit on such frames.
+        Raises `ConnectionFault` if the limit is exceeded."""
         # Each open call may need a WINDOW_UPDATE and a RST_STREAM, also if all are cancelled.
         self._most_open_calls = max(self._most_open_calls, len(self.streams))
-        if self._limiter.add(cost) and self._limiter.exceeded(
-            self.context.loop.time(),
-            self.writer.bytes_sent,
-            self.calls_ended + 2 * self._most_open_calls,
-            self.writer.stream_messages,
-        ):
+        must_check = self._limiter.add(cost)
+        if not must_check:
+            return
+        now = self.context.loop.time()
+        calls = self.calls_ended + 2 * self._most_open_calls
+        if self._limiter.exceeded(now, self.writer.bytes_sent, calls, self.writer.stream_messages):
             raise ConnectionFault(ENHANCE_YOUR_CALM, "too many control frames")

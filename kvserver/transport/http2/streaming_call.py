@@ -30,10 +30,13 @@ SECONDS_PER_BYTE: Final = 1e-7
 """The longest time that it takes to parse a byte of a message."""
 COMPRESSION_RATIO_MAX: Final = 1000
 HANDLED_COPIES: Final = 4
-"""A handler holds a message encoded and parsed, and copies of its fields."""
+"""The memory that a handler needs for a message, as a multiple of the message's size. The handler
+holds the encoded message, the parsed message and copies of its fields."""
 UNJOINED_BYTES_MIN: Final = 1024
 """A response given as several byte strings is concatenated before sending if their average size is
 below this."""
+_MESSAGE_END: Final = 2
+"""The position of a message's end in the tuples of `StreamingCall._uncopied`."""
 
 
 class StreamingCall(GrpcCall):
@@ -43,6 +46,7 @@ class StreamingCall(GrpcCall):
     _waiter: asyncio.Future[None] | None = None
     _drained: asyncio.Future[None] | None = None
     _uncredited = 0
+    """Received bytes that haven't been given back to the client's flow-control window yet."""
     _held_bytes = 0
     _handled_bytes = 0
     """The size of the messages that the handler has read last, and probably still refers to."""
@@ -102,7 +106,8 @@ class StreamingCall(GrpcCall):
 
     def take_received(self, count_max: int) -> list[bytes]:
         """Return up to `count_max` short messages that have already arrived, without waiting."""
-        messages, size = self._messages, 0
+        messages = self._messages
+        size = 0
         bodies: list[bytes] = []
         while messages and len(bodies) < count_max and size * SECONDS_PER_BYTE < TASK_SECONDS:
             body = messages[0]
@@ -148,7 +153,7 @@ class StreamingCall(GrpcCall):
             self.table.reset(self, FLOW_CONTROL_ERROR)
             return
         if not self._messages:
-            # Part of a message: the handler cannot take it before the rest has come.
+            # The handler can't read an incomplete message, so let the client send the rest.
             self._credit(self._uncredited)
         self._held_bytes += size + reader.held_bytes - before
         if messages or ended:
@@ -166,7 +171,8 @@ class StreamingCall(GrpcCall):
         self.table.consumed(self, size)
 
     def _wake(self) -> None:
-        waiter, self._waiter = self._waiter, None
+        waiter = self._waiter
+        self._waiter = None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
@@ -184,7 +190,7 @@ class StreamingCall(GrpcCall):
 
     def admit(self, size: int) -> bool:
         """Whether the memory budget has room for a message of `size` bytes. If not, `on_writable`
-        is called when it has."""
+        is called once there is room."""
         account = self.remote.streams
         if size <= SMALL_BYTES or self.done or account.fits(size):
             return True
@@ -212,8 +218,10 @@ class StreamingCall(GrpcCall):
             self.send_headers()
             self._queue_message([message_head(size), *filter(None, parts)])
             end = self._enqueued_bytes
-            queued = [one for one in self._uncopied if one[2] > end - self.queued_bytes]
-            self._uncopied = (*queued, (id(max(parts, key=len, default=b"")), size, end))
+            sent = end - self.queued_bytes
+            queued = [earlier for earlier in self._uncopied if earlier[_MESSAGE_END] > sent]
+            longest_part = max(parts, key=len, default=b"")
+            self._uncopied = (*queued, (id(longest_part), size, end))
 
     def uncopied_messages(self) -> list[tuple[int, int]]:
         """Return the queued messages whose parts other streams may share, as `Usage.shared`."""
@@ -245,6 +253,7 @@ class StreamingCall(GrpcCall):
             self.table.writer.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, False)
 
     async def drain(self) -> None:
+        """Wait until the handler may send more, or the call has ended."""
         if not self._full or self.done:
             return
         if self._drained is None:
@@ -269,7 +278,8 @@ class StreamingCall(GrpcCall):
                 self._cancel_with(*self.context.status_of(error, self.method.path))
 
     def _release_drain(self) -> None:
-        drained, self._drained = self._drained, None
+        drained = self._drained
+        self._drained = None
         if drained is not None and not drained.done():
             drained.set_result(None)
 

@@ -45,7 +45,9 @@ class UnaryCall(GrpcCall):
         method = self.method
         method.counters.received(1, len(body))
         if method.is_task:
-            if self._is_large:  # it may wait for a later request, as in an election
+            # A task may wait for a later request, as Campaign waits for Resign. So it must not
+            # hold memory that the later request could need.
+            if self._is_large:
                 self.remote.requests.release(self)
             self._run(body)
             return
@@ -65,7 +67,10 @@ class UnaryCall(GrpcCall):
         super()._settle(OK)
         if self._is_large:
             self._release_memory()
-        self.method.counters.sent(1, len(body) + sum(map(len, more)) if more else len(body))
+        size = len(body)
+        if more:
+            size += sum(map(len, more))
+        self.method.counters.sent(1, size)
         if self.on_end is not None:
             self.on_end(OK, (body, *more))
         writer = self.table.writer
@@ -76,7 +81,6 @@ class UnaryCall(GrpcCall):
         self.headers_sent = True
         writer.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, end_stream=False)
         parts = [body, *more]
-        size = sum(map(len, parts))
         self.has_large_response = size > ORDINARY_BYTES
         writer.enqueue(self, [message_head(size), *parts])
         self.table.finish(self, hpack_encoder.GRPC_OK_TRAILERS)
@@ -86,7 +90,7 @@ class UnaryCall(GrpcCall):
             return
         reader = self._reader
         if reader is None:
-            if ended and is_one_message(payload, self.method.request_bytes_max):  # hot
+            if ended and is_one_message(payload, self.method.request_bytes_max):  # the usual case
                 self.dispatch(payload[PREFIX_BYTES:])
                 return
             reader = MessageReader(self.method.request_bytes_max)
@@ -145,7 +149,7 @@ class UnaryCall(GrpcCall):
             else:
                 self.table.identify(self)
                 account.wait(self, len(body), self._dispatch_received)
-        self.context.turns.check_clock()  # a short frame has completed a long request
+        self.context.turns.check_clock()  # this may have taken long, even if the frame was short
 
     def _release_memory(self) -> None:
         self.table.end_reservation(self)
