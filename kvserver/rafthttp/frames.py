@@ -45,12 +45,13 @@ class EntryCache:
 
     def encode(self, entries: Sequence[Entry]) -> list[bytes]:
         cached = self._entries
-        if not (
-            cached
+        is_cached = (
+            len(cached) > 0
             and len(cached) == len(entries)
             and cached[0] is entries[0]
             and cached[-1] is entries[-1]
-        ):
+        )
+        if not is_cached:
             self._encoded = encode_entries(entries)
             self._entries = entries
         return self._encoded
@@ -59,7 +60,8 @@ class EntryCache:
         """Return a `msgapp` stream frame that contains `entries` and the commit index. `entries`
         must be the value that `encode` returned last."""
         if entries is not self._framed or commit != self._commit:
-            self._framed, self._commit = entries, commit
+            self._framed = entries
+            self._commit = commit
             pack = LENGTH.pack
             parts = [_ENTRIES, pack(len(entries))]
             for entry in entries:
@@ -97,10 +99,9 @@ class AppendWriter:
 
     def encode(self, message: Message) -> bytes:
         entries = self._cache.encode(message.entries) if message.entries else ()
-        continues = message.index == self._index and (
-            message.log_term == self._term == message.term and not message.context
-        )
-        if continues:
+        is_same_term = message.log_term == self._term == message.term
+        continues_previous_frame = is_same_term and message.index == self._index
+        if continues_previous_frame and not message.context:
             self._index += len(entries)
             return self._cache.frame(entries, message.commit)
         self._term = message.term
@@ -118,7 +119,7 @@ class PartialFrame:
         self._missing_bytes = needed_bytes - len(start)
 
     def add(self, data: bytes) -> bytes:
-        """Add a piece. Return all pieces if they have the needed size, and otherwise nothing."""
+        """Add a piece. Return the joined pieces, or empty bytes if more are needed."""
         self._pieces.append(data)
         self._missing_bytes -= len(data)
         return b"" if self._missing_bytes > 0 else b"".join(self._pieces)
@@ -136,14 +137,18 @@ class MessageReader:
             data = self._partial.add(data)
             if not data:
                 return []
-        messages, offset, end, size = [], 0, 0, len(data)
+        messages = []
+        offset = 0
+        end = 0
+        size = len(data)
         while size - offset >= LENGTH.size:
             length = _length(data, offset)
             end = offset + LENGTH.size + length
             if end > size:
                 break
             message = decode_message(data[offset + LENGTH.size : end])
-            if message.from_ or message.type is not MessageType.HEARTBEAT:
+            is_link_heartbeat = not message.from_ and message.type is MessageType.HEARTBEAT
+            if not is_link_heartbeat:
                 messages.append(message)
             offset = end
         self._partial = PartialFrame(data[offset:], end - offset) if offset < len(data) else None
@@ -166,7 +171,9 @@ class AppendReader:
             data = self._partial.add(data)
             if not data:
                 return []
-        messages, offset, end = [], 0, 0
+        messages = []
+        offset = 0
+        end = 0
         while offset < len(data):
             kind = data[offset]
             if kind == HEARTBEAT:
@@ -177,7 +184,9 @@ class AppendReader:
             elif kind == APPEND:
                 message, end = self._append(data, offset + 1)
             else:
-                raise MalformedMessage(f"unknown frame type {kind} on the stream of appends")
+                raise MalformedMessage(
+                    f"unknown frame type {kind} on a msgapp stream; expected 0, 1 or 2"
+                )
             if message is None:
                 break
             offset = end
@@ -186,7 +195,8 @@ class AppendReader:
         return messages
 
     def _append(self, data: bytes, offset: int) -> tuple[Message | None, int]:
-        """Return a frame's message and end, or None and the size that `data` needs at least."""
+        """Decode an APPEND frame. Return its message and the offset of its end. If the frame is
+        incomplete, return None and the minimum size that `data` must reach."""
         if len(data) < offset + LENGTH.size:
             return None, offset + LENGTH.size
         end = offset + LENGTH.size + _length(data, offset)
@@ -200,30 +210,34 @@ class AppendReader:
     def _entries(self, data: bytes, offset: int) -> tuple[Message | None, int]:
         """Like `_append`, for a frame that has only entries."""
         # Hot path: `_length` is inlined, because a call takes 1 us with cold caches.
-        size, unpack = len(data), LENGTH.unpack_from
+        size = len(data)
+        unpack = LENGTH.unpack_from
         if size < offset + LENGTH.size:
             return None, offset + LENGTH.size
         count: int = unpack(data, offset)[0]
         if count * ENTRY_BYTES_MIN > PEER_FRAME_BYTES_MAX:
-            raise MalformedMessage(f"a frame of {count} entries is more than a frame may hold")
+            raise MalformedMessage(
+                f"a frame of {count} entries exceeds the limit of {PEER_FRAME_BYTES_MAX} bytes"
+            )
         offset += LENGTH.size
         if size - offset < count * ENTRY_BYTES_MIN:
             return None, offset + count * ENTRY_BYTES_MIN
         bodies = []
         for _ in range(count):
-            first = offset + LENGTH.size
-            if size < first:
-                return None, first
+            entry_start = offset + LENGTH.size
+            if size < entry_start:
+                return None, entry_start
             length = unpack(data, offset)[0]
             if length > PEER_FRAME_BYTES_MAX:
                 raise _too_long()
-            offset = first + length
-            bodies.append(data[first:offset])
+            offset = entry_start + length
+            bodies.append(data[entry_start:offset])
         if size < offset + LENGTH.size:
             return None, offset + LENGTH.size
         commit: int = unpack(data, offset)[0]
         entries = tuple([decode_entry(body) for body in bodies])
-        kind, term = MessageType.APPEND, self._term
+        kind = MessageType.APPEND
+        term = self._term
         message = Message(
             kind, self._receiver, self._sender, term, term, self._index, entries, commit
         )

@@ -109,7 +109,7 @@ class HttpConnection(asyncio.Protocol):
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade:
-            self.fail(PeerUnreachable("the response asks for another protocol"))
+            self.fail(PeerUnreachable("the peer tried to switch protocols; expected HTTP/1.1"))
         except httptools.HttpParserError as error:
             # A callback's exception comes wrapped: pass on the error of the body's receiver.
             cause = error.__context__
@@ -134,7 +134,8 @@ class HttpConnection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection; its response is no longer needed."""
-        if not self.response.cancel() and not self.response.cancelled():
+        self.response.cancel()
+        if not self.response.cancelled():  # it already had a result or an error
             self.response = cancelled_future(self._loop)
         if self.transport is not None:
             self.transport.abort()
@@ -154,7 +155,7 @@ class HttpConnection(asyncio.Protocol):
             return
         self._body_bytes += len(body)
         if self._body_bytes > RESPONSE_BYTES_MAX:
-            raise PeerUnreachable("the response is too long")
+            raise PeerUnreachable(f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
         self._body.append(body)
 
     def on_message_complete(self) -> None:
@@ -254,7 +255,8 @@ class HttpClient:
 
         async with asyncio.timeout(self.dial_seconds_max):
             addresses = await self._resolve(host)
-        *others, last = sorted(addresses, key=lambda found: found != self._last_addresses.get(host))
+        preferred = self._last_addresses.get(host)
+        *others, last = sorted(addresses, key=lambda address: address != preferred)
         for address in others:
             with suppress(OSError):
                 return await connect(address)
@@ -272,7 +274,9 @@ class HttpClient:
         assert plain is not None
         try:
             if connection.received_bytes or plain.is_closing():
-                raise ConnectionError("closed or answered before the TLS handshake")
+                raise ConnectionError(
+                    "the peer closed the connection or sent data before the TLS handshake"
+                )
             async with asyncio.timeout(max(PEER_HANDSHAKE_SECONDS, self.dial_seconds_max)):
                 secure = await self._loop.start_tls(
                     plain, connection, self._context(), server_hostname=self._server_name(host)
@@ -281,7 +285,7 @@ class HttpClient:
                 raise ConnectionError("the connection was closed")
             connection.transport = secure
             if not self._is_allowed(secure):
-                raise ConnectionError("its certificate is revoked or not one of those allowed")
+                raise ConnectionError("the peer's certificate is revoked or has no allowed name")
         except BaseException:
             connection.close()
             connection.connection_lost(None)  # the loop omits this call during a handshake
@@ -348,7 +352,8 @@ class HttpClient:
         must_wait = slots.locked()
         async with asyncio.timeout(self.dial_seconds_max):
             await slots.acquire()
-        if must_wait and (idle := self._take_idle(url)):
+        idle = self._take_idle(url) if must_wait else None
+        if idle is not None:
             slots.release()
             return idle
         dial = self._loop.create_task(self.open(url))
@@ -367,6 +372,7 @@ class HttpClient:
             del dial  # it would form a reference cycle with the traceback of its error
 
     def _keep_unused(self, url: str, dial: asyncio.Task[HttpConnection]) -> None:
+        """Keep a new connection for reuse, after the request that needed it was cancelled."""
         if not dial.cancelled() and dial.exception() is None:
             dial.result().skip_request()
             self._keep_idle(url, dial.result())
@@ -392,7 +398,8 @@ class HttpClient:
         for connection in reversed(self._idle_to(url)):
             if connection.awaits_response:  # to a cancelled request
                 continue
-            self._idle.pop(connection)[1].cancel()
+            _, timer = self._idle.pop(connection)
+            timer.cancel()
             if connection.is_reusable:
                 connection.reset()
                 return connection
@@ -402,21 +409,19 @@ class HttpClient:
         """Keep an idle connection for reuse. It is closed before etcd's idle timeout would close it
         (spec/peer.md §3.4)."""
         is_full = len(self._idle_to(url)) >= PEER_IDLE_PER_URL_MAX
-        if (
-            self._is_stopped
-            or is_full
-            or not (connection.is_reusable or connection.awaits_response)
-        ):
+        may_be_reused = connection.is_reusable or connection.awaits_response
+        if self._is_stopped or is_full or not may_be_reused:
             connection.close()
         else:
             timer = self._loop.call_later(PEER_IDLE_SECONDS_MAX, self._close_idle, connection)
             self._idle[connection] = url, timer
 
     def _idle_to(self, url: str) -> list[HttpConnection]:
-        return [connection for connection, (to, _) in self._idle.items() if to == url]
+        return [connection for connection, (idle_url, _) in self._idle.items() if idle_url == url]
 
     def _close_idle(self, connection: HttpConnection) -> None:
-        self._idle.pop(connection)[1].cancel()
+        _, timer = self._idle.pop(connection)
+        timer.cancel()
         connection.close()
 
     def stop(self) -> None:

@@ -46,7 +46,8 @@ class Identity(NamedTuple):
         return headers
 
     def response_headers(self) -> dict[str, str]:
-        """Return the headers of a stream or a rejection. etcd ignores both without the version."""
+        """Return the headers of a response that opens a stream or rejects a request. etcd ignores
+        such a response if it has no version header."""
         return {
             "X-Etcd-Cluster-ID": format_id(self.cluster_id),
             "X-Server-Version": SERVER_VERSION,
@@ -64,5 +65,6 @@ class Identity(NamedTuple):
         self.check_cluster(headers)
 
     def check_cluster(self, headers: Mapping[str, str]) -> None:
+        """Raise `PeerRequestRejected` unless the request has this cluster's ID."""
         if headers.get("x-etcd-cluster-id") != format_id(self.cluster_id):
             raise PeerRequestRejected(412, "cluster ID mismatch")

@@ -42,10 +42,10 @@ def fetch_members(
 ) -> tuple[int, tuple[Member, ...]]:
     """The cluster ID and the members, as the member at `url` reports them. Raises
     `PeerUnreachable`."""
-    found = members_of(fetch(url, "/members", timeout_seconds, tls))
-    if found is None:
+    cluster = members_of(fetch(url, "/members", timeout_seconds, tls))
+    if cluster is None:
         raise PeerUnreachable("the response is not a list of members")
-    return found
+    return cluster
 
 
 def members_of(response: PeerResponse) -> tuple[int, tuple[Member, ...]] | None:
@@ -82,11 +82,18 @@ def join(
     name: str, cluster: Mapping[str, Sequence[str]], tls: ClientTls | None, learners_max: int
 ) -> JoinedCluster:
     """Look up this member in an existing cluster, and check that it is compatible with the cluster
-    (spec/cluster.md §2.2)."""
-    urls = [url for other, urls in cluster.items() if other != name for url in urls]
-    joined = match_members(name, cluster, *_await_members(urls, tls))
+    (spec/cluster.md §2.2). `cluster` has the configured peer URLs by member name.
+
+    Raises `FatalError` if no member responds, or if the members or the version don't match."""
+    other_urls: list[str] = []
+    for member_name, urls in cluster.items():
+        if member_name != name:
+            other_urls.extend(urls)
+    cluster_id, members = _await_members(other_urls, tls)
+    joined = match_members(name, cluster, cluster_id, members)
     _check_versions([member for member in joined.members if member.id != joined.member_id], tls)
-    if sum(member.is_learner for member in joined.members) > learners_max:
+    learners = [member for member in joined.members if member.is_learner]
+    if len(learners) > learners_max:
         raise FatalError(
             "membership: too many learner members in cluster: --max-learners must be the same on "
             "all members"
@@ -117,19 +124,27 @@ def _await_members(urls: Sequence[str], tls: ClientTls | None) -> tuple[int, tup
 def _check_versions(others: Sequence[Member], tls: ClientTls | None) -> None:
     """Raise `FatalError` if no member reports a cluster version, or if one reports a version that
     this release can't join."""
-    versions = set(filter(None, map(_cluster_version, _first_responses(others, "/version", tls))))
-    lowest, highest = CLUSTER_VERSION_MIN, OWN_MINOR
-    # This request needs a quorum, which the cluster may lack until this member has joined. The
-    # iterator is lazy, so the request is only sent if the result matters.
-    downgrades = _first_responses(others, "/downgrade/enabled", tls)
-    if versions != {OWN_MINOR} and next(downgrades, b"").strip() == b"true":
-        lowest = highest = OWN_MINOR[0], OWN_MINOR[1] + 1
+    reported = [_cluster_version(body) for body in _first_responses(others, "/version", tls)]
+    versions = {version for version in reported if version is not None}
+    lowest = CLUSTER_VERSION_MIN
+    highest = OWN_MINOR
+    # Ask about a downgrade only if the result matters. The request needs a quorum, which the
+    # cluster may lack until this member has joined.
+    if versions != {OWN_MINOR} and _is_downgrading(others, tls):
+        own_major, own_minor = OWN_MINOR
+        lowest = highest = (own_major, own_minor + 1)
     if not versions or min(versions) < lowest or max(versions) > highest:
         listed = ", ".join(f"{major}.{minor}" for major, minor in sorted(versions)) or "not decided"
         raise FatalError(
             f"incompatible with current running cluster: its version is {listed}, this is "
             f"{SERVER_VERSION}"
         )
+
+
+def _is_downgrading(others: Sequence[Member], tls: ClientTls | None) -> bool:
+    """Whether the first member that responds reports a downgrade in progress."""
+    body = next(_first_responses(others, "/downgrade/enabled", tls), b"")
+    return body.strip() == b"true"
 
 
 def _cluster_version(body: bytes) -> tuple[int, int] | None:
@@ -176,10 +191,10 @@ def match_members(
             if sorted(urls) == sorted(member.peer_urls):
                 return listed_name
         addresses = resolved(member.peer_urls)
-        return next(
-            (listed_name for listed_name, urls in cluster.items() if resolved(urls) == addresses),
-            None,
-        )
+        for listed_name, urls in cluster.items():
+            if resolved(urls) == addresses:
+                return listed_name
+        return None
 
     local_id = 0
     for member in members:
@@ -192,5 +207,5 @@ def match_members(
             )
         if listed_name == name:
             local_id = member.id
-    assert local_id, "as many names as members, and every member has one"
+    assert local_id, "one of the members must match this member's name"
     return JoinedCluster(local_id, cluster_id, members)

@@ -134,8 +134,8 @@ class PeerNetwork:
             peer = self._peers.get(message.to)
             if peer is not None:
                 peer.send(message)
-            elif (remote := self._remotes.get(message.to)) is not None:
-                remote.send(message)
+            elif message.to in self._remotes:
+                self._remotes[message.to].send(message)
 
     def abort_snapshots(self) -> None:
         self._snapshots.abort()
@@ -165,12 +165,14 @@ class PeerNetwork:
         return peer
 
     def check_sender(self, peer_id: int) -> None:
-        """Reject the request with status 403 if its sender `peer_id` was removed from the cluster.
+        """Raise `PeerRequestRejected` with status 403 if `peer_id` was removed from the cluster.
         That status makes the sender stop permanently."""
         if self._membership.is_removed(peer_id):
             raise PeerRequestRejected(403, "cannot process message from removed member")
 
     def add_remote(self, peer_id: int, urls: str) -> None:
+        """Remember the comma-separated `urls` of a sender that isn't known as a member yet, so that
+        raft can respond to it. Does nothing if a URL is invalid or there are too many remotes."""
         known = (*self._peers, *self._remotes, self.identity.member_id)
         if self._is_stopped or peer_id in known or len(self._remotes) >= REMOTES_MAX:
             return
@@ -221,10 +223,9 @@ class PeerNetwork:
 def io_deadlines(read_seconds: float, write_seconds: float) -> tuple[float, int]:
     """Return the two limits after which a stalled peer stream is closed: the read timeout in
     seconds, and the write timeout as a number of heartbeat intervals."""
-    reading, writing = (
-        max(seconds, PEER_IO_SECONDS_MIN) for seconds in (read_seconds, write_seconds)
-    )
-    return reading, 1 + math.ceil(writing / PEER_HEARTBEAT_SECONDS)
+    read_seconds = max(read_seconds, PEER_IO_SECONDS_MIN)
+    write_seconds = max(write_seconds, PEER_IO_SECONDS_MIN)
+    return read_seconds, 1 + math.ceil(write_seconds / PEER_HEARTBEAT_SECONDS)
 
 
 def without_stale_acknowledgements(messages: Sequence[Message]) -> Sequence[Message]:

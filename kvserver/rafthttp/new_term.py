@@ -22,7 +22,9 @@ async def end_term(
     """Ask the leader among `members` to campaign again, unless its term is already after `term`.
     Return whether the others have committed an entry of a later term. Can be repeated."""
     for member in members:
-        for url in member.peer_urls if member.id != identity.member_id else ():
+        if member.id == identity.member_id:
+            continue
+        for url in member.peer_urls:
             with suppress(PeerUnreachable):
                 if await _is_leader(client, url):
                     # A leader of a later term ignores this message.
@@ -41,5 +43,7 @@ async def has_quorum(client: HttpClient, url: str) -> bool:
 
 
 async def _is_leader(client: HttpClient, url: str) -> bool:
-    """Renew the lease with the ID 0. Only the leader responds that it doesn't exist."""
-    return "lease not found" in (await client.request(url, "POST", "/leases")).text
+    """Whether the member at `url` is the leader. The request renews the nonexistent lease 0, and
+    only the leader responds with "lease not found". Raises `PeerUnreachable`."""
+    response = await client.request(url, "POST", "/leases")
+    return "lease not found" in response.text

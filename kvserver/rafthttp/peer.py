@@ -20,12 +20,13 @@ from kvserver.rafthttp.stats import PeerStats
 from kvserver.rafthttp.stream_reader import PeerStreamReader
 from kvserver.rafthttp.stream_writer import PeerStreamWriter
 
-MESSAGE, APPENDS = "message", "msgapp"
+MESSAGE = "message"
+APPENDS = "msgapp"
 KINDS = (MESSAGE, APPENDS)
 REPEATED_WARNING_SECONDS = 60.0
+"""Minimum interval between two warnings that a peer is unreachable for the same reason."""
 WARNINGS_MAX = 8
 """How many different reasons are logged for one peer in `REPEATED_WARNING_SECONDS`."""
-"""Minimum interval between two warnings that a peer is unreachable for the same reason."""
 
 
 class RaftHandler(Protocol):
@@ -73,7 +74,7 @@ class Peer:
         self._log = context.log
         self._is_stopped = False
         self._warned: set[str] = set()
-        """The reasons why this peer is unreachable that aren't logged before `_warned_until`."""
+        """The errors that have been logged. They aren't logged again before `_warned_until`."""
         self._warned_until = 0.0
         self._streams: dict[str, PeerStreamWriter] = {}
         self._pipeline = Pipeline(
@@ -82,7 +83,7 @@ class Peer:
             identity=context.identity,
             urls=urls,
             on_up=self.up,
-            on_failed=self._lose_post,
+            on_failed=self._on_post_failed,
             on_removed=context.raft.report_removed,
             stats=stats,
         )
@@ -108,8 +109,8 @@ class Peer:
         """Send a raft message to this peer on a stream, or by POST if no stream is open. If the
         send queue is full, drop the message.
 
-        A full stream isn't reported to raft, which would send the queued entries again. The peer
-        rejects the append after the gap instead."""
+        A full stream isn't reported to raft, because raft would send the queued entries again.
+        Raft learns of the loss when the peer rejects the next append."""
         streams = self._streams
         stream = streams.get(APPENDS) if message.type is MessageType.APPEND else None
         stream = stream or streams.get(MESSAGE)
@@ -181,13 +182,15 @@ class Peer:
             return
         now = self._context.clock.monotonic()
         if now >= self._warned_until:
-            self._warned, self._warned_until = set(), now + REPEATED_WARNING_SECONDS
+            self._warned = set()
+            self._warned_until = now + REPEATED_WARNING_SECONDS
         if reason not in self._warned and len(self._warned) < WARNINGS_MAX:
             self._warned.add(reason)
             self._log.warn("failed to reach a peer", peer_id=format_id(self.id), error=reason)
 
-    def _lose_post(self, reason: str) -> None:
-        # An open stream is newer than the POST, and nothing would mark the peer as reachable again.
+    def _on_post_failed(self, reason: str) -> None:
+        # If a stream has been opened since the POST was sent, the peer is reachable. Don't mark it
+        # as down, because nothing would mark it as up again.
         if MESSAGE not in self._streams:
             self.down(reason)
         self._report_dropped()

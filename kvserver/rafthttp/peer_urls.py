@@ -26,14 +26,17 @@ class PeerUrls:
         self._position = 0
 
     def current(self) -> str:
+        """Return the URL to use now. Raises `PeerUnreachable` if the member has no URL."""
         if not self.all:
             raise PeerUnreachable("the member has no peer URL")
         return self.all[self._position % len(self.all)].rstrip("/")
 
     @contextmanager
     def attempt(self) -> Iterator[str]:
-        """Yield the current URL, and switch if the block fails. Attempts that fail together switch
-        only once: the two streams would otherwise skip every second URL."""
+        """Yield the current URL, and switch to the next URL if the block raises `KeydeckError`.
+
+        Concurrent attempts that fail at the same URL switch only once. Otherwise the two streams
+        would skip every second URL."""
         position = self._position
         try:
             yield self.current()
@@ -44,17 +47,20 @@ class PeerUrls:
 
     def replace(self, urls: tuple[str, ...]) -> None:
         if urls != self.all:
-            self.all, self._position = urls, 0
+            self.all = urls
+            self._position = 0
 
 
 def is_peer_url(url: str) -> bool:
     """Whether a URL consists of only a scheme, a host and a port (spec/cluster.md §3.1). This is
     stricter than Python's parser, because etcd members stop at a URL that Go's parser rejects, such
     as one that ends in `/`."""
-    found = PEER_URL.fullmatch(url)
-    try:
-        if found is not None and found["ipv6"]:
-            IPv6Address(found["ipv6"])
-        return found is not None and int(found["port"] or 0) <= 0xFFFF
-    except ValueError:
+    match = PEER_URL.fullmatch(url)
+    if match is None:
         return False
+    if match["ipv6"]:
+        try:
+            IPv6Address(match["ipv6"])
+        except ValueError:
+            return False
+    return int(match["port"] or 0) <= 0xFFFF

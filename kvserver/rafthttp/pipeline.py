@@ -18,8 +18,8 @@ from kvserver.rafthttp.stats import PeerStats
 
 REMOVED_TEXT = "cannot process message from removed member"
 AT_MOST_ONCE = (MessageType.PROPOSE, MessageType.READ_INDEX)
-"""A proposal that arrives twice is applied twice, and a ReadIndex request that arrives twice can
-cause stale reads at etcd before 3.7 (spec/raft.md §7)."""
+"""The messages that must never be sent again. A proposal that arrives twice is applied twice. A
+ReadIndex request that arrives twice can cause stale reads at etcd before 3.7 (spec/raft.md §7)."""
 
 
 class Pipeline:

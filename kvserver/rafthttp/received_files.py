@@ -1,9 +1,11 @@
 """The temporary files for a database received from the leader (spec/peer.md §4.2).
 
-One is the new LMDB backend. If the leader is etcd, another holds its bbolt image as it arrives. The
-image shrinks while the backend grows, so both together need about the space of one. After a crash,
-the next start removes them by their prefix `tmp` (storage/datadir.py). Everything except
-`SpooledImage()` and its `read` runs in the thread of `SnapshotReceiver`."""
+`ReceivedBackend` is the new LMDB file. If the leader is etcd, its bbolt image is first stored in a
+`SpooledImage`. The image shrinks while the backend grows, so together they need about the space of
+one database. After a crash, the next start removes both by their prefix `tmp` (storage/datadir.py).
+
+The constructors and `SpooledImage.read` run on the event loop. All other methods run in the thread
+of `SnapshotReceiver`."""
 
 from __future__ import annotations
 
@@ -29,7 +31,8 @@ class SpooledImage:
         self.freeable_bytes = 0
         self._fs = fs
         self._directory = directory
-        self._read: list[tuple[int, int]] = []
+        self._read_ranges: list[tuple[int, int]] = []
+        """The start and end of each part of the file that was read and isn't freed yet."""
         self._path = os.path.join(directory, f"{TEMPORARY_PREFIX}image-{number}")
         self.handle = fs.create(self._path)
 
@@ -41,16 +44,21 @@ class SpooledImage:
     def read(self, handle: int, size: int, offset: int) -> bytes:
         """Read like `os.pread`, and remember the range for `free_read_pages`."""
         data = self._fs.read(handle, size, offset)
-        start = self._read.pop()[0] if self._read and self._read[-1][1] == offset else offset
-        self._read.append((start, offset + len(data)))
+        start = offset
+        if self._read_ranges:
+            previous_start, previous_end = self._read_ranges[-1]
+            if previous_end == offset:  # merge adjacent ranges
+                self._read_ranges.pop()
+                start = previous_start
+        self._read_ranges.append((start, offset + len(data)))
         self.freeable_bytes += len(data)
         return data
 
     def free_read_pages(self) -> None:
         """Free the disk space of all bytes that were read."""
-        for start, end in self._read:
+        for start, end in self._read_ranges:
             self._fs.deallocate(self.handle, start, end - start)
-        self._read.clear()
+        self._read_ranges.clear()
         self.freeable_bytes = 0
 
     def remove(self) -> None:
@@ -64,7 +72,7 @@ class ReceivedBackend:
     def __init__(
         self, fs: FileSystem, directory: str, index: int, number: int, open_backend: OpenBackend
     ) -> None:
-        """`index` is the snapshot's. `number` makes the temporary name unique in this process."""
+        """`index` is the snapshot's raft index. `number` makes the temporary name unique."""
         self._fs = fs
         self._directory = directory
         self._open_backend = open_backend
@@ -90,7 +98,8 @@ class ReceivedBackend:
         self._remove(self._temporary, self._temporary + LOCK)
 
     def _close(self) -> None:
-        backend, self._backend = self._backend, None
+        backend = self._backend
+        self._backend = None
         if backend is not None:
             backend.close()
 

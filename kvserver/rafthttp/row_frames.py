@@ -41,13 +41,16 @@ def body_size(head: bytes) -> int:
     """Return the number of bytes that follow a frame's head. Raises `KeydeckError`."""
     size: int = FRAME_HEAD.unpack(head)[0]
     if size > IMAGE_PAGE_RUN_BYTES_MAX:
-        raise KeydeckError(f"a frame of rows has {size} bytes")
+        raise KeydeckError(
+            f"a frame of rows has {size} bytes; the limit is {IMAGE_PAGE_RUN_BYTES_MAX}"
+        )
     return size
 
 
 def decode_frame(head: bytes, body: bytes) -> tuple[bytes, list[Pair]]:
     """Return the name of a frame's table, and its rows. Raises `KeydeckError`."""
-    if google_crc32c.value(body) != FRAME_HEAD.unpack(head)[1]:
+    _, checksum = FRAME_HEAD.unpack(head)
+    if google_crc32c.value(body) != checksum:
         raise KeydeckError("a frame of rows has a wrong checksum")
     try:
         name_bytes, count = BODY_HEAD.unpack_from(body)
@@ -56,8 +59,9 @@ def decode_frame(head: bytes, body: bytes) -> tuple[bytes, list[Pair]]:
     except struct.error:
         raise KeydeckError("a frame of rows is cut off") from None
     start = name_end + 4 * len(sizes)
-    if start + sum(sizes) != len(body) or not all(sizes[::2]):
-        raise KeydeckError("a frame of rows has impossible sizes")
+    key_sizes = sizes[::2]
+    if start + sum(sizes) != len(body) or 0 in key_sizes:
+        raise KeydeckError("a frame of rows has an empty key, or sizes that don't match its length")
     rows: list[Pair] = []
     for at in range(0, len(sizes), 2):
         key_end = start + sizes[at]

@@ -1,5 +1,6 @@
-"""Asks the peers for a running cluster, before a start that would split or replace it
-(spec/cluster.md §2.1, §2.4). Blocks. A peer that doesn't respond never prevents a start."""
+"""Refuses a start that would split or replace a cluster that the peers are running
+(spec/cluster.md §2.1, §2.4). A peer that doesn't respond never prevents a start. The functions
+block until the peers have responded or timed out."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ JOIN_ADVICE = "`kvctl member add`, and start it with --initial-cluster-state exi
 
 
 class FoundingRefused(FatalError):
-    """A member without data was to found a cluster, but its peers already run one."""
+    """A member without data would create a new cluster, but its peers already run a cluster."""
 
 
 class _Response(NamedTuple):
@@ -36,14 +37,16 @@ def refuse_if_bootstrapped(
     member_id: int, cluster_id: int, urls: Iterable[str], tls: ClientTls | None
 ) -> None:
     """Raise `FoundingRefused` if a peer at one of `urls` belongs to another cluster, or if this
-    member has started before or was removed. The IDs are those that the founding would give."""
+    member has started before or was removed. `member_id` and `cluster_id` are the IDs that this
+    member would get by creating a new cluster."""
     for peer in _ask(urls, PRESENCE_SECONDS_MAX, tls):
         if peer.cluster_id != cluster_id:
             raise FoundingRefused(
-                f"this member has no data and would found the cluster {format_id(cluster_id)}, but "
-                f"{peer.url} belongs to the cluster {format_id(peer.cluster_id)}. To join that "
-                f"one, add this member with {JOIN_ADVICE}. To found a new one, stop that peer, and "
-                "give all members empty data directories and the same --initial-cluster and token"
+                f"this member has no data and would create the cluster {format_id(cluster_id)}, "
+                f"but {peer.url} belongs to the cluster {format_id(peer.cluster_id)}. To join the "
+                f"existing cluster, add this member with {JOIN_ADVICE}. To create a new cluster, "
+                "stop that peer, and give all members empty data directories and the same "
+                "--initial-cluster and token"
             )
         started = {member.id for member in peer.members if member.client_urls}
         if member_id in started:  # it has lost its votes and its log
@@ -56,21 +59,23 @@ def refuse_if_bootstrapped(
         if started and all(member.id != member_id for member in peer.members):
             raise FoundingRefused(
                 f"this member has no data and would take the ID {format_id(member_id)}, which the "
-                f"cluster at {peer.url} has removed. Make sure that it was added again with "
-                f"{JOIN_ADVICE}"
+                f"cluster at {peer.url} has removed. Make sure that this member was added again "
+                f"with {JOIN_ADVICE}"
             )
 
 
 def refuse_if_quorum(record: MemberRecord, more_urls: Iterable[str], tls: ClientTls | None) -> None:
     """Raise `FatalError` if the member's cluster has a quorum, or would have one after an ordinary
     start. `more_urls` are asked too, in case the recorded peers have moved."""
-    urls = [url for peer in record.peers if peer.id != record.member_id for url in peer.peer_urls]
+    others = [member for member in record.peers if member.id != record.member_id]
+    urls = [url for member in others for url in member.peer_urls]
     if not urls:
         return
     responses = _ask([*urls, *more_urls], QUORUM_CHECK_SECONDS_MAX, tls)
     peers = [peer for peer in responses if peer.cluster_id == record.cluster_id]
     running = {peer.url for peer in peers}
-    # Counting works during an election. A read also finds a quorum that can't be reached from here.
+    # Both checks are needed. Counting the running members works even during an election. A
+    # linearizable read detects a quorum even if some of its members can't be reached from here.
     is_majority = any(_is_majority(peer.members, running, record.member_id) for peer in peers)
     if is_majority or any(_confirms_read(url, tls) for url in running):
         raise FatalError(
@@ -84,7 +89,7 @@ def refuse_if_quorum(record: MemberRecord, more_urls: Iterable[str], tls: Client
 def _is_majority(members: Iterable[Member], running_urls: set[str], own_id: int) -> bool:
     """Whether other voters are running, and are a majority together with this member."""
     voters = {member.id: member.peer_urls for member in members if not member.is_learner}
-    others = {number for number, urls in voters.items() if running_urls.intersection(urls)}
+    others = {voter_id for voter_id, urls in voters.items() if running_urls.intersection(urls)}
     available = (others | {own_id}).intersection(voters)
     return bool(others) and len(available) > len(voters) // 2
 

@@ -61,7 +61,8 @@ Rows = AsyncIterator[tuple[bytes, list[Pair]]]
 """A database in small parts, each with the name of a table and some of its rows."""
 INDEX_KEPT_SECONDS = 120.0
 RETRY_SECONDS = 3.0
-"""The delay of the response if the database can't be stored. etcd sends the next one at once."""
+"""How long the error response is delayed if the database can't be stored. Without the delay, etcd
+would send the database again at once."""
 FREED_BYTES = 4 * 1024 * 1024
 """How much of a received image is read before its disk space is freed."""
 LEAVES_PER_SLICE = 16
@@ -102,7 +103,8 @@ class _Flushes:
         job = self._backend.begin_flush()
         assert job is not None
         loop = asyncio.get_running_loop()
-        running = self._running = loop.create_future()
+        running: asyncio.Future[_Attempt] = loop.create_future()
+        self._running = running
         attempt = _Attempt(job)
         began = loop.time()
 
@@ -130,6 +132,8 @@ class _Flushes:
 
 
 class SnapshotReceiver:
+    """Handles the leader's snapshot requests. It stores one database at a time."""
+
     def __init__(
         self,
         *,
@@ -181,7 +185,8 @@ class SnapshotReceiver:
             raise PeerRequestRejected(500, "failed to process raft message")
         snapshot = message.snapshot
         assert snapshot is not None
-        stats, started = network.stats_of(message.from_).received, self._loop.time()
+        stats = network.stats_of(message.from_).received
+        started = self._loop.time()
         stats.begin()
         is_received = False
         try:
@@ -196,7 +201,8 @@ class SnapshotReceiver:
             )
             root = os.path.dirname(os.path.dirname(self._directory))
             make_room(self._fs, DataDir.at(root), error, self._log)
-            while await body.read(SNAPSHOT_READ_BYTES):  # the sender may not read before the end
+            # Discard the rest of the body: the sender may read the response only after sending it.
+            while await body.read(SNAPSHOT_READ_BYTES):
                 pass
             await asyncio.sleep(RETRY_SECONDS)
             raise KeydeckError(str(error)) from None
@@ -240,13 +246,16 @@ class SnapshotReceiver:
 
     async def _rows_of_frames(self, body: BodyReader, stats: PeerStats) -> Rows:
         head_bytes = row_frames.FRAME_HEAD.size
-        while (head := await body.read_exactly(head_bytes)) != row_frames.LAST_FRAME:
+        while True:
+            head = await body.read_exactly(head_bytes)
+            if head == row_frames.LAST_FRAME:
+                break
             frame = await body.read_exactly(row_frames.body_size(head))
             stats.received_bytes += head_bytes + len(frame)
             yield row_frames.decode_frame(head, frame)
             await self._queue.next_turn()
         if await body.read(1):
-            raise KeydeckError("there is data after the last frame of rows")
+            raise KeydeckError("unexpected data after the last frame of rows")
 
     async def _write_image(self, file: SpooledImage, body: BodyReader, stats: PeerStats) -> None:
         progress = self._progress_log("still receiving the database snapshot")
@@ -299,6 +308,7 @@ class SnapshotReceiver:
     async def _fill(
         self, backend: FileBackend, flushes: _Flushes, rows: Rows, expected_bytes: int
     ) -> IndexBuilder:
+        """Add `rows` to the backend, flushing them in batches. Return their key index."""
         importer = Importer(backend)
         builder = IndexBuilder()
         progress = self._progress_log("still storing the database snapshot")
@@ -332,5 +342,5 @@ def _announced_bytes(request: HttpRequest) -> int:
     """Return the size of the sender's database. Raises `PeerRequestRejected`."""
     size = request.headers.get(SIZE_HEADER, "")
     if not re.fullmatch("[0-9]{1,13}", size):
-        raise PeerRequestRejected(400, f"invalid {SIZE_HEADER}")
+        raise PeerRequestRejected(400, f"invalid {SIZE_HEADER}; expected a number of bytes")
     return int(size)

@@ -1,12 +1,16 @@
 """Sends the whole database to a member that lags too far behind (spec/peer.md §4.2).
 
-Raft's SNAPSHOT message only starts this: the state as of the last applied entry is sent, because a
-joining member ignores a snapshot whose configuration doesn't contain it. Each result is reported to
-raft exactly once, and the log is not compacted during a transfer and for a while after.
+Raft's SNAPSHOT message only triggers a transfer. The sender replaces the message's snapshot with
+the state at the last applied entry, because a joining member ignores a snapshot from before it was
+added. The result of each transfer is reported to raft exactly once. The log isn't compacted during
+a transfer, or shortly after it.
 
-A Keydeck member gets the rows as they are read (row_frames.py). etcd gets a bbolt image, which is
-built twice, because its first pages are known last. Neither needs a file. As in etcd, the database
-can't reuse the pages that it frees meanwhile, so a transfer ends if the disk fills up.
+A Keydeck member gets the rows as they are read (row_frames.py). etcd gets a bbolt image. The first
+pages of an image depend on all later pages, so the image is built twice: once to compute its first
+pages, and once to send it. Neither format needs a temporary file.
+
+As in etcd, the database can't reuse freed pages during a transfer, so it grows. The transfer is
+aborted if the disk fills up.
 
 Used only on the event loop."""
 
@@ -68,6 +72,8 @@ class AppliedState(Protocol):
 
 
 class SnapshotSender:
+    """Runs one task for each transfer of the database to another member."""
+
     def __init__(
         self,
         scheduler: Scheduler,
@@ -98,7 +104,8 @@ class SnapshotSender:
         self._failures: Counter[int] = Counter()
         """For each member, the number of transfers that have failed since the last success."""
         self._free_bytes_min = 0
-        """It holds until a success, because the database doesn't shrink after an attempt."""
+        """A transfer is aborted if less disk space than this is free. Only a successful transfer
+        resets the value. Otherwise each retry would let the database grow further."""
 
     def send(self, peer: Peer, message: Message) -> None:
         if len(self._tasks) >= self._limits.transfers_max:
@@ -120,7 +127,8 @@ class SnapshotSender:
 
     async def _run(self, peer: Peer, message: Message) -> None:
         hold_seconds = 0.0
-        stats, started = peer.stats.sent, self._loop.time()
+        stats = peer.stats.sent
+        started = self._loop.time()
         stats.begin()
         is_sent = False
         try:
@@ -140,7 +148,8 @@ class SnapshotSender:
             self._raft.report_unreachable(peer.id)
             self._raft.report_snapshot(peer.id, False)
         else:
-            is_sent, self._free_bytes_min = True, 0
+            is_sent = True
+            self._free_bytes_min = 0
             del self._failures[peer.id]
             hold_seconds = max(self._limits.log_hold_seconds, self._loop.time() - started)
             peer.up()
@@ -157,8 +166,8 @@ class SnapshotSender:
             await asyncio.sleep(min(2 ** (failures - 1), self._limits.stall_seconds))
 
     async def _send(self, peer: Peer, message: Message) -> None:
-        # The state is taken first, so that it lacks the entry with which a restarted member
-        # publishes itself. After a snapshot, etcd refuses proposals until it has applied an entry.
+        # After a snapshot, etcd refuses proposals until it has applied another entry. A restarted
+        # member proposes an entry to publish itself, so take the state before that is applied.
         snapshot, view = self._state.applied_state()
         with closing(view), peer.urls.attempt() as url:
             started = self._loop.time()
@@ -210,8 +219,8 @@ class SnapshotSender:
         """Yield the database as frames of rows."""
         for table in TABLES:
             for rows in view.items(table):
-                for some in slices(rows, row_frames.ROWS_MAX):
-                    for part in row_frames.encode_frame(table.encode(), some):
+                for frame_rows in slices(rows, row_frames.ROWS_MAX):
+                    for part in row_frames.encode_frame(table.encode(), frame_rows):
                         yield part
                 await self._queue.next_turn()
         yield row_frames.LAST_FRAME
@@ -236,8 +245,10 @@ class SnapshotSender:
     async def _until_disk_fills(self, parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         """Yield `parts`. Raises `KeydeckError` if the database, which grows meanwhile, takes the
         space that the member's own writes need."""
-        before = await self._require_free()
-        self._free_bytes_min = max(self._free_bytes_min, min(before * 7 // 8, FREE_BYTES_MIN))
+        free_at_start = await self._require_free()
+        # If the disk is nearly full, the transfer may still use an eighth of the free space.
+        reserved_bytes = min(free_at_start * 7 // 8, FREE_BYTES_MIN)
+        self._free_bytes_min = max(self._free_bytes_min, reserved_bytes)
         checked_at = self._loop.time()
         async for part in parts:
             if self._loop.time() - checked_at >= CHECK_SECONDS:

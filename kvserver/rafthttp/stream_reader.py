@@ -122,7 +122,8 @@ class PeerStreamReader:
             reader = AppendReader(self._peer_id, self._identity.member_id)
         else:
             reader = MessageReader()
-        receive, stats = self._receive, self._stats
+        receive = self._receive
+        stats = self._stats
 
         def on_body(data: bytes) -> None:
             stats.received_bytes += len(data)

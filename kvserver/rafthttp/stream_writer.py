@@ -94,7 +94,9 @@ class PeerStreamWriter:
             return
         self._is_closed = True
         self._write_piece = None
-        lost, self.queued_messages, self.queued_bytes = self.queued_messages, 0, 0
+        lost = self.queued_messages
+        self.queued_messages = 0
+        self.queued_bytes = 0
         self._frames.clear()
         self._wake()
         self._on_closed(self, lost)
@@ -133,6 +135,7 @@ class PeerStreamWriter:
         return data
 
     def _wake(self) -> None:
-        waiter, self._waiter = self._waiter, None
+        waiter = self._waiter
+        self._waiter = None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)

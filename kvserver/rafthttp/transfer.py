@@ -1,4 +1,4 @@
-"""What the sender and the receiver of databases share: limits and the format (spec/peer.md §4.2).
+"""The limits and the format of database transfers, for sender and receiver (spec/peer.md §4.2).
 
 The body of a snapshot request starts with an envelope: a length (8 bytes, big-endian) and the
 marshalled SNAPSHOT message. The rest is the database: a bbolt image at `IMAGE_PATH`, or frames of
@@ -32,9 +32,9 @@ IMAGE_PATH = "/raft/snapshot"
 ROWS_PATH = "/raft/snapshot/rows"
 PROBING_PATH = "/raft/probing"
 ROWS_HEADER = "x-keydeck-accepts-rows"
-"""The header with which a member that serves `ROWS_PATH` responds at `PROBING_PATH`."""
+"""A response header at `PROBING_PATH`. It shows that the member accepts rows at `ROWS_PATH`."""
 SIZE_HEADER = "x-keydeck-database-bytes"
-"""The size of the sender's database without free pages. The receiver's will be similar."""
+"""A request header with the size of the sender's database, without its free pages."""
 
 
 class TransferLimits(NamedTuple):
@@ -178,7 +178,9 @@ async def read_envelope(body: BodyReader) -> Message:
     try:
         (size,) = LENGTH.unpack(await body.read_exactly(LENGTH.size))
         if size > SNAPSHOT_ENVELOPE_BYTES_MAX:
-            raise MalformedMessage("it is too long")
+            raise MalformedMessage(
+                f"the message has {size} bytes; the limit is {SNAPSHOT_ENVELOPE_BYTES_MAX}"
+            )
         message = decode_message(await body.read_exactly(size))
     except KeydeckError as error:
         raise PeerRequestRejected(400, f"failed to decode raft message ({error})") from None

@@ -22,7 +22,8 @@ Versions = Mapping[int, str | None]
 
 
 def next_version(current: str | None, versions: Iterable[str | None]) -> str | None:
-    """Returns the version to raise the cluster version to, if any."""
+    """Return the lowest of the members' `versions` if it is above the `current` cluster version,
+    and otherwise None. If a member's version is unknown, a new cluster gets `FIRST_VERSION`."""
     known = []
     for version in versions:
         minor = minor_version(version) if version else None
@@ -30,9 +31,12 @@ def next_version(current: str | None, versions: Iterable[str | None]) -> str | N
             return FIRST_VERSION if current is None else None
         known.append(minor)
     lowest = min(known)
-    if current is not None and (minor_version(current) or (0, 0)) >= lowest:
-        return None
-    return f"{lowest[0]}.{lowest[1]}.0"
+    if current is not None:
+        current_minor = minor_version(current) or (0, 0)
+        if current_minor >= lowest:
+            return None
+    lowest_major, lowest_minor = lowest
+    return f"{lowest_major}.{lowest_minor}.0"
 
 
 def previous_minor(version: str) -> str:
@@ -103,7 +107,8 @@ class VersionMonitor:
 
     def desired_version(self, versions: Iterable[str | None]) -> str | None:
         """Returns the new cluster version, if it should change."""
-        current, target = self._current(), self._downgrade_target()
+        current = self._current()
+        target = self._downgrade_target()
         if target and current is not None:
             return target if target == previous_minor(current) else None
         return next_version(current, versions)
@@ -112,11 +117,10 @@ class VersionMonitor:
         while self._is_leader():
             await asyncio.sleep(self._downgrade_check_seconds)
             target = self._downgrade_target()
-            if (
-                target
-                and is_downgraded(target, (await self.fetch_versions()).values())
-                and self._is_leader()
-            ):
+            if not target:
+                continue
+            versions = await self.fetch_versions()
+            if is_downgraded(target, versions.values()) and self._is_leader():
                 self._end_downgrade()
 
     async def fetch_versions(self) -> Versions:
@@ -132,9 +136,9 @@ class VersionMonitor:
                 response = await self._client.request(
                     url, "GET", "/version", timeout_seconds=self._client.dial_seconds_max
                 )
-                found = JsonObject.parse(response.body).text("etcdserver")
+                version = JsonObject.parse(response.body).text("etcdserver")
             except (KeydeckError, ValueError):
                 continue
-            if found:
-                return found
+            if version:
+                return version
         return None

@@ -30,7 +30,7 @@ def test_frame_with_any_changed_byte_is_refused() -> None:
 def test_malformed_frame_with_a_correct_checksum_is_refused() -> None:
     _, with_empty_key = encode_frame(b"lease", [(b"", b"value")])
     for body in [*(BODY[:size] for size in range(len(BODY))), BODY + b"x", with_empty_key]:
-        with pytest.raises(KeydeckError, match=r"cut off|impossible"):
+        with pytest.raises(KeydeckError, match=r"cut off|don't match its length"):
             decode_frame(FRAME_HEAD.pack(len(body), google_crc32c.value(body)), body)
 
 
