@@ -69,7 +69,9 @@ def certificate_steps(
     for prefix in prefixes:
         if not _is_granted(client, name, prefix):
             grant = partial(client.grant_permission, name, "readwrite", prefix, prefix=True)
-            steps.append(Step(f"Let it read and write all keys that begin with {prefix}", grant))
+            steps.append(
+                Step(f"Let the user read and write all keys that begin with {prefix}", grant)
+            )
     authority = machine.state.authorities.client
     write = partial(write_certificate, machine, directory, authority, common_name)
     text = f"Write ca.crt, tls.crt and tls.key to {directory}"
@@ -98,7 +100,10 @@ def _check_directory(machine: Machine, directory: Path, common_name: str) -> Non
     if files["tls.crt"]:
         subject = x509.load_pem_x509_certificate(files["tls.crt"]).subject
         names = [part.value for part in subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
-        is_other = is_other or (names or [""]) != [common_name]
+        if not names:
+            names = [""]
+        if names != [common_name]:
+            is_other = True
     if is_other:
         raise CommandFailed(
             f"{directory} has a different certificate: choose another directory with --output"

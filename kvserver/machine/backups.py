@@ -1,4 +1,4 @@
-"""Chooses and checks the place of the continuous backup.
+"""Chooses and checks the location of the continuous backup.
 
 A backup is described by the variables of `backup.env`. BACKUP_URL is a directory or an S3 URL."""
 
@@ -36,7 +36,8 @@ def shared_variables(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def configured_backup(machine: Machine, settings: Settings) -> dict[str, str]:
-    """Return the cluster's backup. On the console machine, edits of `backup.env` count."""
+    """Return the variables of the cluster's backup. On the console machine, `backup.env` overrides
+    the cluster's settings, because the user may have edited it."""
     state = machine.state
     edited = shared_variables(machine.variables("backup"))
     is_in_use = state.is_finished and state.runs_console
@@ -75,7 +76,8 @@ def _use_credentials(credentials: Mapping[str, str]) -> None:
 
 
 def at_url(backup: Mapping[str, str], url: str) -> dict[str, str]:
-    """Return the variables for another place. The shell's credentials override stored ones."""
+    """Return the variables for a backup at `url`. The shell's credentials override the stored
+    credentials. Raises `TargetError` if `url` is invalid."""
     variables = {**backup, "BACKUP_URL": normalized(url)}
     if directory_of(variables):
         return variables
@@ -86,8 +88,9 @@ def chosen_backup(
     machine: Machine, backup: Mapping[str, str], url: str, cluster_ids: set[int]
 ) -> dict[str, str]:
     """Return the backup that this machine will run: at `url` if that is given, and else `backup`.
-    Raises `CommandFailed` or `TargetError` if it can't. `url` may only have a backup of one of
-    `cluster_ids`."""
+
+    Raises `CommandFailed` or `TargetError` if the location is unusable, for example because `url`
+    has the backup of a cluster that isn't in `cluster_ids`."""
     if not url:
         return _existing(backup) if backup else {}
     chosen = at_url(backup, url)
@@ -150,7 +153,7 @@ def is_on_own_disk(machine: Machine, backup: Mapping[str, str]) -> bool:
 
 def _mount_of(path: Path) -> Path:
     path = path.resolve()
-    return next(one for one in (path, *path.parents) if one.is_mount())
+    return next(directory for directory in (path, *path.parents) if directory.is_mount())
 
 
 def is_being_recorded(backup: Mapping[str, str]) -> bool:
@@ -168,8 +171,10 @@ def is_being_recorded(backup: Mapping[str, str]) -> bool:
 
 
 def newest_settings(authorities: Authorities, known: Settings, url: str = "") -> Settings:
-    """Return the settings at the end of the backup, or at `url`, if they are newer than `known`.
-    If the backup was moved, they lead to the next place. An unreadable backup is ignored."""
+    """Return the newest of `known` and the last settings in the backup at `url`.
+
+    `url` defaults to the backup that `known` names. If the settings say that the backup has moved,
+    the new location is read too. An unreadable backup is ignored."""
     visited = {""}
     url = url or known.backup_url
     while url not in visited:

@@ -12,11 +12,12 @@ LIFETIME_SECONDS = 365 * 86400.0
 
 
 def renew_certificates(machine: Machine) -> list[str]:
-    """Issue the certificates that are missing or in their last third, and return their names.
-    The programs read them without a restart."""
+    """Issue the certificates that are missing or in the last third of their lifetime, and return
+    their names. The programs read them without a restart."""
     state = machine.state
     clients = state.authorities.client
-    member = f"member {state.name}"  # a client's common name is its user, and none has a space
+    # A common name signs in as the user of that name. The space keeps it from matching a user.
+    member = f"member {state.name}"
     hosts = [state.address, state.name, "127.0.0.1", "localhost"]
     # A peer must connect from an address in its certificate, and the routes choose that address.
     peer_hosts = sorted({state.address, "127.0.0.1", *machine.system.addresses()})

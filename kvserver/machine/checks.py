@@ -19,6 +19,7 @@ SET_THE_CLOCK = "Set the clocks, for example with `timedatectl set-ntp true`"
 
 
 def checked_name(name: str) -> str:
+    """Return the name of a member or a user. Raises `CommandFailed` if it is invalid."""
     if not NAME.fullmatch(name):
         raise CommandFailed(
             f"{name!r} is not a valid name; expected up to 63 letters, digits, dots, hyphens or "
@@ -28,7 +29,7 @@ def checked_name(name: str) -> str:
 
 
 def checked_address(machine: Machine, text: str) -> str:
-    """Return one of this machine's IP addresses in its usual form."""
+    """Normalize an IP address. Raises `CommandFailed` unless it belongs to this machine."""
     own = machine.system.addresses()
     with suppress(ValueError):
         if str(ip_address(text)) in own:
@@ -46,14 +47,15 @@ def choose_name(machine: Machine, given: str, earlier: State | None) -> str:
 
 
 def choose_address(machine: Machine, given: str, earlier: State | None, member: str) -> str:
-    """Return this machine's address. A new machine uses the one that leads to a `member`."""
+    """Return this machine's address. A new machine uses the address from which it connects to
+    `member`. Raises `CommandFailed`."""
     if earlier and not given and earlier.address in machine.system.addresses():
         return earlier.address
     return checked_address(machine, given or machine.system.address_towards(member))
 
 
 def check_ports(machine: Machine, address: str, *, runs_console: bool) -> None:
-    """Fail if another program uses a port that the services need."""
+    """Raise `CommandFailed` if another program uses a port that the services need."""
     wanted = [
         (MEMBER, address, addresses.CLIENT_PORT),
         (MEMBER, address, addresses.PEER_PORT),
@@ -66,12 +68,12 @@ def check_ports(machine: Machine, address: str, *, runs_console: bool) -> None:
         if not (machine.system.is_port_free(host, port) or machine.system.is_running(unit)):
             raise CommandFailed(
                 f"another program uses port {port} of {host}, which {unit} needs: stop it. "
-                f"`ss -ltnp sport = {port}` shows which"
+                f"`ss -ltnp sport = {port}` shows which program it is"
             )
 
 
 def check_clock_is_after(machine: Machine, unix_time: float, event: str) -> None:
-    """Fail if this machine's clock shows a time before a past `event`."""
+    """Raise `CommandFailed` if this machine's clock shows a time before a past `event`."""
     now = machine.system.now()
     if now < unix_time - CLOCK_DIFFERENCE_SECONDS_MAX:
         raise CommandFailed(
@@ -81,7 +83,7 @@ def check_clock_is_after(machine: Machine, unix_time: float, event: str) -> None
 
 
 def check_replaceable(machine: Machine, authorities: Authorities) -> None:
-    """Fail unless this machine can get new data, of the cluster with these CAs."""
+    """Raise `CommandFailed` unless this machine may get data from the cluster with these CAs."""
     if not machine.state_with(authorities):
         if machine.system.is_running(MEMBER):
             raise other_cluster_error()

@@ -50,7 +50,7 @@ def _stored_settings(
     request = rpc_pb2.RangeRequest(key=SETTINGS_KEY.encode(), serializable=True)
     with Client(root_config(authorities, addresses)) as client:
         endpoints = client.config.endpoints
-        results = fan_out(client, endpoints, lambda s: s.kv.Range, request, REQUEST_SECONDS)
+        results = fan_out(client, endpoints, lambda stubs: stubs.kv.Range, request, REQUEST_SECONDS)
     return {
         result.endpoint.host: decrypt(result.response.kvs[0].value, authorities)
         for result in results
@@ -64,7 +64,11 @@ def notify_replaced_cluster(authorities: Authorities, settings: Settings) -> Non
     if not settings.former_addresses:
         return
     stored = _stored_settings(authorities, settings.former_addresses)
-    older = [at for at, found in stored.items() if found and found.founded_at < settings.founded_at]
+    older = [
+        address
+        for address, theirs in stored.items()
+        if theirs and theirs.founded_at < settings.founded_at
+    ]
     if older:
         print(
             f"A replaced cluster runs at {', '.join(older)}. If it doesn't stop by itself, run "
@@ -94,7 +98,7 @@ class Cluster:
         if health.has_quorum and health.has_member_list:
             return health
         members = [row.member for row in health.rows]
-        problems = [f"{described(one)}: {one.failure or 'responds'}" for one in members]
+        problems = [f"{described(member)}: {member.failure or 'responds'}" for member in members]
         raise NotYet(
             f"no quorum of the cluster responds ({'; '.join(problems)}). Check the network, and "
             "start the stopped members. If they are lost, use `keydeck restore`"
@@ -117,22 +121,27 @@ class Cluster:
             if published and published.cluster_id != self.settings.cluster_id:
                 published = None  # it was restored with the data
             current = newest(published, self.settings)
-            voters = [one for one in client.list_members().members if not one.isLearner]
+            voters = [member for member in client.list_members().members if not member.isLearner]
             addresses = sorted(address_in(voter.peerURLs[0]) for voter in voters)
-            former = [one for one in current.former_addresses if one not in addresses]
+            former = [address for address in current.former_addresses if address not in addresses]
             wanted = replace(current, addresses=addresses, former_addresses=former, **changes)
             if wanted != current:
                 wanted = replace(wanted, version=current.version + 1)
             if wanted != published:
-                unchanged = Compare(SETTINGS_KEY, "mod", "=", stored.mod_revision if stored else 0)
-                put = Put(SETTINGS_KEY, encrypt(wanted, self.authorities))
-                # An alarm blocks writes, but must not block replacing a member. `refresh` stores
-                # the settings later.
-                is_blocked = bool(client.list_alarms().alarms)
-                if not (is_blocked or client.txn([unchanged], [put]).succeeded):
-                    raise NotYet("another machine is changing the cluster's settings: try again")
+                self._store(client, wanted, stored.mod_revision if stored else 0)
         self.settings = wanted
         return wanted
+
+    def _store(self, client: Client, settings: Settings, mod_revision: int) -> None:
+        """Write the settings. Raises `NotYet` if their key no longer has `mod_revision`."""
+        # An alarm blocks writes, but must not block replacing a member. `refresh` stores the
+        # settings later.
+        if client.list_alarms().alarms:
+            return
+        unchanged = Compare(SETTINGS_KEY, "mod", "=", mod_revision)
+        put = Put(SETTINGS_KEY, encrypt(settings, self.authorities))
+        if not client.txn([unchanged], [put]).succeeded:
+            raise NotYet("another machine is changing the cluster's settings: try again")
 
     def enable_authentication(self) -> None:
         with self.leader() as client:

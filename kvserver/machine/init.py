@@ -52,11 +52,11 @@ def _first_steps(machine: Machine, address: str, name: str, backup_url: str) -> 
     if machine.has_data or machine.has_settings or machine.system.is_running(services.MEMBER):
         raise CommandFailed(
             f"this machine already has a member's data or settings, in {machine.data} or "
-            f"{machine.etc}. To found a new cluster, stop that member, and move both away"
+            f"{machine.etc}. To create a new cluster, stop that member, and move both away"
         )
     if not address:
         own = ", ".join(machine.system.addresses()) or "none"
-        raise CommandFailed(f"init needs this machine's IP address; it has {own}")
+        raise CommandFailed(f"init needs this machine's IP address; the machine has {own}")
     address = checks.checked_address(machine, address)
     name = checks.choose_name(machine, name, None)
     checks.check_ports(machine, address, runs_console=True)
@@ -72,7 +72,7 @@ def _first_steps(machine: Machine, address: str, name: str, backup_url: str) -> 
     )
     state = State(authorities, settings, name, address, "init")
     return [
-        Step(f"Found a cluster with {name} ({address})", partial(_prepare, machine, cluster)),
+        Step(f"Create a cluster with {name} ({address})", partial(_prepare, machine, cluster)),
         *founding.founding_steps(machine, state),
     ]
 

@@ -31,7 +31,8 @@ from kvserver.tools.cli.arguments import CommandFailed, os_reason
 def invite(machine: Machine) -> Invitation:
     """Return an invitation to this machine's cluster. This needs no quorum.
 
-    It includes edits of this machine's files, which count until the cluster's settings change."""
+    The invitation includes the user's edits of this machine's settings files. These edits apply
+    until the cluster's settings change. Raises `CommandFailed` if the machine isn't a member."""
     state = machine.state
     settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
     settings = replace(
@@ -106,7 +107,8 @@ def join_steps(
 
 
 def _refuse_to_leave_working_cluster(earlier: State, invited: State) -> None:
-    """Fail if this machine's member accepts writes for a cluster from before or after a restore."""
+    """Fail if this machine belongs to another cluster that still has a quorum. A restore changes
+    the cluster's ID, so two clusters can have the same CAs."""
     cluster_id = earlier.settings.cluster_id
     is_other = cluster_id != invited.settings.cluster_id
     if is_other and observe(earlier.authorities, [earlier.address], cluster_id).has_quorum:
@@ -149,8 +151,10 @@ def _membership_steps(
 ) -> list[Step]:
     def removals(members: Sequence[Member]) -> list[Step]:
         return [
-            Step(f"Remove {described(one)}", partial(retry, partial(_remove, cluster, one.id)))
-            for one in members
+            Step(
+                f"Remove {described(member)}", partial(retry, partial(_remove, cluster, member.id))
+            )
+            for member in members
         ]
 
     def discard_data() -> None:
@@ -170,7 +174,7 @@ def _membership_steps(
 
 
 def _remove(cluster: Cluster, member_id: int) -> None:
-    """Remove a member. A leader first hands over, so that clients notice no election."""
+    """Remove a member. A leader first transfers its leadership, which avoids an election."""
     health = cluster.health()
     if health.leader and health.leader.id == member_id:
         voters = [row for row in health.rows if not (row.is_leader or row.member.is_learner)]

@@ -21,7 +21,7 @@ class Candidate:
     replaces: str = ""
     """The name, address or hexadecimal ID of the member to replace."""
     member_id: int = 0
-    """The member whose data the machine has, or 0."""
+    """The ID of the member whose data the machine has, or 0."""
     is_running: bool = False
     is_repeated: bool = False
     """Whether the same command has already begun on this machine."""
@@ -38,7 +38,7 @@ class JoinPlan:
     adds_member: bool
     """False if the machine is already a voter."""
     remove_last: tuple[Member, ...]
-    """A working member goes last, so that the cluster tolerates as many failures throughout."""
+    """A working member goes last, so that the cluster's fault tolerance never drops."""
     others: tuple[Member, ...]
     """The other members that stay."""
 
@@ -46,7 +46,7 @@ class JoinPlan:
 def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
     """Plan a join of a cluster that has a quorum. Raises `NotYet` if the members' health forbids
     it, and `CommandFailed` for other reasons."""
-    here = next((r for r in health.rows if address_of(r.member) == candidate.address), None)
+    here = next((row for row in health.rows if address_of(row.member) == candidate.address), None)
     old = _find_replaced(health, candidate, here)
     is_voter = here is not None and _has_data_of_voter(candidate, here)
     if is_voter and old is here:
@@ -66,6 +66,23 @@ def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
             f"machine that replaces {candidate.replaces}"
         )
 
+    first, last = _removals(here, old, is_voter=is_voter)
+
+    others = [row for row in health.rows if row is not here and row is not old]
+    for row in first:
+        _require(plan_remove(health, row), "keeps-quorum", "keeps-voter")
+    if not is_voter:
+        for row in others:
+            _check_other_member(row, candidate)
+        _check_addition(health, [*others, *last], candidate)
+    return JoinPlan(_members(first), not is_voter, _members(last), _members(others))
+
+
+def _removals(
+    here: MemberHealth | None, old: MemberHealth | None, *, is_voter: bool
+) -> tuple[list[MemberHealth], list[MemberHealth]]:
+    """Return the members to remove before the join, and the members to remove after it. `here` is
+    the member at this machine's address, and `old` is the member to replace."""
     first = []
     last = []
     if here and not is_voter:
@@ -81,15 +98,7 @@ def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
             last.append(old)
         else:
             first.append(old)
-
-    others = [row for row in health.rows if row is not here and row is not old]
-    for row in first:
-        _require(plan_remove(health, row), "keeps-quorum", "keeps-voter")
-    if not is_voter:
-        for row in others:
-            _check_other_member(row, candidate)
-        _check_addition(health, [*others, *last], candidate)
-    return JoinPlan(_members(first), not is_voter, _members(last), _members(others))
+    return first, last
 
 
 def _members(rows: list[MemberHealth]) -> tuple[Member, ...]:
@@ -105,16 +114,16 @@ def _find_replaced(
 ) -> MemberHealth | None:
     if not candidate.replaces:
         return None
-    found = [
+    matches = [
         row
         for row in health.rows
         if candidate.replaces in (row.member.name, address_of(row.member), row.member.hex_id)
     ]
-    if len(found) > 1 and here in found:  # a successor may have the name of the old member
-        found.remove(here)
-    if len(found) == 1:
-        return found[0]
-    if not found and candidate.is_repeated:
+    if len(matches) > 1 and here in matches:  # a successor may have the name of the old member
+        matches.remove(here)
+    if len(matches) == 1:
+        return matches[0]
+    if not matches and candidate.is_repeated:
         return None
     members = ", ".join(described(row.member) for row in health.rows)
     raise CommandFailed(

@@ -55,7 +55,10 @@ def _add(machine: Machine, cluster: Cluster) -> int:
         members = client.list_members().members
     [learner] = [member for member in members if url in member.peerURLs]
     # The others are listed by their IDs, because the member to be replaced may have this name.
-    entries = [f"{m.ID:x}={other}" for m in members if m != learner for other in m.peerURLs]
+    entries: list[str] = []
+    for member in members:
+        if member != learner:
+            entries.extend(f"{member.ID:x}={other_url}" for other_url in member.peerURLs)
     entries.append(f"{state.name}={url}")
     machine.set_variables("server", {"ETCD_INITIAL_CLUSTER": ",".join(entries)})
     return learner.ID
@@ -98,7 +101,8 @@ def _print_bar(filled: int, total_bytes: int) -> None:
 
 
 def _largest_file_bytes(directory: Path) -> int:
-    """Return the size of the database that is being received. The member's empty one is `db`."""
+    """Return the size of the database that is being received. The file `db` is skipped, because it
+    is the member's initial, empty database."""
     sizes = [0]
     for path in directory.glob("*"):
         with suppress(FileNotFoundError):  # the member has just renamed it

@@ -40,7 +40,8 @@ class Machine:
 
     @contextmanager
     def locked(self, *, waits: bool = True) -> Iterator[None]:
-        """Exclude other commands. If one is running, wait for it, or raise `BlockingIOError`."""
+        """Lock the machine against other commands. If another command has the lock, wait for it;
+        with `waits=False`, raise `BlockingIOError` instead."""
         handle = os.open(self.system.root / "run/keydeck.lock", os.O_CREAT | os.O_RDWR, 0o600)
         try:
             try:
@@ -55,7 +56,7 @@ class Machine:
             os.close(handle)
 
     def write(self, path: Path, content: str, mode: int = 0o600, group: str = "root") -> bool:
-        """Give a file this content, and return whether it had another."""
+        """Write a file unless it already has this content. Return whether the file has changed."""
         if path.exists() and path.read_bytes() == content.encode():
             return False
         path.parent.mkdir(parents=True, exist_ok=True)

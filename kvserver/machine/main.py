@@ -45,7 +45,7 @@ ADDRESS = click.option(
     default="",
     metavar="IP",
     callback=refuse_empty,
-    help="this machine's address (default: the one that leads to the other members)",
+    help="this machine's address (default: the address from which it reaches the other members)",
 )
 BACKUP = click.option(
     "--backup",
@@ -99,7 +99,7 @@ def _carry_out(machine: Machine, steps: list[Step], is_dry_run: bool) -> None:
 def init_command(
     machine: Machine, address: str, name: str, backup_url: str, is_dry_run: bool
 ) -> None:
-    """Found a cluster on this machine, with TLS, authentication and the console.
+    """Create a cluster on this machine, with TLS, authentication and the console.
 
     ADDRESS is the IP address at which members and clients reach this machine. To add or move the
     backup later, repeat the command with --backup."""
@@ -171,7 +171,13 @@ def _read_invitation(path: str) -> Invitation:
 @click.option(
     "--prefix", "prefixes", multiple=True, help="let the user read and write these keys; repeatable"
 )
-@click.option("--output", "-o", default="", metavar="DIR", help="for the files (default: ./NAME)")
+@click.option(
+    "--output",
+    "-o",
+    default="",
+    metavar="DIR",
+    help="the directory for the files (default: ./NAME)",
+)
 @click.option(
     "--password",
     "uses_password",
@@ -227,7 +233,7 @@ def certificate_command(
 @NAME
 @ADDRESS
 @BACKUP
-@click.option("--yes", "-y", "is_confirmed", is_flag=True, help="don't ask")
+@click.option("--yes", "-y", "is_confirmed", is_flag=True, help="don't ask for confirmation")
 @DRY_RUN
 def restore_command(
     machine: Machine,
@@ -247,7 +253,7 @@ def restore_command(
 
     SOURCE is a continuous backup, a snapshot file or a data directory. By default, it is the
     backup of this machine's cluster. The command verifies the data, shows what will be lost, and
-    asks."""
+    asks for confirmation."""
     if not (invitation_path or machine.find_state()):
         raise CommandFailed(
             "this machine has never been a member: add --invitation with the saved output of "
@@ -293,7 +299,7 @@ def refresh_command(machine: Machine, no_wait: bool, is_dry_run: bool) -> None:
     A timer runs this command every minute."""
     if is_dry_run:
         members = ", ".join(invite(machine).settings.addresses)
-        print("Nothing was changed. Without --dry-run, certificates in their last third are")
+        print("Nothing was changed. Without --dry-run, certificates that expire soon are")
         print(f"renewed, and this machine's clients are pointed at {members}.")
         return
     with suppress(BlockingIOError), machine.locked(waits=not no_wait):

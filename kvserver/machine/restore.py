@@ -39,7 +39,7 @@ class Request:
 
     @property
     def command(self) -> str:
-        """The command line, as far as it chooses the data."""
+        """The command line, with only the arguments that choose the data."""
         source = self.source
         words = ["restore", source.location] if source.location else ["restore"]
         options = {"--at": source.at, "--rev": source.revision, "--timeline": source.timeline}
@@ -50,7 +50,8 @@ class Request:
 
 
 def remaining_steps(machine: Machine, invitation: Invitation, request: Request) -> list[Step]:
-    """Return the steps that finish this restore if it was interrupted, and else none."""
+    """Return the steps that finish this restore, or an empty list if it wasn't interrupted. Raises
+    `CommandFailed` or `TargetError`."""
     state = machine.state_with(invitation.authorities)
     if state is None or state.is_finished or state.command != request.command:
         return []
@@ -91,7 +92,9 @@ def restore_steps(
         if restored and newest(old, restored) is not old:
             old = backups.newest_settings(authorities, restored)
         addresses = {address, *old.addresses, *invitation.settings.addresses}
-        addresses.update(restored.addresses if restored else (), machine.peer_addresses())
+        if restored:
+            addresses.update(restored.addresses)
+        addresses.update(machine.peer_addresses())
         old = find_settings(authorities, old, addresses)
         addresses.update(old.addresses, old.former_addresses)
         checks.check_clock_is_after(machine, old.founded_at, "the old cluster began")
@@ -102,18 +105,18 @@ def restore_steps(
         refuse_working_cluster(health)
         own_ids = {old.cluster_id, restored.cluster_id if restored else 0}
         backup = _continued_backup(machine, old, request.backup_url, own_ids)
-        if others := sorted(addresses - {address}):
+        others = sorted(addresses - {address})
+        if others:
             print(f"Old members that run or return at {', '.join(others)} will be stopped.")
 
-        founded_at = max(now, old.founded_at + 1)
         settings = Settings(
-            founding.id_of(cluster),
-            founded_at,
-            [address],
-            address,
-            backup,
-            old.server_variables,
-            others,
+            cluster_id=founding.id_of(cluster),
+            founded_at=max(now, old.founded_at + 1),
+            addresses=[address],
+            console_address=address,
+            backup=backup,
+            server_variables=old.server_variables,
+            former_addresses=others,
         )
         state = State(authorities, settings, name, address, request.command)
         check = partial(_check_again, authorities, sorted(addresses))
@@ -138,7 +141,7 @@ def _target_directory(machine: Machine, cluster_id: int, is_dry_run: bool) -> It
         state = machine.find_state()
         if state is None or state.settings.cluster_id != cluster_id:
             shutil.rmtree(target, ignore_errors=True)
-            with suppress(OSError):  # an interrupted command may have left another
+            with suppress(OSError):  # an interrupted command may have left a directory in it
                 machine.new_data.rmdir()
 
 
@@ -146,22 +149,21 @@ def _known_revisions(
     machine: Machine, health: Health, backup: Mapping[str, str], *, has_own_data: bool
 ) -> dict[str, int]:
     """Return the last revision of each copy of the old cluster's data that can be read."""
-    found = {}
+    revisions = {}
     if has_own_data:
         errors = (CommandFailed, KeydeckError, OSError)
         with suppress(*errors), open_database(str(machine.data)) as database:
             position, _ = next(database.newest_first(KEY), (b"", b""))
-            found["This machine's data"] = main_of(position)
+            revisions["This machine's data"] = main_of(position)
     for row in health.rows:
         if row.member.status:
-            found[f"The member {described(row.member)}"] = row.member.status.revision
+            revisions[f"The member {described(row.member)}"] = row.member.status.revision
     if backup:
         with suppress(BackupError):
             last = backups.catalog_of(backup).newest()
-            found[f"The backup {last.target.url}, which ends at {time_text(last.end)},"] = (
-                last.last_revision
-            )
-    return found
+            description = f"The backup {last.target.url}, which ends at {time_text(last.end)},"
+            revisions[description] = last.last_revision
+    return revisions
 
 
 def describe_losses(contents: Contents, revisions: Mapping[str, int], *, is_own: bool) -> list[str]:
@@ -191,7 +193,7 @@ def refuse_working_cluster(health: Health) -> None:
 
 
 def _check_again(authorities: Authorities, addresses: Sequence[str]) -> None:
-    """Members may have returned while the command waited for the user's answer."""
+    """Fail if the old cluster has regained its quorum while the command waited for the user."""
     refuse_working_cluster(observe(authorities, addresses))
 
 
@@ -200,7 +202,10 @@ def _continued_backup(
 ) -> dict[str, str]:
     """Return the variables of the restored cluster's backup."""
     backup = backups.chosen_backup(machine, old.backup, url, cluster_ids)
-    if not backup or not (periods := backups.catalog_of(backup).periods):
+    if not backup:
+        return backup
+    periods = backups.catalog_of(backup).periods
+    if not periods:
         return backup
     checks.check_clock_is_after(machine, periods[-1].end, "the backup ends")
     if backups.is_being_recorded(backup):

@@ -102,7 +102,8 @@ def _opened(
             yield path, description, list(restored.notes)
     elif source != Source(location):
         raise CommandFailed(
-            f"--at, --rev and --timeline need a continuous backup, which {location} isn't"
+            f"--at, --rev and --timeline need a continuous backup, but {location} is a snapshot "
+            "or a data directory"
         )
     elif os.path.isfile(location):
         refuse_compressed(location)
@@ -136,6 +137,6 @@ def _summarize(path: str, description: str, warnings: list[str]) -> Contents:
                 kv = kv_pb2.KeyValue.FromString(record)
                 if kv.key == SETTINGS_KEY.encode():
                     settings_value = kv.value or settings_value
-                if kv.key:  # the record of an earlier restore has none
+                if kv.key:  # the record of an earlier restore has no key
                     keys.set(kv.key, None if is_tombstone(position) else 1)
         return Contents(description, warnings, revision, keys.count(), settings_value)

@@ -147,7 +147,8 @@ def _directory_settings(backup: Mapping[str, str]) -> str:
 
 
 def leave_other_cluster(machine: Machine, state: State) -> list[Step]:
-    """Return the steps for a machine whose settings belong to a cluster with other CAs, if so."""
+    """Return the step that sets aside the settings of a cluster with other CAs. The list is empty
+    if the machine has no such settings."""
     if machine.state_with(state.authorities) or not machine.has_settings:
         return []
 
@@ -187,6 +188,7 @@ def start(machine: Machine, unit: str) -> None:
 
 
 def check_alive(machine: Machine, unit: str) -> None:
+    """Raise `CommandFailed`, with the end of the service's log, if the service has exited."""
     if machine.system.has_exited(unit):
         raise CommandFailed(
             f"{unit} has stopped. Fix the cause, and repeat this command. Its log ends with:\n"
@@ -232,7 +234,9 @@ def _start_backup(machine: Machine) -> None:
 
     def check_progress() -> None:
         periods = backups.catalog_of(settings.backup).periods
-        if any(one.cluster_id == settings.cluster_id and one.end > started for one in periods):
+        if any(
+            period.cluster_id == settings.cluster_id and period.end > started for period in periods
+        ):
             return
         check_alive(machine, BACKUP)
         raise NotYet("The backup hasn't caught up yet; see `journalctl -u keydeck-backup`.")

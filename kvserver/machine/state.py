@@ -20,7 +20,7 @@ SETTINGS_KEY = "/keydeck/settings"
 @dataclass(frozen=True, slots=True)
 class Authorities:
     """The cluster's two CAs, which outlast restores. Members accept Raft messages from every
-    certificate of the peer CA, so clients have another."""
+    certificate of the peer CA, so clients have a separate CA."""
 
     client: KeyPair
     peer: KeyPair
@@ -64,7 +64,8 @@ def encrypt(settings: Settings, authorities: Authorities) -> bytes:
 
 
 def decrypt(value: bytes, authorities: Authorities) -> Settings | None:
-    """Return the settings in a value of `SETTINGS_KEY`; None unless these CAs' owner wrote it."""
+    """Return the settings in a value of `SETTINGS_KEY`, or None if the value wasn't encrypted with
+    these `authorities`."""
     try:
         return Settings(**json.loads(_cipher(authorities).decrypt(value)))
     except InvalidToken:

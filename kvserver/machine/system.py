@@ -6,6 +6,7 @@ import grp
 import os
 import pwd
 import socket
+import stat
 import subprocess
 import sys
 import sysconfig
@@ -48,7 +49,7 @@ class System:
     def why_hidden(self, path: Path) -> str:
         """Return why the services can't reach `path`, or "" if they can."""
         for parent in path.resolve().parents:
-            is_private = parent.exists() and not parent.stat().st_mode & 0o001
+            is_private = parent.exists() and not parent.stat().st_mode & stat.S_IXOTH
             if is_private or str(parent) in HIDDEN_DIRECTORIES:
                 return f"Keydeck's services can't use {path}, because it is in {parent}"
         return ""
@@ -115,13 +116,15 @@ class System:
 
     def addresses(self) -> list[str]:
         """Return the IP addresses at which other machines may reach this one."""
-        found = [
-            ip_address(entry.address)
-            for entries in psutil.net_if_addrs().values()
-            for entry in entries
-            if entry.family in (socket.AF_INET, socket.AF_INET6)
-        ]
-        return [str(one) for one in found if not (one.is_loopback or one.is_link_local)]
+        addresses = []
+        for entries in psutil.net_if_addrs().values():
+            for entry in entries:
+                if entry.family not in (socket.AF_INET, socket.AF_INET6):
+                    continue
+                address = ip_address(entry.address)
+                if not (address.is_loopback or address.is_link_local):
+                    addresses.append(str(address))
+        return addresses
 
     def address_towards(self, other: str) -> str:
         """Return the address from which this machine connects to another. Sends nothing."""
