@@ -17,10 +17,20 @@ SECONDS_PER_DAY = 24 * 3600.0
 
 
 @click.command(help="Runs clusters of Keydeck or etcd members on Kubernetes.")
-@click.option("--kubeconfig", help="Path; otherwise $KUBECONFIG or the pod's service account.")
-@click.option("--namespace", "namespaces", multiple=True, help="To look after; default: all.")
 @click.option(
-    "--lease-namespace", envvar="POD_NAMESPACE", default="default", help="Of the leader's Lease."
+    "--kubeconfig", help="The kubeconfig file. Default: $KUBECONFIG or the pod's service account."
+)
+@click.option(
+    "--namespace",
+    "namespaces",
+    multiple=True,
+    help="A namespace to manage; repeatable. Default: all namespaces.",
+)
+@click.option(
+    "--lease-namespace",
+    envvar="POD_NAMESPACE",
+    default="default",
+    help="The namespace of the Lease that elects the active operator.",
 )
 @click.option(
     "--image",
@@ -28,15 +38,20 @@ SECONDS_PER_DAY = 24 * 3600.0
     required=True,
     help="Keydeck's image, for backups, restores and conversions.",
 )
-@click.option("--listen", default="", help="Address for /metrics; default: all.")
-@click.option("--metrics-port", default=8080, show_default=True)
+@click.option("--listen", default="", help="The address for /metrics. Default: all addresses.")
+@click.option("--metrics-port", default=8080, show_default=True, help="The port for /metrics.")
 @click.option(
     "--lease-seconds",
     default=15,
     show_default=True,
-    help="After this time without a sign of the active operator, another one takes over.",
+    help="Another operator takes over if the Lease isn't renewed for this long.",
 )
-@click.option("--certificate-days", default=90.0, show_default=True, help="Lifetime.")
+@click.option(
+    "--certificate-days",
+    default=90.0,
+    show_default=True,
+    help="How long the certificates of members and clients are valid.",
+)
 @click.option("--log-level", type=click.Choice(list(LEVELS)), default="info", show_default=True)
 def main(
     kubeconfig: str | None,
@@ -69,7 +84,8 @@ def main(
     identity = f"{socket.gethostname()}-{os.getpid()}"
     lease = LeaderLease(client, lease_namespace, identity, lease_seconds, clock, log)
     is_ipv6 = ":" in os.environ.get("KUBERNETES_SERVICE_HOST", "")
-    start_http_server(metrics_port, listen or ("::" if is_ipv6 else "0.0.0.0"))
+    all_addresses = "::" if is_ipv6 else "0.0.0.0"
+    start_http_server(metrics_port, listen or all_addresses)
 
     def lost() -> None:
         log.error("the lease is lost; another operator may be active")

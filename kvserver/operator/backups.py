@@ -44,7 +44,8 @@ SCHEDULED = "keydeck.dev/scheduled"
 """The label of backups created by a schedule. Only these are deleted automatically. Its value is
 the cluster's ID, so that a restored cluster doesn't count the backups of its predecessor."""
 RUNNING_MAX = 2
-"""Backups of one schedule that run at once. With 1, a pod on a dead node would block the rest."""
+"""How many backups of one schedule may run at once. With a limit of 1, a pod on a dead node would
+block all later backups."""
 SCRIPT = """
 python -P -m kvserver.operator.transfer save --keep="$KEEP" -- "$URL" "$DIRECTORY" > "$RESULT"
 """
@@ -63,28 +64,46 @@ def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -
     status = cluster.get("status") or {}
     if not (_followers_first(status) and status.get("clusterID")):
         raise Unfinished(PENDING, f"Waiting for a healthy member of {name}")
-    metadata = backup["metadata"]
-    if cluster_id := (metadata.get("labels") or {}).get(SCHEDULED):
-        # Copies of old objects have no status. Their snapshots would displace the old files.
-        created = datetime.fromisoformat(metadata["creationTimestamp"]).timestamp()
-        due = _due_name(name, cluster_id, spec.backup.schedule, created) if spec.backup else ""
-        if not due or cluster_id != status["clusterID"] or metadata["name"] < due:
-            raise Unfinished(FAILED, "Its time has passed; the files of earlier runs are unchanged")
-        if condition_message(status, "Split"):
-            raise Unfinished(PENDING, f"Waiting until the members of {name} agree")
-        others = (one for one in scheduled_backups(objects, cluster) if phase_of(one) == RUNNING)
-        running = {one.metadata.name for one in others} - {metadata["name"]}
-        if len(running) >= RUNNING_MAX:
-            raise Unfinished(PENDING, f"Waiting until {' or '.join(sorted(running))} has ended")
+    labels = backup["metadata"].get("labels") or {}
+    if labels.get(SCHEDULED):
+        _check_scheduled(objects, backup, cluster, spec)
     tasks.start(objects, backup, spec, backup_task(backup, spec, status))
+
+
+def _check_scheduled(
+    objects: Objects, backup: Mapping[str, Any], cluster: Mapping[str, Any], spec: ClusterSpec
+) -> None:
+    """Raise `Unfinished` unless a scheduled backup may start now."""
+    metadata = backup["metadata"]
+    cluster_id = metadata["labels"][SCHEDULED]
+    status = cluster["status"]
+    # A copy of an old EtcdBackup has no status, so it looks new. If it ran, its snapshot would make
+    # the retention delete an older file.
+    created = datetime.fromisoformat(metadata["creationTimestamp"]).timestamp()
+    due = _due_name(spec.name, cluster_id, spec.backup.schedule, created) if spec.backup else ""
+    if not due or cluster_id != status["clusterID"] or metadata["name"] < due:
+        raise Unfinished(
+            FAILED,
+            "This scheduled backup is no longer due; the files of earlier runs are unchanged",
+        )
+    if condition_message(status, "Split"):
+        raise Unfinished(PENDING, f"Waiting until the members of {spec.name} agree")
+    scheduled = scheduled_backups(objects, cluster)
+    running = {other.metadata.name for other in scheduled if phase_of(other) == RUNNING}
+    running.discard(metadata["name"])
+    if len(running) >= RUNNING_MAX:
+        raise Unfinished(PENDING, f"Waiting until {' or '.join(sorted(running))} has ended")
 
 
 def backup_task(backup: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Task:
     """Return the task that saves a snapshot, if possible of a follower."""
-    directory, keep, target = f"manual/{backup['metadata']['name']}", 0, backup["spec"]["target"]
+    directory = f"manual/{backup['metadata']['name']}"
+    keep = 0
+    target = backup["spec"]["target"]
     if spec.backup and SCHEDULED in (backup["metadata"].get("labels") or {}):
-        directory, keep = f"scheduled/{spec.name}-{status['clusterID']}", spec.backup.keep
-    urls = (f"{spec.scheme}://{spec.host(m)}:{CLIENT_PORT}" for m in _followers_first(status))
+        directory = f"scheduled/{spec.name}-{status['clusterID']}"
+        keep = spec.backup.keep
+    urls = (f"{spec.scheme}://{spec.host(name)}:{CLIENT_PORT}" for name in _followers_first(status))
     variables = {
         "ETCDCTL_ENDPOINTS": ",".join(urls),
         "URL": tasks.url_of(target, directory),
@@ -130,9 +149,10 @@ def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) ->
     spec = ClusterSpec.parse(cluster)
     if spec.backup is None or spec.is_paused or spec.replicas == 0:
         return
-    labels, found = _labels(cluster), scheduled_backups(objects, cluster)
+    labels = _labels(cluster)
+    backups = scheduled_backups(objects, cluster)
     name = _due_name(spec.name, labels[SCHEDULED], spec.backup.schedule, now)
-    if labels[SCHEDULED] and name not in {existing.metadata.name for existing in found}:
+    if labels[SCHEDULED] and name not in {existing.metadata.name for existing in backups}:
         objects.create(
             {
                 "apiVersion": f"{GROUP}/{VERSION}",
@@ -141,20 +161,24 @@ def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) ->
                 "spec": {"cluster": spec.name, "target": dict(spec.backup.target)},
             }
         )
-    for old in expired(found, spec.backup.keep):
-        if old != name:  # it would be taken again and again, and displace all files
+    for old in expired(backups, spec.backup.keep):
+        # If the due backup were deleted, it would be repeated until it had displaced all files.
+        if old != name:
             objects.delete(EtcdBackup, old)
 
 
 def _due_name(cluster: str, cluster_id: str, schedule: str, now: float) -> str:
-    return f"{cluster}-{cluster_id[:6]}-{last_due(schedule, now)[0]:%Y%m%d-%H%M}"
+    due, _ = last_due(schedule, now)
+    return f"{cluster}-{cluster_id[:6]}-{due:%Y%m%d-%H%M}"
 
 
 def scheduled_backups(objects: Objects, cluster: Mapping[str, Any]) -> list[Any]:
     """Return the backups that a cluster's schedule has created, newest first."""
-    found = objects.list(EtcdBackup, _labels(cluster))
+    backups = objects.list(EtcdBackup, _labels(cluster))
     return sorted(
-        found, key=lambda one: (one.metadata.creationTimestamp, one.metadata.name), reverse=True
+        backups,
+        key=lambda backup: (backup.metadata.creationTimestamp, backup.metadata.name),
+        reverse=True,
     )
 
 
@@ -188,32 +212,34 @@ def backup_problem(schedule: str, backups: Sequence[Any], now: float) -> str:
         if is_complete and datetime.fromisoformat(status["completed"]) >= before_last:
             return ""
     text = "No backup was completed in the last two periods"
-    return ". ".join([text, *(f"{name}: {found.get('message')}" for name, found in statuses[:1])])
+    if not statuses:
+        return text
+    newest_name, newest_status = statuses[0]
+    return f"{text}. {newest_name}: {newest_status.get('message')}"
 
 
 def target_problem(objects: Objects, target: Mapping[str, Any], backups: Sequence[Any]) -> str:
-    """Explain that the target was changed or created again since the last completed one of
-    `backups` (newest first), or return ""."""
+    """Return a warning if the target was changed or recreated after the last completed backup,
+    otherwise "". `backups` must be sorted newest first."""
     last = next((backup for backup in backups if phase_of(backup) == COMPLETED), None)
     if last is None:
         return ""
     name = target.get("persistentVolumeClaim")
     claim = objects.find(PersistentVolumeClaim, name) if name else None
     completed = datetime.fromisoformat(last.status["completed"])
-    if last["spec"]["target"] == target and not (
-        claim and completed < claim.metadata.creationTimestamp
-    ):
+    is_same_target = last["spec"]["target"] == target
+    if is_same_target and (not claim or claim.metadata.creationTimestamp <= completed):
         return ""
     newest = backups[0].metadata.name
-    return f"The target is newer than the last backup. To repeat it, delete EtcdBackup {newest}"
+    return f"The target is newer than the last backup. To back up again, delete EtcdBackup {newest}"
 
 
 def expired(backups: Sequence[Any], keep: int) -> list[str]:
     """Return the names of the `backups` (newest first) that are no longer needed. Only the newest
     pending one stays; otherwise all would run after an outage and displace the earlier files."""
     limits = {COMPLETED: keep, FAILED: keep, PENDING: 1}
-    return [
-        str(old.metadata.name)
-        for phase, limit in limits.items()
-        for old in [backup for backup in backups if phase_of(backup) == phase][limit:]
-    ]
+    names: list[str] = []
+    for phase, limit in limits.items():
+        in_phase = [backup for backup in backups if phase_of(backup) == phase]
+        names.extend(str(backup.metadata.name) for backup in in_phase[limit:])
+    return names

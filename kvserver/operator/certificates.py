@@ -21,7 +21,7 @@ from kvserver.tls.authority import KeyPair, is_current, issue, load_certificate,
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The content of a certificate. One without hosts is valid only for clients."""
+    """The content of a certificate. A certificate without hosts is valid only for clients."""
 
     common_name: str
     hosts: tuple[str, ...] = ()
@@ -31,15 +31,16 @@ class Identity:
 def identities(spec: ClusterSpec, members: Iterable[str]) -> dict[str, Identity]:
     """Return the certificates of the clients, the operator and `members`, by Secret name."""
     # With authentication, the JSON gateway rejects a certificate that has a common name.
-    found = {f"{spec.name}-client-tls": Identity("")}
-    found[manifests.operator_certificate_name(spec)] = Identity("root")
+    by_secret = {f"{spec.name}-client-tls": Identity("")}
+    by_secret[manifests.operator_certificate_name(spec)] = Identity("root")
     service = f"{spec.name}-client"
     shared = (service, f"{service}.{spec.namespace}", "localhost", "127.0.0.1", "::1")
     for name in members:
-        own, clients = ((h, f"{h}.cluster.local") for h in (spec.host(name), spec.client_host))
-        found[f"{name}-tls"] = Identity(name, (*own, *clients, *shared, *spec.extra_names))
-        found[f"{name}-peer-tls"] = Identity(name, own, is_peer=True)
-    return found
+        own = (spec.host(name), f"{spec.host(name)}.cluster.local")
+        clients = (spec.client_host, f"{spec.client_host}.cluster.local")
+        by_secret[f"{name}-tls"] = Identity(name, (*own, *clients, *shared, *spec.extra_names))
+        by_secret[f"{name}-peer-tls"] = Identity(name, own, is_peer=True)
+    return by_secret
 
 
 def certify(
@@ -47,9 +48,10 @@ def certify(
 ) -> None:
     """Make the Secret `name` hold a current certificate. Raises `Refused` if the cluster's CAs are
     missing or damaged, or were exchanged while members run."""
-    secret, prefix = manifests.authority_name(spec), "peer" if wanted.is_peer else "client"
-    found = objects.secret(spec, secret)
-    authority = KeyPair(found.get(f"{prefix}.crt", b""), found.get(f"{prefix}.key", b""))
+    secret = manifests.authority_name(spec)
+    prefix = "peer" if wanted.is_peer else "client"
+    ca_files = objects.secret(spec, secret)
+    authority = KeyPair(ca_files.get(f"{prefix}.crt", b""), ca_files.get(f"{prefix}.key", b""))
     if load_certificate(authority) is None:
         raise Refused(
             f"Secret {secret} is missing or damaged, so no certificate can be issued. Restore it"
@@ -60,7 +62,7 @@ def certify(
         if _members_trust_another(objects, spec, authority, wanted.is_peer):
             raise Refused(
                 f"Secret {secret} has other CAs than the running members, so no certificate is"
-                " issued. Put the previous ones back, or set spec.replicas to 0 to change to these"
+                " issued. Restore the previous CAs, or set spec.replicas to 0 to use the new CAs"
             )
         pair = issue(authority, wanted.common_name, wanted.hosts, now, ttl)
         content = {"tls.crt": pair.certificate, "tls.key": pair.key}
@@ -69,13 +71,16 @@ def certify(
 
 
 def create_authorities(objects: Objects, spec: ClusterSpec, now: float, *, is_new: bool) -> None:
-    """Create the CAs of a new cluster. An existing one gets new CAs only if the user asks for them
-    with an empty Secret and has stopped it, because its members and clients trust the old ones."""
+    """Create the CAs of a new cluster. Raises `Refused` if another owner uses the Secret's name.
+
+    The members and clients of an existing cluster trust its old CAs. So it gets new CAs only if the
+    user has stopped the cluster and created an empty Secret for them."""
     name = manifests.authority_name(spec)
-    found = objects.find(Secret, name)
-    is_requested = (
-        found and not found.data and found.metadata.labels == {manifests.CLUSTER: spec.name}
-    ) and not objects.pods(spec)
+    secret = objects.find(Secret, name)
+    is_placeholder = (
+        secret and not secret.data and secret.metadata.labels == {manifests.CLUSTER: spec.name}
+    )
+    is_requested = is_placeholder and not objects.pods(spec)
     if not (is_requested or (is_new and not objects.secret(spec, name))):
         return
     content: dict[str, bytes] = {}
@@ -92,7 +97,8 @@ def create_authorities(objects: Objects, spec: ClusterSpec, now: float, *, is_ne
 def _members_trust_another(
     objects: Objects, spec: ClusterSpec, authority: KeyPair, is_peer: bool
 ) -> bool:
-    """Whether members run, and the Secrets for one of their ports name only other CAs."""
+    """Whether the running members trust a different CA instead of `authority`. `is_peer` selects
+    their peer port or their client port."""
     names = [f"{pod}-peer-tls" if is_peer else f"{pod}-tls" for pod in objects.pods(spec)]
     if names and not is_peer:
         names.append(f"{spec.name}-client-tls")

@@ -14,17 +14,20 @@ PLACEMENT_FIELDS = ("affinity", "nodeSelector", "tolerations", "topologySpreadCo
 
 def claim_state(spec: ClusterSpec, claim: Any) -> Claim:
     """Return the facts about a PersistentVolumeClaim that the plan and the status need."""
-    size, storage_class = claim.spec.resources.requests["storage"], claim.spec.storageClassName
+    size = claim.spec.resources.requests["storage"]
+    storage_class = claim.spec.storageClassName
     if storage_class:
         request = f'{size} of the storage class "{storage_class}"'
     else:
         request = f"{size} without a storage class"
-    capacity = (claim.status and claim.status.capacity) or {}
+    capacity = size
+    if claim.status and claim.status.capacity:
+        capacity = claim.status.capacity.get("storage", size)
     return Claim(
         request=request,
         is_bound=bool(claim.spec.volumeName),
         is_outdated=_has_other_storage(spec, claim) or _was_made_for_other_pod(spec, claim),
-        is_too_small=to_integer(capacity.get("storage", size)) < to_integer(spec.storage_size),
+        is_too_small=to_integer(capacity) < to_integer(spec.storage_size),
     )
 
 
@@ -43,7 +46,7 @@ def _has_other_storage(spec: ClusterSpec, claim: Any) -> bool:
 
 def _was_made_for_other_pod(spec: ClusterSpec, claim: Any) -> bool:
     """Whether a member that hasn't joined yet now needs another peer URL or node. Its volume may
-    already be tied to the earlier ones."""
+    already be tied to the earlier URL or node."""
     if JOINED in claim.metadata.labels:
         return False
     annotations = claim.metadata.annotations or {}

@@ -45,29 +45,33 @@ def follow_continuous_backup(
 ) -> None:
     """Create, replace or delete the cluster's backup pod. Raises `Refused`, and leaves a running
     pod alone, if the new settings are unusable."""
-    spec, name = ClusterSpec.parse(cluster, tools_image), tasks.pod_name(cluster)
+    spec = ClusterSpec.parse(cluster, tools_image)
+    name = tasks.pod_name(cluster)
     if spec.is_paused or cluster["metadata"].get("deletionTimestamp"):
         return
-    found = objects.find(Pod, name)
+    pod = objects.find(Pod, name)
     if spec.continuous_backup is None or spec.replicas == 0:
-        if found is not None:
+        if pod is not None:
             objects.delete(Pod, name)
         return
     wanted = _pod(objects, cluster, spec, spec.continuous_backup)
-    if found is None:
+    if pod is None:
         if (cluster.get("status") or {}).get("readyReplicas"):
             _delete_orphans(objects, spec)
             objects.create(wanted)
         return
-    is_current = found.metadata.annotations[SETTINGS] == wanted["metadata"]["annotations"][SETTINGS]
-    if not is_current or found.status.phase in ("Succeeded", "Failed"):
+    is_current = pod.metadata.annotations[SETTINGS] == wanted["metadata"]["annotations"][SETTINGS]
+    if not is_current or pod.status.phase in ("Succeeded", "Failed"):
         objects.delete(Pod, name)
 
 
 def _delete_orphans(objects: Objects, spec: ClusterSpec) -> None:
-    """Delete the pod that an earlier EtcdCluster of this name has left. It holds the directory."""
+    """Delete the backup pod of an earlier EtcdCluster with this name, because that pod still uses
+    the backup's directory."""
     for pod in objects.list(Pod, {**MANAGED, TASK: "continuous-backup"}):
-        values = [variable.value for each in pod.spec.containers for variable in each.env or ()]
+        values: list[str | None] = []
+        for container in pod.spec.containers:
+            values.extend(variable.value for variable in container.env or ())
         if not pod.metadata.ownerReferences and _endpoint(spec) in values:
             objects.delete(Pod, pod.metadata.name)
 
@@ -79,8 +83,10 @@ def _endpoint(spec: ClusterSpec) -> str:
 
 
 def continuous_problem(objects: Objects, cluster: Mapping[str, Any], now: float) -> str:
-    """Explain why the cluster's continuous backup isn't up to date; "" if it is, or has none."""
-    spec, name = ClusterSpec.parse(cluster), tasks.pod_name(cluster)
+    """Explain why the cluster's continuous backup isn't up to date. Return "" if the backup is
+    up to date or isn't configured."""
+    spec = ClusterSpec.parse(cluster)
+    name = tasks.pod_name(cluster)
     if spec.continuous_backup is None:
         return ""
     try:

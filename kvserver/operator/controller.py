@@ -76,18 +76,23 @@ class Controller:
         labels: Any = MANAGED if kind is Pod else None
         while not stopped.is_set():
             try:
-                for event, found in self._client.watch(kind, namespace=namespace, labels=labels):
-                    self._handle(kind, event, found)
+                for event, resource in self._client.watch(kind, namespace=namespace, labels=labels):
+                    self._handle(kind, event, resource)
             except Exception as error:
-                self._log.warn("watching again", kind=kind.__name__, error=str(error))
+                self._log.warn(
+                    "a watch failed; watching again", kind=kind.__name__, error=str(error)
+                )
             stopped.wait(RETRY_SECONDS)
 
-    def _handle(self, kind: Any, event: str, found: Any) -> None:
-        namespace, name = found.metadata.namespace, found.metadata.name
-        if kind is EtcdCluster:
-            (self.deleted if event == "DELETED" else self.changed)(namespace, name)
-        elif kind is Pod and CLUSTER in labels_of(found):
-            self.pod_changed(namespace, labels_of(found)[CLUSTER])
+    def _handle(self, kind: Any, event: str, resource: Any) -> None:
+        namespace = resource.metadata.namespace
+        name = resource.metadata.name
+        if kind is EtcdCluster and event == "DELETED":
+            self.deleted(namespace, name)
+        elif kind is EtcdCluster:
+            self.changed(namespace, name)
+        elif kind is Pod and CLUSTER in labels_of(resource):
+            self.pod_changed(namespace, labels_of(resource)[CLUSTER])
         else:
             self.backups_changed(namespace)
 
@@ -95,12 +100,10 @@ class Controller:
         """Start and stop the threads of clusters whose creation or deletion was missed."""
         with self._lock:
             known = set(self._loops)
-        found: list[Any] = [
-            cluster
-            for each in namespaces
-            for cluster in self._client.list(EtcdCluster, namespace=each)
-        ]
-        existing = {(cluster.metadata.namespace, cluster.metadata.name) for cluster in found}
+        clusters: list[Any] = []
+        for namespace in namespaces:
+            clusters.extend(self._client.list(EtcdCluster, namespace=namespace))
+        existing = {(cluster.metadata.namespace, cluster.metadata.name) for cluster in clusters}
         for key in existing - known:
             self.changed(*key)
         for key in known - existing:
@@ -111,9 +114,10 @@ class Controller:
         with self._lock:
             loop = self._loops.get((namespace, name))
             if loop is None:
-                loop = self._loops[namespace, name] = ClusterLoop(
+                loop = ClusterLoop(
                     self._client, namespace, name, self._settings, self._clock, self._log
                 )
+                self._loops[namespace, name] = loop
                 CLUSTERS.set(len(self._loops))
                 loop.start()
         loop.wake()
@@ -137,9 +141,10 @@ class Controller:
         with self._lock:
             loop = self._namespaces.get(namespace)
             if loop is None:
-                loop = self._namespaces[namespace] = NamespaceLoop(
+                loop = NamespaceLoop(
                     self._client, namespace, self._settings, self._clock, self._log
                 )
+                self._namespaces[namespace] = loop
                 loop.start()
         loop.wake()
 
@@ -197,10 +202,13 @@ class Loop:
     def describe(self, error: Exception) -> str:
         """Log an error and return its text for a status."""
         if isinstance(error, Refused | CallFailed | httpx2.HTTPError):  # ApiError is an HTTPError
-            self._log.warn("trying again", loop=self._thread.name, error=str(error))
+            self._log.warn(
+                "reconciliation failed; trying again", loop=self._thread.name, error=str(error)
+            )
             return str(error)
         self._log.error("unexpected error", loop=self._thread.name, exc=error)
-        return f"Unexpected {type(error).__name__}; see the operator's log"  # it may hold a secret
+        # The error's own text may contain a secret.
+        return f"Unexpected {type(error).__name__}; see the operator's log"
 
     def failed(self, error: Exception) -> None:
         """Handle an exception raised by `work`."""
@@ -222,7 +230,8 @@ class ClusterLoop(Loop):
     ) -> None:
         super().__init__(f"{namespace}/{name}", log)
         self._objects = Objects(client, namespace, clock)
-        self._namespace, self._name = namespace, name
+        self._namespace = namespace
+        self._name = name
         self._clock = clock
         self._reconciler = Reconciler(client, namespace, settings, clock, log)
 
@@ -273,17 +282,17 @@ class NamespaceLoop(Loop):
         return BACKUP_SECONDS
 
     @contextmanager
-    def _isolated(self, found: Any, cluster: str) -> Iterator[None]:
+    def _isolated(self, resource: Any, cluster: str) -> Iterator[None]:
         """Keep an error from affecting other objects, and show it in a request's status. The
         condition BackupFresh reports a schedule that doesn't work."""
         try:
             yield
         except Exception as error:
             FAILURES.labels(self._namespace, cluster).inc()
-            status = {"phase": phase_of(found), "message": self.describe(error)}
-            if not isinstance(found, EtcdCluster):
+            status = {"phase": phase_of(resource), "message": self.describe(error)}
+            if not isinstance(resource, EtcdCluster):
                 with suppress(httpx2.HTTPError):
-                    self._objects.set_status(type(found), found.metadata.name, status)
+                    self._objects.set_status(type(resource), resource.metadata.name, status)
 
     def _advance(self, request: Any, step: Callable[[Objects, Any, str], Manifest]) -> None:
         """Take the next step of a backup or restore and update its status. The pod of a failed
@@ -296,7 +305,8 @@ class NamespaceLoop(Loop):
             status = {"phase": unfinished.phase, "message": str(unfinished)}
         if status["phase"] in (COMPLETED, FAILED):
             status["completed"] = timestamp(self._clock.wall())
-        if not status.items() <= (request.status or {}).items():
+        is_stored = status.items() <= (request.status or {}).items()
+        if not is_stored:
             self._objects.set_status(type(request), request.metadata.name, status)
         if status["phase"] == COMPLETED:
             self._objects.delete(Pod, pod_name(request))

@@ -1,5 +1,5 @@
 """Finds out which server an image contains, and whether a cluster can change to it
-(spec/operator.md R8). The image's name says nothing, so a pod runs `etcd --version`."""
+(spec/operator.md R8). An image's name doesn't prove its content, so a pod runs `etcd --version`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvserver.operator.spec import ClusterSpec
 from kvserver.operator.state import Image
 from kvserver.platform.clock import Clock
 
-_VERSION = re.compile(r"^etcd Version: 3\.(\d+)\.", re.MULTILINE)
+_VERSION = re.compile(r"^etcd Version: 3\.(?P<minor>\d+)\.", re.MULTILINE)
 MINOR_MIN = 5
 RESOURCES = {
     "limits": {"cpu": "1", "memory": "256Mi"},
@@ -27,12 +27,12 @@ RESOURCES = {
 def judge(name: str, output: str, cluster_version: str) -> Image:
     """Describe the image `name`, whose `etcd --version` printed `output`. `cluster_version` is the
     lowest version of the members, or ""."""
-    found = _VERSION.search(output)
-    if found is None or int(found[1]) < MINOR_MIN:
+    version = _VERSION.search(output)
+    if version is None or int(version["minor"]) < MINOR_MIN:
         return Image(name, problem=f"it contains neither Keydeck nor etcd 3.{MINOR_MIN} or later")
     if "Keydeck Version:" in output:  # it can take over a member of any version
         return Image(name, program="keydeck")
-    target = int(found[1])
+    target = int(version["minor"])
     current = int(cluster_version.split(".")[1]) if cluster_version else target
     problem = ""
     if target < current:

@@ -71,18 +71,18 @@ class LeaderLease:
                 Lease, NAME, patch, namespace=self._namespace, patch_type=PatchType.MERGE
             )
         except httpx2.HTTPError as error:
-            self._log.warn("the lease isn't released", error=str(error))
+            self._log.warn("the lease can't be released", error=str(error))
 
     def _try_acquire(self) -> bool:
         """Try to acquire or renew the lease; return whether that succeeded. The API server rejects
         the update if another operator has changed the lease meanwhile."""
         self._is_held = False
         try:
-            found = self._objects.find(Lease, NAME)
-            if found is None:
+            lease = self._objects.find(Lease, NAME)
+            if lease is None:
                 self._client.create(self._lease(None))
-            elif found.spec.holderIdentity in ("", None, self._identity) or self._is_expired(found):
-                self._client.replace(self._lease(found.metadata.resourceVersion))
+            elif lease.spec.holderIdentity in ("", None, self._identity) or self._is_expired(lease):
+                self._client.replace(self._lease(lease.metadata.resourceVersion))
             else:
                 return False
         except httpx2.HTTPError as error:
@@ -98,7 +98,8 @@ class LeaderLease:
         now = self._clock.monotonic()
         version = lease.metadata.resourceVersion
         if version != self._seen_version:
-            self._seen_version, self._seen_at = version, now
+            self._seen_version = version
+            self._seen_at = now
         return now - self._seen_at >= (lease.spec.leaseDurationSeconds or 0)
 
     def _lease(self, version: str | None) -> Lease:

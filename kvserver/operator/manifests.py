@@ -21,8 +21,10 @@ JOINED = "keydeck.dev/joined"
 """The label that marks a volume whose member has joined the cluster at some time."""
 LEAVING = "keydeck.dev/leaving"
 """The label that a volume gets before the operator removes its member."""
-RETIRED, REMOVED = "keydeck.dev/retired", "removed"
-"""The label of a volume that is no longer used, and its value after the member's removal."""
+RETIRED = "keydeck.dev/retired"
+"""The label of a volume that is no longer used."""
+REMOVED = "removed"
+"""The value of the label `RETIRED` after the operator has removed the volume's member."""
 FORMER = "keydeck.dev/former-member"
 """The label of a volume whose member has left the cluster. It keeps the volume retired, because
 former members could form the old cluster again."""
@@ -35,7 +37,8 @@ TASK = "keydeck.dev/task"
 REVISION = "keydeck.dev/revision"
 """The pod annotation that holds the hash of the template the pod was created from."""
 IMAGE = "keydeck.dev/image"
-"""The pod annotation with the requested image. Admission webhooks can change that in its spec."""
+"""The pod annotation with the requested image. Admission webhooks can change the image in the
+pod's spec."""
 FORCED = "keydeck.dev/force-new-cluster"
 """Annotation of a pod that was started with `--force-new-cluster`."""
 LAST_IMAGE = "keydeck.dev/last-image"
@@ -48,17 +51,23 @@ NAMED_CLASS = "keydeck.dev/storage-class"
 """The volume annotation with the spec's storage class. A volume of the default class lacks it."""
 READY_REVISION = "keydeck.dev/ready-revision"
 """The volume annotation with the `REVISION` of the member's last pod that worked."""
-INITIAL_CLUSTER, INITIAL_STATE = "keydeck.dev/initial-cluster", "keydeck.dev/initial-cluster-state"
-"""The pod annotations that hold these two flags. Unlike a pod's command, they can be changed, and
-the kubelet reads them at each start of the container."""
+INITIAL_CLUSTER = "keydeck.dev/initial-cluster"
+"""The pod annotation that holds `--initial-cluster`. Unlike a pod's command, an annotation can be
+changed, and the kubelet reads it at each start of the container."""
+INITIAL_STATE = "keydeck.dev/initial-cluster-state"
+"""The pod annotation that holds `--initial-cluster-state`."""
 
 DATA = "/var/lib/etcd"
-CERTIFICATES, PEER_CERTIFICATES = "/etc/etcd/tls", "/etc/etcd/peer-tls"
+CERTIFICATES = "/etc/etcd/tls"
+PEER_CERTIFICATES = "/etc/etcd/peer-tls"
 USER = 65532
-CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
+CLIENT_PORT = 2379
+PEER_PORT = 2380
+METRICS_PORT = 2381
 FAULT_TOLERANT_MIN = 3
 SERVER = "etcd"
-"""The name of the server's container. Admission webhooks can add others, also before it."""
+"""The name of the server's container. Admission webhooks can add containers, so it may not be the
+pod's first container."""
 PLACEHOLDER = "member"
 NAMESPACE_VARIABLE: Manifest = {
     "name": "NAMESPACE",
@@ -120,18 +129,19 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
     if start.forces_new_cluster:
         metadata["annotations"][FORCED] = "true"
     volumes: list[Manifest] = [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]
-    for kind in ("tls", "peer-tls") if spec.has_tls else ():
-        secret = {"secretName": f"{name}-{kind}", "defaultMode": 0o440}
-        volumes.append({"name": kind, "secret": secret})
+    if spec.has_tls:
+        for kind in ("tls", "peer-tls"):
+            secret = {"secretName": f"{name}-{kind}", "defaultMode": 0o440}
+            volumes.append({"name": kind, "secret": secret})
     volumes.append({"name": "tmp", "emptyDir": {}})
-    before = []
+    init_containers = []
     if start.converts_to_etcd:
         command = ["sh", "-c", CONVERT_SCRIPT, data_directory(name)]
         converter = _container("convert", spec.tools_image, command)
         converter["env"] = [NAMESPACE_VARIABLE]
         converter["imagePullPolicy"] = spec.image_pull_policy
         converter["resources"] = spec.resources
-        before.append(converter)
+        init_containers.append(converter)
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -145,7 +155,7 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
             "terminationGracePeriodSeconds": 30,
-            "initContainers": before,
+            "initContainers": init_containers,
             "containers": [_server(spec, name, start)],
             "volumes": volumes,
         },
@@ -218,18 +228,20 @@ def _placement(spec: ClusterSpec) -> Manifest:
 
 
 def _ignoring_tasks(rules: Any) -> Any:
-    """Return a copy of scheduling rules that selects no task's pod. Those have the template's
-    labels too, and a member's anti-affinity also keeps the pods that it selects off its node."""
+    """Return a copy of scheduling rules whose selectors exclude the pods of tasks.
+
+    These pods have the template's labels too. A member's anti-affinity would therefore keep them
+    off the member's node."""
     if isinstance(rules, list):
         return [_ignoring_tasks(rule) for rule in rules]
     if not isinstance(rules, dict):
         return rules
     copy = {key: _ignoring_tasks(value) for key, value in rules.items()}
     selector = copy.get("labelSelector")  # the CRD doesn't check its form
-    if isinstance(selector, dict) and isinstance(
-        old := selector.get("matchExpressions") or [], list
-    ):
-        selector["matchExpressions"] = [*old, {"key": TASK, "operator": "DoesNotExist"}]
+    if isinstance(selector, dict):
+        expressions = selector.get("matchExpressions") or []
+        if isinstance(expressions, list):
+            selector["matchExpressions"] = [*expressions, {"key": TASK, "operator": "DoesNotExist"}]
     return copy
 
 
@@ -251,9 +263,9 @@ CONTAINER_SECURITY: Manifest = {
 def data_directory(member: str, namespace: str = "$(NAMESPACE)") -> str:
     """Return the path of a member's data. By default, the kubelet fills in the pod's namespace.
 
-    Because of the name, a member that gets another member's disk finds no data. Because of the
-    namespace, neither does a pod that was copied to another namespace with its volume. That copy
-    would otherwise connect to the original cluster and vote in it (spec/operator.md R4)."""
+    The path contains the name, so a member that gets another member's disk finds no data. It also
+    contains the namespace, so a pod that was copied to another namespace with its volume finds no
+    data either. That copy would otherwise vote in the original cluster (spec/operator.md R4)."""
     return f"{DATA}/{member}.{namespace}"
 
 
@@ -286,7 +298,7 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
         "initial-cluster-state": "$(INITIAL_STATE)",
         "initial-cluster-token": spec.uid,
     }
-    # These two flags are set by variables, which etcd 3.5 ignores. It would refuse the flags.
+    # etcd 3.5 would refuse the next two flags. They are passed as variables, which it ignores.
     gates = "InitialCorruptCheck=true"
     if more_gates := flags.pop("feature-gates", ""):
         gates += f",{more_gates}"
@@ -350,20 +362,12 @@ def _from_annotation(variable: str, annotation: str) -> Manifest:
 def _spread(spec: ClusterSpec) -> Manifest:
     """Return scheduling rules that spread members over nodes and zones (spec/operator.md R9)."""
     selector = {"matchLabels": {CLUSTER: spec.name}}
-    return {
-        "podAntiAffinity": {
-            "preferredDuringSchedulingIgnoredDuringExecution": [
-                {
-                    "weight": weight,
-                    "podAffinityTerm": {"labelSelector": selector, "topologyKey": key},
-                }
-                for weight, key in (
-                    (100, "kubernetes.io/hostname"),
-                    (50, "topology.kubernetes.io/zone"),
-                )
-            ]
-        }
-    }
+    weights = {"kubernetes.io/hostname": 100, "topology.kubernetes.io/zone": 50}
+    terms = [
+        {"weight": weight, "podAffinityTerm": {"labelSelector": selector, "topologyKey": key}}
+        for key, weight in weights.items()
+    ]
+    return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
 
 
 def shared_objects(spec: ClusterSpec, voters: int, selected: Iterable[str]) -> list[Manifest]:
@@ -380,8 +384,8 @@ def shared_objects(spec: ClusterSpec, voters: int, selected: Iterable[str]) -> l
         "selector": {CLUSTER: spec.name, VOTER: "true"},
         "ports": [_port("client", CLIENT_PORT)],
     }
-    # A cluster that grows, or replaces a member, briefly has no voter to spare. One that stays that
-    # small must not block the draining of its nodes.
+    # A cluster that grows, or replaces a member, briefly has no voter to spare. A cluster that
+    # is meant to stay that small must not block the draining of its nodes.
     is_growing = voters < FAULT_TOLERANT_MIN <= spec.replicas
     budget = {
         "minAvailable": voters if is_growing else max(voters - 1, 0),
@@ -429,7 +433,7 @@ def _object(spec: ClusterSpec, version: str, kind: str, name: str, content: Mani
 
 
 def _meta(spec: ClusterSpec, name: str, *, is_owned: bool = True) -> Manifest:
-    # With `app.kubernetes.io/instance`, Argo CD would take retained volumes for its own, and prune.
+    # The label `app.kubernetes.io/instance` is left out, or Argo CD would prune retained volumes.
     labels = {CLUSTER: spec.name, **MANAGED}
     metadata: Manifest = {"name": name, "namespace": spec.namespace, "labels": labels}
     if is_owned:

@@ -76,15 +76,14 @@ class Members:
     def leaders(self, names: Iterable[str]) -> tuple[str, ...]:
         """Return those of the members whose metrics say that they lead. This includes members
         that are missing from the member list."""
-        found = []
+        leaders = []
         for name in sorted(self._endpoints.keys() & names):
             with suppress(OSError):
                 endpoint = self._endpoints[name]
-                if read_metrics(self._client.config, endpoint, CALL_SECONDS, IS_LEADER).total(
-                    IS_LEADER
-                ):
-                    found.append(name)
-        return tuple(found)
+                metrics = read_metrics(self._client.config, endpoint, CALL_SECONDS, IS_LEADER)
+                if metrics.total(IS_LEADER):
+                    leaders.append(name)
+        return tuple(leaders)
 
     def _locate(self, member: Member) -> list[Endpoint]:
         name = name_of(self._spec, member)
@@ -157,15 +156,14 @@ def _ignoring(text: str) -> Iterator[None]:
 def diagnose_pods(spec: ClusterSpec, observation: Observation, ready: Collection[str]) -> Health:
     """Diagnose the cluster's health from the members' responses (`observation`) and from the names
     of the pods that are `ready`."""
-    members = tuple(
-        replace(member, cause=Cause.NOT_READY)
-        if member.cause is Cause.NO_RESPONSE
-        and not member.status
-        and name_of(spec, member) not in ready
-        else member
-        for member in observation.members
-    )
-    return diagnose(replace(observation, members=members))
+    members = []
+    for member in observation.members:
+        is_silent = member.cause is Cause.NO_RESPONSE and not member.status
+        if is_silent and name_of(spec, member) not in ready:
+            members.append(replace(member, cause=Cause.NOT_READY))
+        else:
+            members.append(member)
+    return diagnose(replace(observation, members=tuple(members)))
 
 
 def name_of(spec: ClusterSpec, member: Member) -> str:

@@ -26,13 +26,17 @@ from kvserver.operator.manifests import (
 from kvserver.operator.spec import ClusterSpec
 from kvserver.platform.clock import Clock, utc
 
-GROUP, VERSION = "keydeck.dev", "v1alpha1"
+GROUP = "keydeck.dev"
+VERSION = "v1alpha1"
 EtcdCluster = create_namespaced_resource(GROUP, VERSION, "EtcdCluster", "etcdclusters")
 EtcdBackup = create_namespaced_resource(GROUP, VERSION, "EtcdBackup", "etcdbackups")
 EtcdRestore = create_namespaced_resource(GROUP, VERSION, "EtcdRestore", "etcdrestores")
 
 FIELD_MANAGER = "keydeck-operator"
-FORBIDDEN, NOT_FOUND, CONFLICT, TOO_MANY_REQUESTS = 403, 404, 409, 429
+FORBIDDEN = 403
+NOT_FOUND = 404
+CONFLICT = 409
+TOO_MANY_REQUESTS = 429
 INVALID = (400, 422)
 APPLY_ATTEMPTS = 5
 
@@ -63,19 +67,19 @@ class Objects:
         an earlier EtcdCluster of the same name. A pod that is already terminating is included,
         because it can keep its name and volume for a long time."""
         return {
-            found.metadata.name: found
-            for found in self.list(kind, {CLUSTER: spec.name, **MANAGED})
-            if _cluster_owners(found) <= {spec.uid}
-            or (kind is Pod and found.metadata.deletionTimestamp)
+            resource.metadata.name: resource
+            for resource in self.list(kind, {CLUSTER: spec.name, **MANAGED})
+            if _cluster_owners(resource) <= {spec.uid}
+            or (kind is Pod and resource.metadata.deletionTimestamp)
         }
 
     def secret(self, spec: ClusterSpec, name: str) -> dict[str, bytes]:
         """Return the content of a Secret; empty unless it has the cluster's label. Otherwise a user
         who may create an EtcdCluster could have any Secret sent to an image of their choice."""
-        found = self.find(Secret, name)
-        if found is None or labels_of(found).get(CLUSTER) != spec.name:
+        secret = self.find(Secret, name)
+        if secret is None or labels_of(secret).get(CLUSTER) != spec.name:
             return {}
-        return {key: b64decode(value) for key, value in (found.data or {}).items()}
+        return {key: b64decode(value) for key, value in (secret.data or {}).items()}
 
     def find(self, kind: Any, name: str) -> Any | None:
         try:
@@ -90,8 +94,8 @@ class Objects:
 
     def version_pod(self, spec: ClusterSpec) -> Any | None:
         """Return the pod that checks the cluster's new image, if there is one."""
-        found = self.find(Pod, version_pod_name(spec))
-        return found if found is not None and spec.uid in _cluster_owners(found) else None
+        pod = self.find(Pod, version_pod_name(spec))
+        return pod if pod is not None and spec.uid in _cluster_owners(pod) else None
 
     def log(self, pod: str, container: str) -> str:
         return "".join(
@@ -129,10 +133,11 @@ class Objects:
         resource = _resource(manifest)
         for attempts_left in reversed(range(APPLY_ATTEMPTS)):
             metadata = dict(manifest["metadata"])
-            if (found := self._refuse_foreign(type(resource), metadata)) is not None:
-                metadata["resourceVersion"] = found.metadata.resourceVersion
+            existing = self._refuse_foreign(type(resource), metadata)
+            if existing is not None:
+                metadata["resourceVersion"] = existing.metadata.resourceVersion
                 for owner in metadata.get("ownerReferences", ()):
-                    self._check_adoption(found, owner)
+                    self._check_adoption(existing, owner)
             resource = _resource({**manifest, "metadata": metadata})
             try:
                 self._client.apply(resource, force=True)
@@ -141,23 +146,25 @@ class Objects:
                 if error.status.code != CONFLICT or not attempts_left:
                     raise
 
-    def _check_adoption(self, found: Any, owner: Mapping[str, Any]) -> None:
-        """Raise `Refused` if `found` would get a deleted owner, as after `--cascade=orphan`.
+    def _check_adoption(self, existing: Any, owner: Mapping[str, Any]) -> None:
+        """Raise `Refused` if `existing` would get a deleted owner, as after `--cascade=orphan`.
         Kubernetes would then delete it."""
-        if owner["uid"] not in _cluster_owners(found):
+        if owner["uid"] not in _cluster_owners(existing):
             metadata = (self.find(EtcdCluster, owner["name"]) or {}).get("metadata", {})
             if metadata.get("uid") != owner["uid"] or metadata.get("deletionTimestamp"):
                 raise Refused(f"EtcdCluster {owner['name']} has been deleted")
 
     def _refuse_foreign(self, kind: Any, metadata: Manifest) -> Any | None:
-        """Return the existing object, if there is one."""
-        found = self.find(kind, metadata["name"])
-        if found is not None and not _belongs_to(found, metadata.get("labels", {}).get(CLUSTER)):
+        """Return the existing object, or None. Raises `Refused` if the object has another owner."""
+        existing = self.find(kind, metadata["name"])
+        if existing is not None and not _belongs_to(
+            existing, metadata.get("labels", {}).get(CLUSTER)
+        ):
             raise Refused(
                 f"{kind.__name__} {metadata['name']} already exists and belongs to something else."
                 " Delete it, or choose another name"
             )
-        return found
+        return existing
 
     def patch(self, kind: Any, name: str, changes: Manifest) -> None:
         """Change an object with a JSON merge patch."""
@@ -173,14 +180,14 @@ class Objects:
                 raise
 
     def evict(self, pod: str) -> None:
-        """Delete a pod if its disruption budget allows that; otherwise the error's code is 429."""
+        """Delete a pod. Raises `ApiError` with code 429 if its disruption budget forbids that."""
         eviction: Any = Pod.Eviction.from_dict({"metadata": {"name": pod}})
         self._client.create(eviction, name=pod, namespace=self._namespace)
 
     def delete_certificates(self, spec: ClusterSpec, keep: Collection[str]) -> None:
         """Delete the cluster's certificates except those whose Secret is named in `keep`."""
-        for found in self.list(Secret, {CLUSTER: spec.name, **MANAGED}):
-            name = found.metadata.name
+        for secret in self.list(Secret, {CLUSTER: spec.name, **MANAGED}):
+            name = secret.metadata.name
             if name.endswith("-tls") and name not in keep:
                 self.delete(Secret, name)
 
@@ -232,18 +239,18 @@ def _resource(manifest: Manifest) -> Any:
         raise ApiError(status=Status(code=INVALID[0], message=message)) from None
 
 
-def labels_of(found: Any) -> Mapping[str, str]:
-    return found.metadata.labels or {}
+def labels_of(resource: Any) -> Mapping[str, str]:
+    return resource.metadata.labels or {}
 
 
-def _belongs_to(found: Any, cluster: str | None) -> bool:
-    labels = labels_of(found)
+def _belongs_to(resource: Any, cluster: str | None) -> bool:
+    labels = labels_of(resource)
     return MANAGED.items() <= labels.items() and labels.get(CLUSTER) == cluster
 
 
-def _cluster_owners(found: Any) -> set[str]:
+def _cluster_owners(resource: Any) -> set[str]:
     """Return the UIDs of the EtcdClusters that own an object."""
-    owners = found.metadata.ownerReferences or []
+    owners = resource.metadata.ownerReferences or []
     return {owner.uid for owner in owners if owner.kind == "EtcdCluster"}
 
 

@@ -71,8 +71,8 @@ class ClusterObserver:
         pods = self._objects.pods(spec)
         volumes = self._objects.volumes(spec)
         stranded = [name for name, pod in pods.items() if self._is_stranded(pod, volumes.get(name))]
-        found = instances(spec, pods, volumes, stranded, self._clock.wall())
-        health, report, problem = self._diagnose(spec, pods, found, last)
+        all_instances = instances(spec, pods, volumes, stranded, self._clock.wall())
+        health, report, problem = self._diagnose(spec, pods, all_instances, last)
         password = root_password.wanted(self._objects, spec)
         is_new_password = False
         if password and report:
@@ -80,33 +80,36 @@ class ClusterObserver:
         now = self._clock.wall()
         since = unhealthy_since(last)
         members = tuple(_member(spec, health, row, since, now) for row in health.rows)
-        is_formed = bool(last.get("formed")) or any(map(_has_cluster_data, found))
+        is_formed = bool(last.get("formed")) or any(map(_has_cluster_data, all_instances))
         is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
-        foreign_url = _foreign_url(spec, found, volumes)
+        foreign_url = _foreign_url(spec, all_instances, volumes)
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         with_leader = {member.name for member in members if report and member.leader}
         is_unclear = len(ready) > 1 and not ready <= with_leader
+        known_ids = {0, *(member.id for member in members)}
+        if not report and not problem:
+            problem = problem_text(health)
         state = ClusterState(
             now=now,
             replicas=spec.replicas,
             revision=manifests.revision(spec),
-            image=self._image(spec, found, report, last),
+            image=self._image(spec, all_instances, report, last),
             new_name=f"{spec.name}-{_new_suffix()}",
             is_formed=is_formed,
-            instances=found,
+            instances=all_instances,
             members=members if report else None,
             known_voters=frozenset(member.name for member in members if not member.is_learner),
             leader=health.leader.id if report and health.leader else 0,
             leaders=self.members.leaders(ready) if self.members and is_unclear else (),
-            problem="" if report else problem or problem_text(health),
+            problem="" if report else problem,
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
             foreign_url=foreign_url,
             is_paused=spec.is_paused,
             last_disagreement=condition_message(last, "Split"),
-            stale_alarms=tuple(sorted(alarmed - {0, *(member.id for member in members)})),
+            stale_alarms=tuple(sorted(alarmed - known_ids)),
             replace_after_seconds=spec.replace_after_seconds,
             recovery=spec.recovery,
             missing=root_password.problem(spec, password),
@@ -130,22 +133,24 @@ class ClusterObserver:
         self,
         spec: ClusterSpec,
         pods: Mapping[str, Pod],
-        found: Sequence[Instance],
+        all_instances: Sequence[Instance],
         last: Mapping[str, Any],
     ) -> tuple[Health, Report | None, str]:
         """Return the diagnosis, the report if there is one, and the error of a refused request."""
-        current = [instance for instance in found if not instance.is_retired]
-        known = known_members(spec, last, (i.name for i in current if i.has_joined or i.pod))
-        endpoints = {
-            instance.name: Endpoint(address, manifests.CLIENT_PORT, spec.has_tls)
-            for instance in current
-            if instance.pod and not instance.pod.has_ended
-            if (address := address_of(pods[instance.name]))
-        }
+        current = [instance for instance in all_instances if not instance.is_retired]
+        names = (instance.name for instance in current if instance.has_joined or instance.pod)
+        known = known_members(spec, last, names)
+        endpoints: dict[str, Endpoint] = {}
+        for instance in current:
+            if instance.pod is None or instance.pod.has_ended:
+                continue
+            if address := address_of(pods[instance.name]):
+                endpoints[instance.name] = Endpoint(address, manifests.CLIENT_PORT, spec.has_tls)
         certificate = manifests.operator_certificate_name(spec)
         tls = self._objects.secret(spec, certificate) if spec.has_tls else {}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
-        if not endpoints or (spec.has_tls and not all(map(tls.get, TLS_KEYS))):
+        lacks_certificate = spec.has_tls and not all(map(tls.get, TLS_KEYS))
+        if not endpoints or lacks_certificate:
             problem = f"Waiting for Secret {certificate}" if endpoints else ""
             return diagnose_pods(spec, Observation(known), ready), None, problem
         key = (spec.uid, endpoints, tls)
@@ -163,11 +168,11 @@ class ClusterObserver:
     def _image(
         self,
         spec: ClusterSpec,
-        found: Sequence[Instance],
+        all_instances: Sequence[Instance],
         report: Report | None,
         last: Mapping[str, Any],
     ) -> Image:
-        is_new = any(instance.had_other_image(spec.image) for instance in found)
+        is_new = any(instance.had_other_image(spec.image) for instance in all_instances)
         if spec.is_paused:
             return Image(spec.image, is_new)
         if not is_new:
@@ -185,9 +190,13 @@ class ClusterObserver:
 
 
 def _essentials(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
+    """Return the facts that must not change between an observation and its step."""
     return (
         {name: (pod.metadata.uid, is_ready(pod)) for name, pod in pods.items()},
-        {name: (v.metadata.labels, v.metadata.deletionTimestamp) for name, v in volumes.items()},
+        {
+            name: (volume.metadata.labels, volume.metadata.deletionTimestamp)
+            for name, volume in volumes.items()
+        },
     )
 
 
@@ -201,9 +210,11 @@ def _has_cluster_data(instance: Instance) -> bool:
     return instance.has_joined and (instance.has_volume or runs)
 
 
-def _foreign_url(spec: ClusterSpec, found: Sequence[Instance], volumes: Mapping[str, Any]) -> str:
+def _foreign_url(
+    spec: ClusterSpec, all_instances: Sequence[Instance], volumes: Mapping[str, Any]
+) -> str:
     """Return a peer URL that a volume records and that doesn't match the spec, or ""."""
-    for instance in found:
+    for instance in all_instances:
         if instance.has_joined and instance.has_volume and not instance.is_retired:
             url = (volumes[instance.name].metadata.annotations or {}).get(manifests.PEER_URL)
             if url not in (None, spec.peer_url(instance.name)):

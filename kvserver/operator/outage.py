@@ -14,7 +14,8 @@ GAP_SECONDS_MAX = 60.0
 
 def shows_no_quorum(health: Health, has_ready_pod: bool) -> bool:
     """Whether one observation is evidence of a lost quorum. A ready pod is evidence against it,
-    because its probe is a linearizable read. A leader isn't: it may be unable to commit."""
+    because its probe is a linearizable read. A leader proves nothing, because it may be unable to
+    commit."""
     return not (health.has_quorum or has_ready_pod)
 
 
@@ -26,13 +27,15 @@ class Outage:
 
     def __init__(self) -> None:
         self._id = ""
-        self._began = self._seen = 0.0
+        self._began = 0.0
+        self._seen = 0.0
 
     def observe(self, has_evidence: bool, monotonic: float) -> str:
         """Record an observation. Return the outage's ID once it has lasted, otherwise ""."""
         if not has_evidence:
             self._id = ""
         elif not self._id or monotonic - self._seen > GAP_SECONDS_MAX:
-            self._id, self._began = f"outage-{secrets.token_hex(4)}", monotonic
+            self._id = f"outage-{secrets.token_hex(4)}"
+            self._began = monotonic
         self._seen = monotonic
         return self._id if monotonic - self._began >= QUORUM_LOST_SECONDS else ""

@@ -54,22 +54,20 @@ def plan(state: ClusterState) -> Step:
     """Return the operator's next action for the cluster. A plain `Step` means no action."""
     if state.is_paused:
         is_down = not all(
-            state.is_ready(i.name) and i.name in serving(state) for i in _expected(state)
+            state.is_ready(instance.name) and instance.name in serving(state)
+            for instance in _expected(state)
         )
-        return Wait("Paused: the operator changes nothing until spec.paused is false", is_down)
+        return Wait(
+            "Paused: the operator changes nothing until spec.paused is false", is_problem=is_down
+        )
     if state.replicas == 0:
-        running = (found for found in state.instances if found.pod and not found.pod.is_terminating)
-        held = [found.name for found in running if not (found.has_volume or found.is_retired)]
-        if held:
-            text = f"Only their pods keep the deleted volumes of {', '.join(held)}"
-            return Wait(f"{text}. Raise spec.replicas until these members are replaced", True)
-        return _stop(state, "spec.replicas is 0") or Step()
+        return _scale_to_zero(state)
     if state.foreign_url:  # a copy would take part in the original cluster
         text = (
             f"a volume belongs to the member {state.foreign_url}. To change the namespace or"
             " tls.mode, restore a backup"
         )
-        return _stop(state, text) or Wait(f"No member is started, because {text}", True)
+        return _stop(state, text) or Wait(f"No member is started, because {text}", is_problem=True)
     if not state.is_formed:
         return _form(state)
     for rule in RULES:
@@ -79,6 +77,21 @@ def plan(state: ClusterState) -> Step:
     return Step()
 
 
+def _scale_to_zero(state: ClusterState) -> Step:
+    """Return the next step in stopping all pods, unless stopping them would delete data."""
+    endangered = []
+    for instance in state.instances:
+        is_running = instance.pod and not instance.pod.is_terminating
+        if is_running and not instance.has_volume and not instance.is_retired:
+            endangered.append(instance.name)
+    if endangered:
+        text = f"The deleted volumes of {', '.join(endangered)} exist only while their pods run"
+        return Wait(
+            f"{text}. Raise spec.replicas until these members are replaced", is_problem=True
+        )
+    return _stop(state, "spec.replicas is 0") or Step()
+
+
 def disagreement(state: ClusterState) -> str:
     """Return the evidence that the members form more than one cluster, or that the member list is
     not the one that the operator has made; "" if there is none (spec/operator.md R17)."""
@@ -86,28 +99,35 @@ def disagreement(state: ClusterState) -> str:
         return f"Several members claim to be the leader ({', '.join(state.leaders)})"
     if state.members is None:
         pod = state.recovering.pod if state.recovering else None
-        is_resolved = pod is not None and pod.forces_new_cluster
-        return "" if is_resolved else _different_data(state) or state.last_disagreement
+        if pod is not None and pod.forces_new_cluster:  # the recovery ends the disagreement
+            return ""
+        return _different_data(state) or state.last_disagreement
     if state.recovering:
         return ""
     listed = {member.name for member in state.members}
-    absent = [found.name for found in _expected(state) if found.name not in listed]
-    removed = [found.name for found in state.instances if found.is_removed and found.name in listed]
+    absent = [instance.name for instance in _expected(state) if instance.name not in listed]
+    removed = [
+        instance.name
+        for instance in state.instances
+        if instance.is_removed and instance.name in listed
+    ]
     if absent or removed:
         facts = [f"lacks {name}, which the operator didn't remove" for name in absent]
         facts += [f"has {name}, which the operator removed" for name in removed]
         return f"The member list ({', '.join(sorted(listed))}) {', and '.join(facts)}"
-    if len({member.leader for member in state.members} - {0}) > 1:
+    with_leader = [member for member in state.members if member.leader]
+    if len({member.leader for member in with_leader}) > 1:
         names = {member.id: member.name for member in state.members}
-        pairs = (f"{m.name}: {names.get(m.leader, 'unknown')}" for m in state.members if m.leader)
+        pairs = (f"{member.name}: {names.get(member.leader, 'unknown')}" for member in with_leader)
         return f"The members report different leaders ({', '.join(pairs)})"
     return _different_data(state)
 
 
 def _different_data(state: ClusterState) -> str:
     # A new pod hasn't exited yet, so a member stays named until it is ready or retired.
-    named = state.last_disagreement.partition(DATA_DIFFERS)[2].split(", ")
-    unready = (found for found in _expected(state) if not state.is_ready(found.name))
+    _, _, last_names = state.last_disagreement.partition(DATA_DIFFERS)
+    named = last_names.split(", ")
+    unready = (instance for instance in _expected(state) if not state.is_ready(instance.name))
     stopped = []
     for instance in unready:
         problem = instance.pod.problem if instance.pod else ""
@@ -125,7 +145,11 @@ def is_failing(state: ClusterState, instance: Instance) -> bool:
 
 def serving(state: ClusterState) -> set[str]:
     """Return the members whose pods the client Service should select."""
-    pods = {i.name: i.pod for i in state.instances if i.pod and i.has_joined and not i.is_retired}
+    pods = {
+        instance.name: instance.pod
+        for instance in state.instances
+        if instance.pod and instance.has_joined and not instance.is_retired
+    }
     if state.is_paused:
         names = {name for name, pod in pods.items() if pod.has_clients}
     elif state.members is None:
@@ -134,15 +158,10 @@ def serving(state: ClusterState) -> set[str]:
         ready = {name for name, pod in pods.items() if pod.is_ready}
         if not state.last_disagreement:
             names |= state.known_voters & ready
-        names -= set(state.leaders) if len(state.leaders) > 1 else set()
+        if len(state.leaders) > 1:
+            names -= set(state.leaders)
     elif disagreement(state):
-        # Only a majority of all members serves: those with one leader, or the unlisted.
-        expected = _expected(state)
-        groups = {found.name: UNLISTED for found in expected if state.is_ready(found.name)}
-        groups |= {m.name: 0 if m.is_learner else m.leader for m in state.members}
-        sizes = Counter(groups.values())
-        voters = {*groups, *(i.name for i in expected)} - {m.name for m in state.learners}
-        names = {name for name, id_ in groups.items() if id_ and sizes[id_] >= quorum(len(voters))}
+        names = _majority_group(state)
     elif _secure(state) == EnableAuth() and not any(pod.has_clients for pod in pods.values()):
         names = set()  # as after the restore of data that has no authentication
     else:
@@ -150,10 +169,24 @@ def serving(state: ClusterState) -> set[str]:
     return {name for name in names if name in pods and not pods[name].may_start_empty}
 
 
+def _majority_group(state: ClusterState) -> set[str]:
+    """Group the voters by their leader, and return the group that has a majority, if any. Ready
+    members that are missing from the member list count as one group."""
+    expected = {instance.name for instance in _expected(state)}
+    leader_of = {name: UNLISTED for name in expected if state.is_ready(name)}
+    for member in state.members or ():
+        leader_of[member.name] = 0 if member.is_learner else member.leader
+    learners = {learner.name for learner in state.learners}
+    voters = {*expected, *leader_of} - learners
+    majority = quorum(len(voters))
+    sizes = Counter(leader_of.values())
+    return {name for name, leader in leader_of.items() if leader and sizes[leader] >= majority}
+
+
 def _expected(state: ClusterState) -> list[Instance]:
     """Return the members that must be in the member list, according to their volumes."""
-    joined = (found for found in state.instances if found.has_joined and found.has_data)
-    return [found for found in joined if not (found.is_leaving or found.is_retired)]
+    joined = (instance for instance in state.instances if instance.has_joined and instance.has_data)
+    return [instance for instance in joined if not (instance.is_leaving or instance.is_retired)]
 
 
 def _form(state: ClusterState) -> Step:
@@ -172,13 +205,15 @@ def _form(state: ClusterState) -> Step:
         return _start(state, first, founds_cluster=True) or _wait_for_image(state)
     if state.is_healthy(first.name):
         if state.wants_auth and state.missing:
-            return Wait(state.missing, True)
+            return Wait(state.missing, is_problem=True)
         return _secure(state) or NoteFormed(first.name)
     is_outdated = first.pod.revision != state.revision and not first.pod.is_terminating
     if is_outdated and state.image.is_usable:
         return UpdatePod(first.name)
     text = f"Waiting for {first.name}, the first member{_missing_volume(first)}"
-    return _restart(state, first) or Wait(text, is_failing(state, first) or bool(first.pod.problem))
+    if step := _restart(state, first):
+        return step
+    return Wait(text, is_problem=is_failing(state, first) or bool(first.pod.problem))
 
 
 def _missing_volume(instance: Instance | None) -> str:
@@ -193,7 +228,7 @@ def _stop(state: ClusterState, reason: str) -> Step | None:
     for instance in state.instances:
         if instance.pod and not instance.pod.is_terminating:
             return StopPod(instance.name, reason)
-    is_running = any(found.pod and not found.is_retired for found in state.instances)
+    is_running = any(instance.pod and not instance.is_retired for instance in state.instances)
     return Wait("Waiting for the pods to end") if is_running else None
 
 
@@ -206,10 +241,11 @@ def recovery_refusal(state: ClusterState) -> str:
     if state.recovery.outage != state.outage:
         return f"it names another outage than the current one, {state.outage}"
     usable = [
-        found.name
-        for found in state.instances
-        if found.name in state.known_voters and _has_member_data(found)
-        if not (found.pod and found.pod.is_overdue)
+        instance.name
+        for instance in state.instances
+        if instance.name in state.known_voters
+        and _has_member_data(instance)
+        and not _is_overdue(instance)
     ]
     if state.recovery.member not in usable:
         names = ", ".join(usable) or "there is none"
@@ -222,6 +258,15 @@ def _has_member_data(instance: Instance) -> bool:
     return instance.has_data and has_run and not instance.is_retired
 
 
+def _is_overdue(instance: Instance) -> bool:
+    return instance.pod is not None and instance.pod.is_overdue
+
+
+def _is_between_pods(instance: Instance) -> bool:
+    """Whether a member has no pod, and its next pod will get the spec's settings."""
+    return instance.pod is None and not instance.settings
+
+
 def _is_unused(instance: Instance) -> bool:
     return instance.has_data and not (instance.has_joined or instance.is_retired)
 
@@ -230,9 +275,10 @@ def _recover(state: ClusterState) -> Step | None:
     """Return the operator's next step in recovering from a lost quorum. The cluster is rebuilt from
     the data of one member, which the user has chosen (spec/operator.md R7)."""
     chosen = state.recovering
-    for found in state.instances:
-        if found.is_recovering and found is not chosen:  # it would resume if the volume returned
-            return CancelRecovery(found.name, "its volume is retired or gone")
+    for instance in state.instances:
+        if instance.is_recovering and instance is not chosen:
+            # Otherwise, this recovery would resume if the volume returned.
+            return CancelRecovery(instance.name, "its volume is retired or gone")
     if chosen is None:
         if state.recovery is None or recovery_refusal(state):
             return None
@@ -254,12 +300,12 @@ def _recover(state: ClusterState) -> Step | None:
     )
     if pod.is_ready:
         text = f"{name} has started as the only member. {state.problem}"
-    return _restart(state, chosen) or Wait(text, pod.is_stuck or bool(pod.problem))
+    return _restart(state, chosen) or Wait(text, is_problem=pod.is_stuck or bool(pod.problem))
 
 
 def _stop_for_recovery(state: ClusterState, name: str) -> Step | None:
     """Return the next step in stopping all pods. The pod of the chosen member `name` stops last."""
-    pods = {found.name: found.pod for found in state.instances if found.pod}
+    pods = {instance.name: instance.pod for instance in state.instances if instance.pod}
     for other in sorted(pods, key=lambda other: other == name):
         if not pods[other].is_terminating:
             return StopPod(other, f"the cluster continues with the data of {name}")
@@ -275,7 +321,7 @@ def _hold(state: ClusterState) -> Step | None:
     if not why:
         return None
     no_update = replace(state.image, is_new=True, program="")
-    return _start_pods(replace(state, members=None, image=no_update)) or Wait(why, True)
+    return _start_pods(replace(state, members=None, image=no_update)) or Wait(why, is_problem=True)
 
 
 def _start_pods(state: ClusterState) -> Step | None:
@@ -286,8 +332,9 @@ def _start_pods(state: ClusterState) -> Step | None:
         if instance.name in state.rejected_pods:
             continue
         if pod is None:
-            joins = any(learner.name == instance.name for learner in state.learners)
-            if _may_start(state, instance) and (step := _start(state, instance)):
+            step = _start(state, instance) if _may_start(state, instance) else None
+            if step:
+                joins = any(learner.name == instance.name for learner in state.learners)
                 return replace(step, joins_cluster=joins)
         elif instance.is_retired:
             if not pod.is_terminating:
@@ -316,7 +363,7 @@ def _start(
     if (is_due and new.is_usable) or (instance.image == SEVERAL_IMAGES and new.program):
         converts = new.program == "etcd" and instance.had_other_image(new.name)
         return StartPod(instance.name, new.name, converts, founds_cluster, forces_new_cluster)
-    previous = {found.image for found in state.instances if not found.is_retired}
+    previous = {other.image for other in state.instances if not other.is_retired}
     image = instance.image or min(previous - {"", SEVERAL_IMAGES}, default=SEVERAL_IMAGES)
     if image == SEVERAL_IMAGES:
         return None
@@ -352,21 +399,32 @@ def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
     if not is_failing(state, instance):
         return False
     if instance.ready_revision == pod.revision:
-        return state.members is not None and all(
-            pod.is_stuck or _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
-            if member.name == instance.name
-            else state.works(member.name) and member.has_caught_up
-            for member in state.voters
-        )
+        return _is_only_failing_voter(state, instance.name, pod)
     # The others aren't waited for if there is no quorum to protect. That also happens when the
     # status was lost, and a learner that can't start counts as a voter.
-    if sum(_is_live(state, name) for name in state.known_voters) < quorum(len(state.known_voters)):
+    majority = quorum(len(state.known_voters))
+    live = {name for name in state.known_voters if _is_live(state, name)}
+    if len(live) < majority:
         return True
     # A lost member can't be replaced before this one works, so it isn't waited for.
-    staying = {i.name for i in _expected(state) if i.image and not (i.pod and i.pod.is_overdue)}
+    staying = {other.name for other in _expected(state) if other.image and not _is_overdue(other)}
     others = staying & (state.known_voters - {instance.name})
-    needed = 0 if state.recovering else min(len(others), quorum(len(state.known_voters)))
-    return sum(_is_live(state, name) for name in others) >= needed
+    needed = 0 if state.recovering else min(len(others), majority)
+    return len(others & live) >= needed
+
+
+def _is_only_failing_voter(state: ClusterState, name: str, pod: Pod) -> bool:
+    """Whether the member `name` has failed for longer than a restart takes, while all other voters
+    work and have caught up."""
+    if state.members is None:
+        return False
+    for member in state.voters:
+        if member.name == name:
+            if not pod.is_stuck and _unhealthy_seconds(state, member) <= RESTART_SECONDS_MAX:
+                return False
+        elif not (state.works(member.name) and member.has_caught_up):
+            return False
+    return True
 
 
 def _may_update(state: ClusterState, pod: Pod) -> bool:
@@ -376,30 +434,41 @@ def _may_update(state: ClusterState, pod: Pod) -> bool:
     pods as are needed to try them."""
     # A learner proves nothing, because it can't start without a quorum.
     names = {state.recovering.name} if state.recovering else state.known_voters
-    voters = [found for found in _expected(state) if found.name in names and found.image]
-    if any(not (found.pod or found.settings) for found in voters):
+    voters = [
+        instance for instance in _expected(state) if instance.name in names and instance.image
+    ]
+    if any(_is_between_pods(voter) for voter in voters):
         return False  # the API server may be rejecting the pod of the last update
     if not state.has_worked(pod.revision) or state.has_worked(state.revision):
         return pod.is_stuck or bool(pod.problem)
     if any(member.is_corrupt for member in state.voters):  # no pod is ready, so no trial ends
         return bool(pod.problem)
-    pods = [(found, found.pod) for found in voters if found.pod]
-    updated = [
-        other
-        for found, other in pods
-        if found.ready_revision  # without the status, a learner counts as a voter
-        if other.revision == state.revision or (other.is_terminating and not found.settings)
-    ]
-    running = [other for _, other in pods if not (other.problem or other.is_terminating)]
+    if not pod.problem:
+        return False
+    updated = [voter.pod for voter in voters if voter.pod and _tries_new_settings(state, voter)]
+    if not updated:
+        return True
+    # One more pod is updated only if the updated pods run, but are too few for a quorum.
+    pods = [voter.pod for voter in voters if voter.pod]
+    running = [other for other in pods if not (other.problem or other.is_terminating)]
     lacks_peers = len(running) < quorum(len(state.known_voters))
-    are_waiting = lacks_peers and all(other in running and other.is_stuck for other in updated)
-    return bool(pod.problem) and (not updated or (pod.is_stuck and are_waiting))
+    are_waiting = all(other in running and other.is_stuck for other in updated)
+    return pod.is_stuck and lacks_peers and are_waiting
+
+
+def _tries_new_settings(state: ClusterState, voter: Instance) -> bool:
+    """Whether a voter's pod has the spec's settings, or is being stopped to get them."""
+    pod = voter.pod
+    # A member that has never worked may be a learner, which counts as a voter without the status.
+    if pod is None or not voter.ready_revision:
+        return False
+    return pod.revision == state.revision or (pod.is_terminating and not voter.settings)
 
 
 def _wait_for_image(state: ClusterState) -> Wait:
     image = state.image
     if image.problem:
-        return Wait(f"Image {image.name} is not used: {image.problem}", True)
+        return Wait(f"Image {image.name} is not used: {image.problem}", is_problem=True)
     return Wait(f"Checking image {image.name}")
 
 
@@ -410,9 +479,11 @@ def _need_quorum(state: ClusterState) -> Step | None:
     if state.members is not None:
         return None
     for instance in state.instances:
-        if instance.has_volume and (step := _restart(state, instance)):
+        if not instance.has_volume:
+            continue
+        if step := _restart(state, instance):
             return step
-    return Wait(state.problem, True)
+    return Wait(state.problem, is_problem=True)
 
 
 def _secure(state: ClusterState) -> Step | None:
@@ -458,7 +529,7 @@ def loss(state: ClusterState, member: Member) -> str:
         return VOLUME_GONE
     if instance.is_retired:
         return "its volume is retired"
-    return "its pod doesn't end" if instance.pod and instance.pod.is_overdue else ""
+    return "its pod doesn't end" if _is_overdue(instance) else ""
 
 
 def lost_since(state: ClusterState, before: Mapping[str, float]) -> Mapping[str, float]:
@@ -477,7 +548,9 @@ def _replace_lost(state: ClusterState) -> Step | None:
         if since is not None and state.now - since >= state.replace_after_seconds:
             for learner in state.learners:
                 if not learner.is_healthy:  # it can only join with the list it was started with
-                    return RemoveMember(learner.name, learner.id, "the member list changes")
+                    return RemoveMember(
+                        learner.name, learner.id, "a lost voter must be removed first"
+                    )
             return _remove(state, member, loss(state, member))
     return None
 
@@ -494,24 +567,28 @@ def _join(state: ClusterState) -> Step | None:
         instance = state.instance(learner.name)
         if instance and instance.claim.is_outdated and not instance.claim.is_bound:
             return DeleteUnboundClaim(learner.name)
-        if instance and (step := _restart(state, instance)):
+        step = _restart(state, instance)
+        if instance and step:
             if isinstance(step, UpdatePod) and instance.had_other_image(state.image.name):
                 # A failed join can leave files with which another server doesn't start.
                 return RemoveMember(learner.name, learner.id, "the image has changed")
             return step
         pod = instance.pod if instance else None
         if pod and pod.problem and not (pod.may_start_empty or pod.is_terminating):
-            return StopPod(learner.name, "it joins again")
+            return StopPod(learner.name, "it must join the cluster again")
         is_late = _unhealthy_seconds(state, learner) > START_SECONDS_MAX
-        return Wait(f"Waiting for {learner.name} to catch up{_missing_volume(instance)}", is_late)
+        return Wait(
+            f"Waiting for {learner.name} to catch up{_missing_volume(instance)}", is_problem=is_late
+        )
     return None
 
 
 def _repair_pods(state: ClusterState) -> Step | None:
     """Return a step that replaces the outdated pod of a member that doesn't work."""
     for member in state.voters:
-        may_restart = not (state.works(member.name) or member.is_corrupt or loss(state, member))
-        if may_restart and (step := _restart(state, state.instance(member.name))):
+        if state.works(member.name) or member.is_corrupt or loss(state, member):
+            continue
+        if step := _restart(state, state.instance(member.name)):
             return step
     return None
 
@@ -531,7 +608,7 @@ def _scale(state: ClusterState) -> Step | None:
     if count < _size(state):
         if not all(member.is_healthy for member in state.voters):
             return None  # the cluster would reject a new member
-        spare = [found for found in state.instances if _is_unused(found)]
+        spare = [instance for instance in state.instances if _is_unused(instance)]
         return AddLearner(spare[0].name) if spare else CreateVolume(state.new_name)
     if count == state.replicas:
         return None
@@ -550,8 +627,11 @@ def _scale(state: ClusterState) -> Step | None:
         )
 
     member = min(state.voters, key=order)
-    updated = {i.name for i in state.instances if i.pod and i.pod.revision == state.revision}
-    updated |= {i.name for i in state.instances if not (i.pod or i.settings)}
+    updated = set()
+    for instance in state.instances:
+        has_new_pod = instance.pod and instance.pod.revision == state.revision
+        if has_new_pod or _is_between_pods(instance):
+            updated.add(instance.name)
     is_trial = member.name in updated and not state.has_worked(state.revision)
     if is_trial and not (state.works(member.name) or loss(state, member)):
         return None  # without this member, the next one would get the settings that fail
@@ -567,13 +647,17 @@ def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     """Return a step that removes `member`, unless the others would then lack a quorum."""
     # A leader with wrong data blames an intact member, so only the user may choose who leaves.
     if any(voter.is_corrupt for voter in state.voters) and not loss(state, member):
-        return Wait(f"{member.name} stays while there is a CORRUPT alarm", True)
-    others = [m for m in state.voters if m is not member and m.is_healthy and m.has_caught_up]
+        return Wait(f"{member.name} stays while there is a CORRUPT alarm", is_problem=True)
+    others = [
+        voter
+        for voter in state.voters
+        if voter is not member and voter.is_healthy and voter.has_caught_up
+    ]
     is_gone = loss(state, member) and not _votes(state, member)
-    staying = [m for m in state.voters if _votes(state, m)] if is_gone else others
+    staying = [voter for voter in state.voters if _votes(state, voter)] if is_gone else others
     if len(staying) < quorum(len(state.voters) - 1) or not others:
         text = f"{member.name} stays ({reason}): without it there would be no quorum"
-        return Wait(text, True)
+        return Wait(text, is_problem=True)
     if member.id == state.leader:
         return MoveLeader(others[0].id, others[0].name)
     return RemoveMember(member.name, member.id, reason)
@@ -582,12 +666,11 @@ def _remove(state: ClusterState, member: Member, reason: str) -> Step:
 def _replace_pods(state: ClusterState) -> Step | None:
     """Return a step that replaces one pod whose settings are outdated. The leader's pod is replaced
     last (spec/operator.md R8)."""
-    voters = [(member, state.instance(member.name)) for member in state.voters]
-    outdated = [
-        (member, instance)
-        for member, instance in voters
-        if instance is not None and instance.pod and instance.pod.revision != state.revision
-    ]
+    outdated = []
+    for member in state.voters:
+        instance = state.instance(member.name)
+        if instance and instance.pod and instance.pod.revision != state.revision:
+            outdated.append(member)
     if not outdated:
         return None
     if not state.image.is_usable:
@@ -597,13 +680,11 @@ def _replace_pods(state: ClusterState) -> Step | None:
     for member in state.voters:
         if not member.has_caught_up:
             return Wait(f"Waiting for {member.name} to catch up")
-    member, next_instance = min(
-        outdated, key=lambda pair: (pair[0].id == state.leader, pair[0].name)
-    )
+    member = min(outdated, key=lambda voter: (voter.id == state.leader, voter.name))
     others = [other for other in state.voters if other is not member]
     if member.id == state.leader and others:
         return MoveLeader(others[0].id, others[0].name)
-    return UpdatePod(next_instance.name)
+    return UpdatePod(member.name)
 
 
 def _wait_for_voter(state: ClusterState, purpose: str = "") -> Wait | None:
@@ -612,20 +693,22 @@ def _wait_for_voter(state: ClusterState, purpose: str = "") -> Wait | None:
             instance = state.instance(member.name)
             is_stuck = bool(instance and instance.pod and instance.pod.is_stuck)
             is_late = is_stuck or _unhealthy_seconds(state, member) > RESTART_SECONDS_MAX
-            return Wait(f"Waiting for {member.name}{purpose}", is_late)
+            return Wait(f"Waiting for {member.name}{purpose}", is_problem=is_late)
     return None
 
 
 def _report_unhealthy(state: ClusterState) -> Step | None:
     if wait := _wait_for_voter(state):
         return wait
-    return Wait(state.missing, True) if state.missing else None
+    return Wait(state.missing, is_problem=True) if state.missing else None
 
 
 def _cancel_removal(state: ClusterState) -> Step | None:
     """Return a step that clears the leaving label of a member that stays after a failed removal."""
-    leaving = (found for found in state.instances if found.is_leaving and not found.is_retired)
-    return next((NoteJoined(found.name) for found in leaving if found.has_volume), None)
+    for instance in state.instances:
+        if instance.is_leaving and instance.has_volume and not instance.is_retired:
+            return NoteJoined(instance.name)
+    return None
 
 
 def _report_volumes(state: ClusterState) -> Step | None:

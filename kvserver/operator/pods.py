@@ -49,8 +49,8 @@ CANNOT_JOIN = (
     " between the members on port 2380"
 )
 RELEASE_SECONDS_MAX = 30.0
-"""How long a pod may exist after its deadline. The kubelet kills it only then, and moves the
-deadline of one that has ended into the past shortly before it disappears."""
+"""How long a pod may exist after its deadline. The kubelet doesn't kill a pod before the deadline.
+It also moves the deadline of an ended pod into the past, shortly before the pod disappears."""
 
 
 def instances(
@@ -62,16 +62,17 @@ def instances(
 ) -> tuple[Instance, ...]:
     """Combine pods and volumes into one `Instance` per member. `stranded` names the members whose
     volume is on a deleted node."""
-    found = []
+    result = []
     for name in sorted({*pods, *volumes}):
         pod = pod_state(pods[name], now) if name in pods else None
         if name not in volumes:
-            found.append(Instance(name, 0.0, has_data=False, has_volume=False, pod=pod))
+            result.append(Instance(name, 0.0, has_data=False, has_volume=False, pod=pod))
             continue
         meta = volumes[name].metadata
-        labels, annotations = meta.labels or {}, meta.annotations or {}
+        labels = meta.labels or {}
+        annotations = meta.annotations or {}
         has_volume = meta.deletionTimestamp is None
-        found.append(
+        result.append(
             Instance(
                 name=name,
                 created=meta.creationTimestamp.timestamp(),
@@ -90,23 +91,30 @@ def instances(
                 pod=pod,
             )
         )
-    return tuple(found)
+    return tuple(result)
 
 
 def pod_state(pod: Any, now: float) -> Pod:
-    annotations, deadline = pod.metadata.annotations or {}, pod.metadata.deletionTimestamp
+    annotations = pod.metadata.annotations or {}
+    deadline = pod.metadata.deletionTimestamp
     is_overdue = deadline is not None and now > deadline.timestamp() + RELEASE_SECONDS_MAX
     problem = "" if deadline else pod_problem(pod, now)
-    peers, state = annotations.get(INITIAL_CLUSTER, ""), annotations.get(INITIAL_STATE)
+    peers = annotations.get(INITIAL_CLUSTER, "")
+    state = annotations.get(INITIAL_STATE)
     may_start_empty = state == "new" or "," in peers
     unready = _condition(pod, "Ready", "False")
-    since = (unready and unready.lastTransitionTime) or pod.metadata.creationTimestamp
+    if unready and unready.lastTransitionTime:
+        since = unready.lastTransitionTime
+    else:
+        since = pod.metadata.creationTimestamp
     is_late = since is not None and now - since.timestamp() > RESTART_SECONDS_MAX
     if NO_DATA in problem and not may_start_empty:
         problem = EMPTY_VOLUME
     elif NO_DATA in problem:
         # DNS caches can have outdated addresses of the members for a while.
         problem = CANNOT_JOIN if is_late else ""
+    if is_overdue:
+        problem = f"Terminating: node {pod.spec.nodeName} hasn't stopped the pod"
     ready = _condition(pod, "Ready", "True") if is_ready(pod) else None
     ready_since = ready and ready.lastTransitionTime
     return Pod(
@@ -120,7 +128,7 @@ def pod_state(pod: Any, now: float) -> Pod:
         has_clients=VOTER in (pod.metadata.labels or {}),
         is_stuck=is_late and not (deadline or is_ready(pod)),
         ready_seconds=now - ready_since.timestamp() if ready_since else 0.0,
-        problem=f"Terminating: node {pod.spec.nodeName} doesn't end it" if is_overdue else problem,
+        problem=problem,
     )
 
 
@@ -132,16 +140,16 @@ def is_ready(pod: Any) -> bool:
 
 def requested_image(pod: Any) -> str:
     """Return the image with which the operator has submitted a member's pod."""
-    actual = next(found.image for found in pod.spec.containers if found.name == SERVER)
+    actual = next(container.image for container in pod.spec.containers if container.name == SERVER)
     return str((pod.metadata.annotations or {}).get(IMAGE, actual))
 
 
 def termination(pod: Any, container: str) -> Any | None:
     """Return how a container has ended, if it has. An injected sidecar keeps its pod running."""
-    states = (
-        found.state for found in pod.status.containerStatuses or [] if found.name == container
-    )
-    return next((state.terminated for state in states if state), None)
+    for status in pod.status.containerStatuses or []:
+        if status.name == container and status.state:
+            return status.state.terminated
+    return None
 
 
 def has_no_node_for_volume(pod: Any) -> bool:
@@ -158,11 +166,14 @@ def pod_problem(pod: Any, now: float) -> str:
     if pod.status.reason:
         return _text(pod.status.reason, pod.status.message)
     disruption = _condition(pod, "DisruptionTarget", "True") if _has_ended(pod) else None
-    if condition := disruption or _condition(pod, "PodScheduled", "False"):
+    condition = disruption or _condition(pod, "PodScheduled", "False")
+    if condition:
         return _text(condition.reason, condition.message)
     containers = [*(pod.status.initContainerStatuses or []), *(pod.status.containerStatuses or [])]
-    problems = (_container_problem(container, now) for container in containers)
-    return next(filter(None, problems), pod.status.phase if _has_ended(pod) else "")
+    for container in containers:
+        if problem := _container_problem(container, now):
+            return problem
+    return str(pod.status.phase) if _has_ended(pod) else ""
 
 
 def _container_problem(container: Any, now: float) -> str:
@@ -173,31 +184,32 @@ def _container_problem(container: Any, now: float) -> str:
     if waiting and waiting.reason not in (*STARTING_REASONS, "CrashLoopBackOff"):
         return _text(waiting.reason, waiting.message)
     ended = container.state and container.state.terminated
-    ended = ended or (container.lastState and container.lastState.terminated)
+    if not ended and container.lastState:
+        ended = container.lastState.terminated
     if not ended or (ended.exitCode == 0 and not waiting):
         return ""
     if ended.reason == "OOMKilled":
         return "OOMKilled: raise the memory limit in spec.podTemplate.resources"
     if ended.exitCode == KILLED:  # its log says nothing about the cause
         return f"{container.name} was killed (exit code {KILLED})"
-    return _text(f"{container.name} exited with code {ended.exitCode}", _last_words(ended.message))
+    return _text(f"{container.name} exited with code {ended.exitCode}", _last_error(ended.message))
 
 
-def _last_words(log: str | None) -> str:
+def _last_error(log: str | None) -> str:
     """Return the last error in a container's log, or else its last line. An indented line ends a
     stack trace or a usage text, and explains nothing."""
     lines = (log or "").rstrip().split("\n")
-    found = []
+    messages = []
     for line in reversed(lines):
         with suppress(ValueError, KeyError, TypeError):
             fields = json.loads(line)
             text = _text(fields["msg"], fields.get("error"))
             if fields.get("level") in ("error", "fatal", "panic"):
                 return text
-            found.append(text)
-        if not found:  # the last line isn't from the logger
+            messages.append(text)
+        if not messages:  # the last line isn't from the logger
             return "see its log" if line[:1].isspace() else line
-    return found[0]
+    return messages[0]
 
 
 def _text(reason: str, message: str | None) -> str:
@@ -209,5 +221,7 @@ def _has_ended(pod: Any) -> bool:
 
 
 def _condition(pod: Any, kind: str, value: str) -> Any | None:
-    conditions = pod.status.conditions or []
-    return next((c for c in conditions if (c.type, c.status) == (kind, value)), None)
+    for condition in pod.status.conditions or []:
+        if condition.type == kind and condition.status == value:
+            return condition
+    return None

@@ -73,7 +73,7 @@ VALUES = {"True": 1, "False": 0, "Unknown": -1}
 
 def export_conditions(namespace: str, cluster: str, conditions: Iterable[Any]) -> None:
     """Set a cluster's metrics to its conditions, and remove those of other conditions."""
-    values = {found["type"]: VALUES[found["status"]] for found in conditions}
+    values = {condition["type"]: VALUES[condition["status"]] for condition in conditions}
     for kind in EXPORTED:
         if kind in values:
             CONDITIONS.labels(namespace, cluster, kind).set(values[kind])
@@ -129,14 +129,14 @@ class Reconciler:
             step, steps.DeleteUnboundClaim | steps.RetireVolume | steps.StopPod
         )
         if self._errors and not (observed.state.is_formed or starts_over):
-            step = Wait(self._errors[0], True)
+            step = Wait(self._errors[0], is_problem=True)
         if not spec.is_paused:
             self._follow_changes(spec, observed)
             if step.is_action:
                 step = self._attempt(spec, observed, step)
         is_idle = type(step) is Step
         if self._errors and is_idle:
-            step = Wait(self._errors[0], True)
+            step = Wait(self._errors[0], is_problem=True)
         self._report(spec, cluster, last, observed, step)
         return IDLE_SECONDS if is_idle else BUSY_SECONDS
 
@@ -156,10 +156,13 @@ class Reconciler:
     ) -> None:
         """Apply the Services, the disruption budget and the certificates. The budget follows the
         previous status, so it rises before a pod is labeled as a voter, and falls afterwards."""
-        voters = sum(not member.get("learner") for member in last.get("members", []))
-        selected = (i.name for i in observed.state.instances if i.pod and i.pod.has_clients)
-        shared = manifests.shared_objects(spec, voters or spec.replicas, selected)
-        names = [i.name for i in observed.state.instances if not i.is_retired or i.pod]
+        instances = observed.state.instances
+        voters = [member for member in last.get("members", []) if not member.get("learner")]
+        selected = (
+            instance.name for instance in instances if instance.pod and instance.pod.has_clients
+        )
+        shared = manifests.shared_objects(spec, len(voters) or spec.replicas, selected)
+        names = [instance.name for instance in instances if not instance.is_retired or instance.pod]
         needed = identities(spec, names) if spec.has_tls else {}
         now = self._clock.monotonic()
         if (spec, shared, needed) == self._applied and now < self._apply_again:
@@ -197,19 +200,25 @@ class Reconciler:
                 return Wait("Waiting for the cluster to accept the next membership change")
             FAILURES.labels(spec.namespace, spec.name).inc()
             text = f"{type(step).__name__} failed: {error}"
-            state = observed.state
-            if isinstance(step, steps.StartPod):
-                state = replace(state, rejected_pods=state.rejected_pods | {step.name})
-                other = plan(state)
-                if other.is_action and other != step:
-                    self._errors.append(text)
-                    return self._attempt(spec, replace(observed, state=state), other)
-            if not (isinstance(step, steps.EnableAuth | steps.ChangePassword) and state.is_formed):
-                return Wait(text, True)
-            self._errors.append(text)
+            return self._attempt_another(spec, observed, step, text)
+        return step
+
+    def _attempt_another(
+        self, spec: ClusterSpec, observed: ObservedCluster, failed: Step, error: str
+    ) -> Step:
+        """Continue with a step that doesn't depend on the `failed` step, or return a `Wait`."""
+        state = observed.state
+        if isinstance(failed, steps.StartPod):
+            state = replace(state, rejected_pods=state.rejected_pods | {failed.name})
+            step = plan(state)
+            if step.is_action and step != failed:
+                self._errors.append(error)
+                return self._attempt(spec, replace(observed, state=state), step)
+        elif isinstance(failed, steps.EnableAuth | steps.ChangePassword) and state.is_formed:
+            self._errors.append(error)
             step = plan(replace(state, wants_auth=False, wants_new_password=False))
             return self._attempt(spec, observed, step) if step.is_action else step
-        return step
+        return Wait(error, is_problem=True)
 
     def _execute(self, spec: ClusterSpec, observed: ObservedCluster, step: Step) -> None:
         objects = self._objects
@@ -249,7 +258,8 @@ class Reconciler:
             case steps.RemoveMember(name):
                 label(name, {LEAVING: "true"})
                 self._change_members(spec, observed, step)
-                if (instance := observed.state.instance(name)) and not instance.is_retired:
+                instance = observed.state.instance(name)
+                if instance and not instance.is_retired:
                     label(name, {RETIRED: REMOVED, FORMER: "true", LEAVING: None})
             case steps.EnableAuth() | steps.ChangePassword():
                 self._secure(spec, observed)
@@ -275,7 +285,7 @@ class Reconciler:
                 raise AssertionError(step)
 
     def _secure(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
-        """Give root a new password of the Secret, and enable authentication if it is disabled."""
+        """Give root the Secret's password if it is new, and enable authentication if needed."""
         members = self._observer.members
         assert members is not None and observed.report is not None and observed.password
         state = observed.state
@@ -303,12 +313,14 @@ class Reconciler:
         current = replace(spec, image=step.image)
         spec = current.with_settings(instance.settings)
         now = self._clock.monotonic()
-        is_late = now - self._starting_since.setdefault(name, now) >= QUOTA_LAG_SECONDS
+        first_attempt = self._starting_since.setdefault(name, now)
+        is_late = now - first_attempt >= QUOTA_LAG_SECONDS
         if spec != current and self._rejection(spec, name, counts_quota=is_late):
             spec = current
-        is_update = spec.settings != instance.settings
-        if is_update and (error := self._rejection(spec, name, counts_quota=True)):
-            raise error  # the member must not keep settings that it never had
+        if spec.settings != instance.settings:
+            error = self._rejection(spec, name, counts_quota=True)
+            if error:
+                raise error  # the volume must not record settings that no pod has had
         image = step.image if instance.image in ("", step.image) else SEVERAL_IMAGES
         noted = {LAST_IMAGE: image, LAST_SETTINGS: spec.settings}
         self._objects.annotate(PersistentVolumeClaim, name, noted)
@@ -318,7 +330,8 @@ class Reconciler:
     def _update_pod(self, spec: ClusterSpec, state: ClusterState, name: str) -> None:
         """Delete a pod, and the record of its settings. Raises `ApiError` instead if the new pod
         would be rejected, which the CRD can't rule out."""
-        if error := self._rejection(spec, name, counts_quota=False):  # the old pod still uses it
+        # An exceeded ResourceQuota is ignored, because it still counts the old pod.
+        if error := self._rejection(spec, name, counts_quota=False):
             raise error
         # An eviction respects the disruption budget, so this step can't coincide with a drain. The
         # pod is deleted instead where the budget may never allow an eviction: if a voter is down
@@ -346,7 +359,8 @@ class Reconciler:
 
     def _follow_changes(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
         """Update pod labels and volumes, neither of which needs a pod restart."""
-        objects, voters = self._objects, serving(observed.state)
+        objects = self._objects
+        voters = serving(observed.state)
         for instance in observed.state.instances:
             name = instance.name
             pod = instance.pod
@@ -377,10 +391,7 @@ class Reconciler:
         step: Step,
     ) -> None:
         state = observed.state
-        nodes = {
-            name: (pod.spec.nodeName if pod.spec else None) or ""
-            for name, pod in observed.pods.items()
-        }
+        nodes = {name: _node_of(pod) for name, pod in observed.pods.items()}
         generation = cluster["metadata"].get("generation", 0)
         backups = self._backup_problem(cluster, spec)
         status = new_status(
@@ -440,13 +451,23 @@ def _check_quota(spec: ClusterSpec, observed: ObservedCluster) -> None:
     first member with that quota would apply to all."""
     statuses = (row.member.status for row in observed.health.rows)
     size = max((status.db_size_bytes for status in statuses if status), default=0)
-    used = (spec.with_settings(i.settings) for i in observed.state.instances if not i.is_retired)
+    used = (
+        spec.with_settings(instance.settings)
+        for instance in observed.state.instances
+        if not instance.is_retired
+    )
     is_lower = any(old.quota_bytes < 0 or old.quota_bytes > spec.quota_bytes for old in used)
     if is_lower and 0 < spec.quota_bytes <= size:  # a negative quota means none
         raise Refused(
             f"A quota of {spec.quota_bytes:,} bytes would stop all writes, because the database has"
             f" {size:,}. Raise the option quota-backend-bytes, or compact and defragment first"
         )
+
+
+def _node_of(pod: Pod) -> str:
+    if pod.spec is None:
+        return ""
+    return pod.spec.nodeName or ""
 
 
 def _can_grow(volume: Any, size: str) -> bool:

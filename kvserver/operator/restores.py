@@ -51,8 +51,7 @@ def restore_cluster(objects: Objects, restore: Mapping[str, Any], tools_image: s
     name = restore["spec"]["name"]
     is_handed_over = "clusterID" in (restore.get("status") or {})
     cluster = objects.find(EtcdCluster, name)
-    annotations = (cluster.metadata.annotations if cluster is not None else None) or {}
-    if cluster is None or annotations.get(RESTORED_BY) != restore["metadata"]["uid"]:
+    if cluster is None or not _was_created_by(cluster, restore):
         if is_handed_over:
             raise Unfinished(FAILED, f"EtcdCluster {name} was deleted before it became available")
         _restore_to_volume(objects, restore, _admit(objects, restore, cluster, tools_image))
@@ -64,11 +63,17 @@ def restore_cluster(objects: Objects, restore: Mapping[str, Any], tools_image: s
     return _check(restore, spec, cluster.get("status") or {})
 
 
+def _was_created_by(cluster: Any, restore: Mapping[str, Any]) -> bool:
+    annotations = cluster.metadata.annotations or {}
+    return bool(annotations.get(RESTORED_BY) == restore["metadata"]["uid"])
+
+
 def _admit(
     objects: Objects, restore: Mapping[str, Any], cluster: Any, tools_image: str
 ) -> ClusterSpec:
     """Return the spec of the new cluster. Raises `Unfinished` if the restore must not run."""
-    name, is_repeated = restore["spec"]["name"], _is_repeated(objects, restore)
+    name = restore["spec"]["name"]
+    is_repeated = _is_repeated(objects, restore)
     if cluster is not None and cluster.metadata.deletionTimestamp is None:
         text = "Delete it, then create an EtcdRestore with a new name"
         raise Unfinished(FAILED, f"EtcdCluster {name} exists and was not changed. {text}")
@@ -81,10 +86,12 @@ def _admit(
         if error.status.code in INVALID:
             raise Unfinished(FAILED, str(error)) from None
         raise
-    if unknown := [*_dropped_fields(restore["spec"]["cluster"], created["spec"], "spec.cluster")]:
+    unknown = list(_dropped_fields(restore["spec"]["cluster"], created["spec"], "spec.cluster"))
+    if unknown:
         raise Unfinished(FAILED, f"An EtcdCluster has no such fields: {', '.join(unknown)}")
     spec = ClusterSpec.parse(created, tools_image)
-    if is_repeated and (volumes := objects.volumes(spec)):
+    volumes = objects.volumes(spec) if is_repeated else {}
+    if volumes:
         raise Unfinished(
             FAILED,
             "An EtcdRestore with this name was applied before, so the volumes"
@@ -195,7 +202,8 @@ def _paused_cluster(restore: Mapping[str, Any]) -> Manifest:
 def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) -> None:
     """Make the restored volume the paused cluster's only one, then let the cluster start. An
     interrupted call can be repeated."""
-    name, volumes = _first_member(restore), objects.volumes(spec)
+    name = _first_member(restore)
+    volumes = objects.volumes(spec)
     if name not in volumes:
         if not spec.is_paused:  # its members may be running on the old volumes
             raise Unfinished(
@@ -222,11 +230,12 @@ def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) 
 
 def _check(restore: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Manifest:
     """Return the final status once the cluster serves the restored data."""
-    found, expected = status.get("clusterID"), restored_cluster_id(restore, spec)
-    if found and found != expected:
-        text = f"has the ID {found}, but the restored data has {expected}"
+    actual = status.get("clusterID")
+    expected = restored_cluster_id(restore, spec)
+    if actual and actual != expected:
+        text = f"has the ID {actual}, but the restored data has {expected}"
         raise Unfinished(FAILED, f"EtcdCluster {spec.name} {text}")
-    if not (found and status.get("readyReplicas")):
+    if not (actual and status.get("readyReplicas")):
         text = f"Waiting for EtcdCluster {spec.name} to start"
         raise Unfinished(RUNNING, _with_report(restore, text, status.get("reason", "")))
     text = f"EtcdCluster {spec.name} serves the data of the backup"

@@ -24,12 +24,20 @@ class BackupSchedule:
     target: Mapping[str, Any]
     """The location of the backups, in the format of an EtcdBackup's `spec.target`."""
 
+    @classmethod
+    def parse(cls, fields: Mapping[str, Any]) -> BackupSchedule:
+        return cls(fields["schedule"], fields.get("keep", 14), fields["target"])
+
 
 @dataclass(frozen=True, slots=True)
 class ContinuousBackup:
     directory: str
     keep_hours: int
     target: Mapping[str, Any]
+
+    @classmethod
+    def parse(cls, fields: Mapping[str, Any]) -> ContinuousBackup:
+        return cls(fields["directory"], fields.get("keepHours", 168), fields["target"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +70,14 @@ class ClusterSpec:
 
     @classmethod
     def parse(cls, cluster: Mapping[str, Any], tools_image: str = "") -> ClusterSpec:
-        spec, meta = cluster["spec"], cluster["metadata"]
-        storage, tls = spec.get("storage", {}), spec.get("tls", {})
-        backup, recovery = spec.get("backup"), spec.get("recovery")
-        stream, options = spec.get("continuousBackup"), spec.get("options", {})
+        spec = cluster["spec"]
+        meta = cluster["metadata"]
+        storage = spec.get("storage", {})
+        tls = spec.get("tls", {})
+        backup = spec.get("backup")
+        recovery = spec.get("recovery")
+        continuous = spec.get("continuousBackup")
+        options = spec.get("options", {})
         if options.get("auto-compaction-mode") != "revision":
             options = {**COMPACTION_DEFAULT, **options}
         return cls(
@@ -87,12 +99,8 @@ class ClusterSpec:
             pod_template=spec.get("podTemplate", {}),
             replace_after_seconds=spec.get("replaceAfterSeconds", 300),
             recovery=recovery and Recovery(recovery["fromMember"], recovery.get("outage", "")),
-            backup=backup
-            and BackupSchedule(backup["schedule"], backup.get("keep", 14), backup["target"]),
-            continuous_backup=stream
-            and ContinuousBackup(
-                stream["directory"], stream.get("keepHours", 168), stream["target"]
-            ),
+            backup=BackupSchedule.parse(backup) if backup else None,
+            continuous_backup=ContinuousBackup.parse(continuous) if continuous else None,
             is_paused=spec.get("paused", False),
             tools_image=tools_image,
             owner={
@@ -112,8 +120,8 @@ class ClusterSpec:
 
     def with_settings(self, settings: str) -> ClusterSpec:
         """Return this spec with the `settings` of an earlier one, unless they are empty."""
-        found = json.loads(settings or self.settings)
-        return replace(self, options=found["options"], pod_template=found["pod_template"])
+        fields = json.loads(settings or self.settings)
+        return replace(self, options=fields["options"], pod_template=fields["pod_template"])
 
     @property
     def quota_bytes(self) -> int:
@@ -141,7 +149,10 @@ class ClusterSpec:
 
     def member_of(self, peer_url: str) -> str:
         """Return the name of the member with this peer URL."""
-        return peer_url.partition("://")[2].partition(".")[0].partition(":")[0]
+        _, _, address = peer_url.partition("://")
+        host, _, _ = address.partition(":")
+        name, _, _ = host.partition(".")
+        return name
 
     @property
     def resources(self) -> Mapping[str, Any]:

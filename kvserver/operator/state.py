@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from kvserver.admin.health.diagnosis import quorum
 
 SEVERAL_IMAGES = "*"
-"""Stands for a volume's image from an image change until the member has been ready again. Until
-then, the data can be in the format of either image."""
+"""The value of a volume's image during an image change, until the member is ready again. Meanwhile,
+the data can be in the format of either image."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Claim:
     is_bound: bool = True
     """Whether it has ever had a volume. If not, it has no data."""
     is_outdated: bool = False
-    """Whether it was made for a spec that needed another volume."""
+    """Whether the claim was made for an earlier spec, and doesn't fit the current spec."""
     is_too_small: bool = False
     """Whether its volume has yet to grow to `storage.size`."""
 
@@ -184,23 +184,32 @@ class ClusterState:
     """Whether the user's Secret has another password than the operator last gave root."""
 
     def instance(self, name: str) -> Instance | None:
-        return next((found for found in self.instances if found.name == name), None)
+        return next((instance for instance in self.instances if instance.name == name), None)
 
     def is_ready(self, name: str) -> bool:
-        return any(i.name == name and i.pod and i.pod.is_ready for i in self.instances)
+        return any(
+            instance.name == name and instance.pod and instance.pod.is_ready
+            for instance in self.instances
+        )
 
     def is_healthy(self, name: str) -> bool:
         return any(member.name == name and member.is_healthy for member in self.members or ())
 
     def works(self, name: str) -> bool:
-        """Whether a member passes its probe, and answers the operator as a majority does. Settings
-        can break one without the other, so only both prove them (spec/operator.md R8)."""
-        has_majority = sum(m.is_healthy for m in self.voters) >= quorum(len(self.voters))
+        """Whether a member's pod is ready, and both the member and a majority are healthy.
+
+        Wrong settings can break only the readiness probe or only the operator's calls, so both are
+        checked (spec/operator.md R8)."""
+        healthy = [voter for voter in self.voters if voter.is_healthy]
+        has_majority = len(healthy) >= quorum(len(self.voters))
         return has_majority and self.is_ready(name) and self.is_healthy(name)
 
     def has_worked(self, revision: str) -> bool:
         """Whether a member had this pod template when it last worked."""
-        return any(i.ready_revision == revision and not i.is_retired for i in self.instances)
+        return any(
+            instance.ready_revision == revision and not instance.is_retired
+            for instance in self.instances
+        )
 
     @property
     def voters(self) -> tuple[Member, ...]:
@@ -213,5 +222,7 @@ class ClusterState:
     @property
     def recovering(self) -> Instance | None:
         """The member from whose data the cluster is being recovered."""
-        chosen = (found for found in self.instances if found.is_recovering and found.has_data)
-        return next((found for found in chosen if not found.is_retired), None)
+        for instance in self.instances:
+            if instance.is_recovering and instance.has_data and not instance.is_retired:
+                return instance
+        return None

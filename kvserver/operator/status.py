@@ -68,8 +68,11 @@ def unhealthy_since(status: Mapping[str, Any]) -> dict[str, float]:
 
 def condition_message(status: Mapping[str, Any], kind: str) -> str:
     """Return the message of a true condition in an EtcdCluster's `status`, or ""."""
-    found = (each for each in status.get("conditions", []) if each["type"] == kind)
-    return next((each.get("message", "") for each in found if each["status"] == "True"), "")
+    for condition in status.get("conditions", []):
+        if condition["type"] == kind and condition["status"] == "True":
+            message: str = condition.get("message", "")
+            return message
+    return ""
 
 
 def known_members(
@@ -99,14 +102,20 @@ def problem_text(health: Health) -> str:
         return AUTH_ADVICE
     members = (row.member for row in health.rows)
     # A member whose pod isn't ready has the cause NOT_READY instead.
-    if silent := [m.label for m in members if m.cause is Cause.NO_RESPONSE and not m.status]:
-        return NETWORK_ADVICE.format(", ".join(silent))
-    texts = [
-        text
-        for finding in health.problems
-        # That advice is about tunnels and advertised URLs, and the operator uses neither.
-        for text in (finding.summary, "" if finding.id == "member-unreachable" else finding.advice)
+    silent = [
+        member.label
+        for member in members
+        if member.cause is Cause.NO_RESPONSE and not member.status
     ]
+    if silent:
+        return NETWORK_ADVICE.format(", ".join(silent))
+    texts = []
+    for finding in health.problems:
+        texts.append(finding.summary)
+        # The advice for unreachable members is about tunnels and advertised URLs, and the operator
+        # uses neither.
+        if finding.id != "member-unreachable":
+            texts.append(finding.advice)
     return " ".join(filter(None, texts)) or "Waiting for the members to respond"
 
 
@@ -128,51 +137,39 @@ def new_status(
     since = unhealthy_since(last)
     members = [_member(name_of(spec, row.member), row, state, nodes, since) for row in health.rows]
     if isinstance(step, Promote):  # the list may not be readable again before an outage
-        members = [{**m, "learner": m["learner"] and m["name"] != step.name} for m in members]
+        for member in members:
+            if member["name"] == step.name:
+                member["learner"] = False
     split = disagreement(state)
-    ready = serving(state) & {i.name for i in state.instances if i.pod and i.pod.is_ready}
+    ready = {name for name in serving(state) if state.is_ready(name)}
     if split:  # the list may be that of the wrong cluster, so the last one is kept
-        members = [{**m, "healthy": m["name"] in ready} for m in last.get("members", [])]
-    confirmed = ready if health.has_quorum else set()
-    healthy = sum(m["healthy"] and not m["learner"] and m["name"] in confirmed for m in members)
+        members = [{**old, "healthy": old["name"] in ready} for old in last.get("members", [])]
+    healthy = _count_healthy_voters(members, ready) if health.has_quorum else 0
+
     conditions = _Conditions(last, state.now)
     conditions.set("Split", bool(split), "MembersDisagree" if split else "AsExpected", split)
     _set_availability(conditions, state, health, bool(ready))
     is_settled = type(step) is Step
     conditions.set("Progressing", not is_settled, type(step).__name__, str(step))
-    problems = [split, split and SPLIT_ADVICE, *errors, *_problems(state, health, step)]
-    problem = _sentences(problems)
-    reason = "Problem" if problem else "MemberUnhealthy"
-    unhealthy = [f"{m['name']}: {m.get('reason')}" for m in members if _is_missing(m, state)]
-    if problem and state.members and not split:
-        problem = _sentences([*problems, *unhealthy])
-    is_degraded = bool(problem or unhealthy)
-    message = problem or _sentences(unhealthy)
-    conditions.set("Degraded", is_degraded, reason if is_degraded else "AsExpected", message)
+    problems = [split, SPLIT_ADVICE] if split else []
+    problems += [*errors, *_problems(state, health, step)]
+    problem = _set_degraded(conditions, state, members, problems, is_split=bool(split))
     recovered = last.get("recoveredOutage", "")
     if isinstance(step, NoteRecovered) and state.recovery:
         recovered = state.recovery.outage
     refusal = _set_recovery(conditions, state, recovered)
-    if state.replicas and state.replicas % 2 == 0:
-        text = f"{state.replicas} members tolerate no more failures than {state.replicas - 1}"
-        conditions.set("EvenReplicas", True, "EvenReplicas", text)
-    if spec.has_small_volumes:
-        text = (
-            f"The volumes can fill up before the quota of {_size(spec.quota_bytes)} applies, which"
-            " stops the members. Raise storage.size, or lower the option quota-backend-bytes"
-        )
-        conditions.set("SmallVolumes", True, "SmallVolumes", text)
+    _set_spec_warnings(conditions, spec, state)
     if backup_problem is not None:
         reason = "Old" if backup_problem else "Fresh"
         conditions.set("BackupFresh", not backup_problem, reason, backup_problem)
+
+    cluster_id = f"{report.cluster_id:x}" if report and not split else last.get("clusterID", "")
     version = last.get("version", "")
     sizes = [member["dbSize"] for member in members if "dbSize" in member]
     return {
         "observedGeneration": generation,
         "formed": state.is_formed or isinstance(step, NoteFormed),
-        "clusterID": f"{report.cluster_id:x}"
-        if report and not split
-        else last.get("clusterID", ""),
+        "clusterID": cluster_id,
         "version": report.version(version) if report else version,
         "leader": health.leader.name if health.leader and not split else "",
         "replicas": len(members),
@@ -193,12 +190,52 @@ def failure_status(last: Mapping[str, Any], error: str, now: float) -> Manifest:
     """Return the changes to the status of an EtcdCluster that the operator can't reconcile."""
     conditions = _Conditions(last, now)
     conditions.set("Degraded", True, "ReconcileFailed", error)
-    for found in last.get("conditions", []):
-        if ALL_IS_WELL.get(found["type"]) == found["status"]:
-            conditions.set(found["type"], None, "ReconcileFailed", error)
-        elif found["type"] != "Degraded":
-            conditions.all.append(found)
+    for condition in last.get("conditions", []):
+        if ALL_IS_WELL.get(condition["type"]) == condition["status"]:
+            conditions.set(condition["type"], None, "ReconcileFailed", error)
+        elif condition["type"] != "Degraded":
+            conditions.all.append(condition)
     return {"reason": error, "conditions": conditions.all}
+
+
+def _count_healthy_voters(members: list[Manifest], ready: set[str]) -> int:
+    voters = [member for member in members if member["healthy"] and not member["learner"]]
+    return len([voter for voter in voters if voter["name"] in ready])
+
+
+def _set_degraded(
+    conditions: _Conditions,
+    state: ClusterState,
+    members: list[Manifest],
+    problems: list[str],
+    *,
+    is_split: bool,
+) -> str:
+    """Set the condition Degraded. Return its message if there are `problems`, otherwise ""."""
+    missing = [member for member in members if _is_missing(member, state)]
+    unhealthy = [f"{member['name']}: {member.get('reason')}" for member in missing]
+    problem = _sentences(problems)
+    if problem:
+        if state.members and not is_split:
+            problem = _sentences([*problems, *unhealthy])
+        conditions.set("Degraded", True, "Problem", problem)
+    elif unhealthy:
+        conditions.set("Degraded", True, "MemberUnhealthy", _sentences(unhealthy))
+    else:
+        conditions.set("Degraded", False, "AsExpected", "")
+    return problem
+
+
+def _set_spec_warnings(conditions: _Conditions, spec: ClusterSpec, state: ClusterState) -> None:
+    if state.replicas and state.replicas % 2 == 0:
+        text = f"{state.replicas} members tolerate no more failures than {state.replicas - 1}"
+        conditions.set("EvenReplicas", True, "EvenReplicas", text)
+    if spec.has_small_volumes:
+        text = (
+            f"The volumes can fill up before the quota of {_size(spec.quota_bytes)} applies, which"
+            " stops the members. Raise storage.size, or lower the option quota-backend-bytes"
+        )
+        conditions.set("SmallVolumes", True, "SmallVolumes", text)
 
 
 def _set_availability(
@@ -226,9 +263,10 @@ def _set_availability(
 
 def _set_recovery(conditions: _Conditions, state: ClusterState, recovered_outage: str) -> str:
     """Set the condition Recovery if there is a request. Return the text of a refusal, or ""."""
+    why = "" if state.recovering else recovery_refusal(state)
     if state.recovery and recovered_outage and state.recovery.outage == recovered_outage:
         conditions.set("Recovery", False, "Completed", "spec.recovery can be removed")
-    elif state.recovering is None and (why := recovery_refusal(state)):
+    elif why:
         refusal = f"spec.recovery is refused: {why}"
         conditions.set("Recovery", False, "Refused", refusal)
         return refusal
@@ -244,24 +282,25 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
         yield "No member can join while a downgrade is enabled. Run `etcdctl downgrade cancel`"
     if state.image.problem:
         yield f"Image {state.image.name} is not used: {state.image.problem}"
-    yield from (found.summary for found in health.problems if found.id == "member-damaged")
+    yield from (finding.summary for finding in health.problems if finding.id == "member-damaged")
     for instance in state.instances:
         pod = instance.pod
         if pod and pod.problem and not instance.is_retired:
             is_outdated = EMPTY_VOLUME in pod.problem and state.is_healthy(instance.name)
-            yield "" if is_outdated else f"{instance.name}: {pod.problem}"
-        if (
-            pod
-            and is_failing(state, instance)
-            and instance.ready_revision not in ("", pod.revision)
-        ):
+            if not is_outdated:
+                yield f"{instance.name}: {pod.problem}"
+        has_new_settings = pod and instance.ready_revision not in ("", pod.revision)
+        if has_new_settings and is_failing(state, instance):
             yield f"{instance.name} hasn't worked since its settings changed"
     for member in state.voters:
-        if (why := loss(state, member)) and not disagreement(state):
+        why = loss(state, member)
+        if why and not disagreement(state):
             due = state.lost_since.get(member.name, state.now) + state.replace_after_seconds
             when = "" if member.is_healthy else f" at {timestamp(due)}"
             yield f"{member.name} will be replaced{when}: {why}"
-    if any(state.is_ready(i.name) or is_failing(state, i) for i in state.instances):
+    if any(
+        state.is_ready(instance.name) or is_failing(state, instance) for instance in state.instances
+    ):
         yield state.problem
     if isinstance(step, Wait) and step.is_problem:
         yield str(step)
@@ -292,7 +331,8 @@ def _member(
     nodes: Mapping[str, str],
     since: Mapping[str, float],
 ) -> Manifest:
-    member, instance = row.member, state.instance(name)
+    member = row.member
+    instance = state.instance(name)
     pod = instance.pod if instance else None
     listed = next((other for other in state.members or () if other.id == member.id), None)
     is_ready = pod is not None and pod.is_ready and not pod.may_start_empty
@@ -313,10 +353,16 @@ def _member(
     if not responds:
         shown["unhealthySince"] = timestamp(since.get(name, state.now))
     if not (is_healthy and row.has_caught_up):
-        diagnosis = f"{row.state} ({member.failure})" if member.failure else str(row.state)
-        diagnosis = "not ready" if responds and not is_ready else diagnosis
-        absence = "no pod" if instance and instance.has_data else VOLUME_GONE
-        shown["reason"] = (pod.problem or diagnosis) if pod else absence
+        if pod is None:
+            shown["reason"] = "no pod" if instance and instance.has_data else VOLUME_GONE
+        elif pod.problem:
+            shown["reason"] = pod.problem
+        elif responds and not is_ready:
+            shown["reason"] = "not ready"
+        elif member.failure:
+            shown["reason"] = f"{row.state} ({member.failure})"
+        else:
+            shown["reason"] = str(row.state)
     return shown
 
 

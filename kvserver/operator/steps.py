@@ -73,7 +73,7 @@ class StopPod(Step):
 @dataclass(frozen=True, slots=True)
 class UpdatePod(Step):
     """An operator step that stops a pod, whose successor gets the image and settings of the spec.
-    After any other stop, a member keeps those that it had (spec/operator.md R8)."""
+    After any other stop, a member keeps its image and settings (spec/operator.md R8)."""
 
     name: str
 

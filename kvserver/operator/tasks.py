@@ -29,7 +29,10 @@ from kvserver.operator.spec import ClusterSpec
 
 FOR_BACKUPS = "keydeck.dev/backups"
 """The label with which users release a PersistentVolumeClaim or an S3 Secret for backups."""
-PENDING, RUNNING, COMPLETED, FAILED = "Pending", "Running", "Completed", "Failed"
+PENDING = "Pending"
+RUNNING = "Running"
+COMPLETED = "Completed"
+FAILED = "Failed"
 BACKUPS = "/backups"
 RESULT = "/dev/termination-log"
 TRUST_S3_CA = """
@@ -85,14 +88,15 @@ def start(objects: Objects, request: Mapping[str, Any], spec: ClusterSpec, task:
 
 
 def result(objects: Objects, request: Mapping[str, Any]) -> Manifest | None:
-    """Return `result_of` the request's pod, or None if there is no pod."""
-    found = objects.find(Pod, pod_name(request))
-    if found is None:
+    """Return `result_of` the request's pod, or None if there is no pod. Raises `Unfinished` unless
+    the pod's script has succeeded."""
+    pod = objects.find(Pod, pod_name(request))
+    if pod is None:
         return None
-    if _task_end(found) and len(found.spec.containers) > 1 and found.status.phase == "Running":
+    if _task_end(pod) and len(pod.spec.containers) > 1 and pod.status.phase == "Running":
         # A sidecar would keep the volumes on this node. Unlike a deletion, this keeps the result.
         objects.patch(Pod, pod_name(request), {"spec": {"activeDeadlineSeconds": 1}})
-    return result_of(found)
+    return result_of(pod)
 
 
 def _task_end(pod: Any) -> Any | None:
@@ -102,34 +106,40 @@ def _task_end(pod: Any) -> Any | None:
 def check_target(objects: Objects, target: Mapping[str, Any]) -> None:
     """Raise `Refused` unless the target's volume or Secret is meant for backups. Mounting a volume
     changes the group of its files, and a Secret's credentials may open other buckets."""
-    kind, name = (
-        (Secret, target["s3"]["secret"])
-        if "s3" in target
-        else (PersistentVolumeClaim, target["persistentVolumeClaim"])
-    )
-    found = objects.find(kind, name)
-    if found is None or labels_of(found).get(FOR_BACKUPS) != "true":
+    kind: Any
+    if "s3" in target:
+        kind = Secret
+        name = target["s3"]["secret"]
+    else:
+        kind = PersistentVolumeClaim
+        name = target["persistentVolumeClaim"]
+    resource = objects.find(kind, name)
+    if resource is None or labels_of(resource).get(FOR_BACKUPS) != "true":
         raise Refused(f"{kind.__name__} {name} must exist and have the label {FOR_BACKUPS}=true")
-    if found.metadata.deletionTimestamp:
+    if resource.metadata.deletionTimestamp:
         raise Refused(f"{kind.__name__} {name} is being deleted")
 
 
 def result_of(pod: Any) -> Manifest:
     """Return the status fields that describe the backup. Raises `Unfinished` with the pod's own
     reason unless its script has succeeded."""
-    name, phase = pod.metadata.name, pod.status.phase
+    name = pod.metadata.name
+    phase = pod.status.phase
     ended = _task_end(pod)
     if ended and ended.exitCode == 0 and ended.message:
         status, _, report = ended.message.partition("\n")
-        found = json.loads(status)
-        return {
-            "revision": found["revision"],
-            "hash": f"{found['hash']:x}",
-            "keys": found["totalKey"],
-            "size": found["totalSize"],
-            **({"file": found["file"]} if "file" in found else {}),
-            **({"report": " ".join(report.split())} if report.strip() else {}),
+        snapshot = json.loads(status)
+        fields: Manifest = {
+            "revision": snapshot["revision"],
+            "hash": f"{snapshot['hash']:x}",
+            "keys": snapshot["totalKey"],
+            "size": snapshot["totalSize"],
         }
+        if "file" in snapshot:
+            fields["file"] = snapshot["file"]
+        if report.strip():
+            fields["report"] = " ".join(report.split())
+        return fields
     problem = pod_problem(pod, now=0.0)  # the time matters only for containers that restart
     if ended or phase in ("Succeeded", "Failed"):
         raise Unfinished(FAILED, f"Pod {name} ended without a result. {problem}".strip())
@@ -166,11 +176,14 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
     volumes: Manifest = {"/tmp": {"emptyDir": {}}, **task.volumes}
     if claim:
         volumes[BACKUPS] = {"persistentVolumeClaim": {"claimName": claim}}
+    script = task.script
+    if "s3" in task.target:
+        script = TRUST_S3_CA + script
     container = {
         "name": task.name,
         "image": spec.tools_image,
         "imagePullPolicy": spec.image_pull_policy,
-        "command": ["sh", "-euc", TRUST_S3_CA * ("s3" in task.target) + task.script],
+        "command": ["sh", "-euc", script],
         "env": _environment(task),
         "resources": template.get("resources") or RESOURCES,
         "volumeMounts": [{"name": basename(path), "mountPath": path} for path in volumes],

@@ -43,7 +43,9 @@ def main() -> None:
 @main.command()
 @click.argument("url")
 @click.argument("directory")
-@click.option("--keep", default=0, help="the number of snapshots; 0: URL must be unused")
+@click.option(
+    "--keep", default=0, help="how many snapshots to keep; with 0, URL must not contain a backup"
+)
 def save(url: str, directory: str, keep: int) -> None:
     """Store and verify a snapshot, and print its status as JSON. DIRECTORY is the end of URL."""
     target = open_target(url)
@@ -61,8 +63,10 @@ def save(url: str, directory: str, keep: int) -> None:
 
 
 def _make_room(target: Target, keep: int) -> None:
-    """Apply the retention before a backup, which a full target would refuse. An interrupted backup
-    may have left a damaged snapshot, so the last one of each timeline is verified first."""
+    """Delete surplus snapshots before a backup, because a full target would refuse the new file.
+
+    An interrupted backup may have left a damaged snapshot, so the last snapshot of each timeline is
+    verified first."""
     catalog = read_catalog(target)
     last = {period.timeline: period.snapshots[-1] for period in catalog.periods}.values()
     has_surplus = any(snapshot not in last for snapshot in catalog.snapshots[:-keep])
@@ -71,8 +75,8 @@ def _make_room(target: Target, keep: int) -> None:
 
 
 def verified_status(target: Target, name: str) -> Any:
-    """Return the status of a new snapshot. One that fails its check is deleted, so that it doesn't
-    displace a good one."""
+    """Return the status of a new snapshot. Raises `BackupError` if its check fails. The snapshot is
+    then deleted, so that it doesn't displace a good snapshot."""
     if (status := _status(target, name)) is None:
         target.delete(name)
         raise BackupError(f"the stored {name} failed its check, and was deleted")

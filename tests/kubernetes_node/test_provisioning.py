@@ -165,7 +165,7 @@ def test_member_on_a_dead_node_is_replaced_while_its_pod_stays_terminating(
             assert kubernetes.run_in(member["name"], "kvctl", "get", "a").split() == ["a", "1"]
         assert "deletionTimestamp" in kubernetes.get("pod", lost)["metadata"]
         assert kubernetes.get("pvc", lost)["metadata"]["labels"][RETIRED] == REMOVED
-        assert "node second doesn't end it" in kubernetes.operator_log()
+        assert "node second hasn't stopped the pod" in kubernetes.operator_log()
     finally:
         kubernetes.node.kubectl("delete", "node", "second")
         kubernetes.node.kubectl("delete", "pod", lost, "--force", "--ignore-not-found")
