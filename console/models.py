@@ -16,6 +16,8 @@ from django.utils.timezone import now
 from console.domain.byte_text import is_plain
 from console.domain.roles import Role
 
+NAME_LENGTH_MAX = 150
+
 
 class AccountManager(BaseUserManager["Account"]):
     def create(self, username: str, password: str | None, *, is_admin: bool = False) -> Account:  # type: ignore[override]
@@ -34,7 +36,7 @@ class Account(AbstractBaseUser):
     """A user of the console. `is_admin` gives the role admin on every cluster and on the
     console."""
 
-    username = models.CharField(max_length=150, unique=True)
+    username = models.CharField(max_length=NAME_LENGTH_MAX, unique=True)
     is_admin = models.BooleanField(default=False)
     is_active = models.BooleanField(default=True)
     must_change_password = models.BooleanField(default=False)
@@ -59,7 +61,8 @@ class Account(AbstractBaseUser):
     def check_name(self, name: str) -> None:
         """Raise `ValidationError` unless this account may get the name. It must be visible text,
         and differ from the other accounts' names by more than its case."""
-        self._meta.get_field("username").clean(name, self)
+        if not 0 < len(name) <= NAME_LENGTH_MAX:
+            raise ValidationError(f"A name must have 1 to {NAME_LENGTH_MAX} characters.")
         if not is_plain(name.replace("\\", "/").encode()):  # DOMAIN\name is a usual name
             raise ValidationError(f"The name {name!r} has invisible characters.")
         other = Account.objects.filter(username__iexact=name).exclude(pk=self.pk).first()
@@ -709,7 +712,7 @@ class AuditRow(models.Model):
     class Meta:
         ordering: ClassVar = ["-id"]
 
-    def save(self, **options: Any) -> None:  # type: ignore[override]
+    def save(self, **options: Any) -> None:
         """Save the row, even if its account or connection was deleted during the action."""
         with transaction.atomic():
             if not Account.objects.filter(pk=self.account_id or 0).exists():
