@@ -13,12 +13,19 @@ from google.protobuf.message import Message
 from kvserver import errors
 from kvserver.app.known_history import check_repaired
 from kvserver.apply.command import Kind
+from kvserver.member.applying.apply_loop import ApplyLoop
+from kvserver.member.consensus.leadership import Leadership
+from kvserver.member.consensus.membership_tracker import MembershipTracker
+from kvserver.member.consensus.ticker import Ticker
 from kvserver.member.entry_forms import NEW_FORMS_SINCE, UNDECIDED
 from kvserver.member.loop import MemberLoop
-from kvserver.member.proposals import CallbackWaiter
+from kvserver.member.proposals import CallbackWaiter, ProposalQueue
+from kvserver.member.reads import ReadIndexQueue
 from kvserver.member.runtime import Runtime
+from kvserver.membership import Membership
 from kvserver.membership.legacy_requests import refuse_v2_keys
 from kvserver.proto import membership_pb2
+from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.http_client import PeerUnreachable
 from kvserver.rafthttp.joining import UNCONFIRMED_HEADER, members_of
 from kvserver.rafthttp.network import PeerNetwork
@@ -43,7 +50,15 @@ class ClusterMember:
     def __init__(
         self,
         runtime: Runtime,
-        member: MemberLoop,
+        node: RawNode,
+        membership: Membership,
+        leadership: Leadership,
+        proposals: ProposalQueue,
+        reads: ReadIndexQueue,
+        apply_loop: ApplyLoop,
+        ticker: Ticker,
+        membership_tracker: MembershipTracker,
+        main_loop: MemberLoop,
         network: PeerNetwork,
         record: MemberRecord,
         save_record: Callable[[MemberRecord], None],
@@ -53,9 +68,16 @@ class ClusterMember:
         self._loop = runtime.loop
         self._config = runtime.config
         self._log = runtime.log
-        self._member = member
-        self._membership = member.membership
-        self._forms = member.proposals.forms
+        self._node = node
+        self._leadership = leadership
+        self._proposals = proposals
+        self._reads = reads
+        self._apply_loop = apply_loop
+        self._ticker = ticker
+        self._membership_tracker = membership_tracker
+        self._main_loop = main_loop
+        self._membership = membership
+        self._forms = proposals.forms
         self._network = network
         self._record = record
         self._save_record = save_record
@@ -63,13 +85,13 @@ class ClusterMember:
         self._is_confirming = False
         self._versions = VersionMonitor(
             client=network.client,
-            member_id=member.member_id,
+            member_id=node.id,
             members=self._membership.members,
             current=lambda: self._membership.version,
             downgrade_target=lambda: self._membership.downgrade_target,
             poll_seconds=runtime.limits.version_poll_seconds,
             downgrade_check_seconds=self._config.downgrade_check_time,
-            is_leader=lambda: member.is_leader and not member.is_stopped,
+            is_leader=lambda: leadership.is_leader and not runtime.scheduler.is_stopped,
             update_version=self._update_version,
             end_downgrade=self._end_downgrade,
         )
@@ -103,7 +125,7 @@ class ClusterMember:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FAST_FORWARD_SECONDS_MAX):
                     await self._network.connected(FAST_FORWARD_PEERS_MIN)
-                    self._member.fast_forward(self._config.election_ticks - 2)
+                    self._ticker.fast_forward(self._config.election_ticks - 2)
 
     # -- confirming the member list (spec/raft-wire.md §4)
 
@@ -120,10 +142,9 @@ class ClusterMember:
         self._is_confirming = False
 
     async def _confirm_with_any(self) -> bool:
-        member = self._member
-        await member.leader_known()
-        others = [m for m in self._membership.known_members() if m.id != member.member_id]
-        others.sort(key=lambda other: (other.id != member.leader, not other.is_started))
+        await self._leadership.leader_known()
+        others = [m for m in self._membership.known_members() if m.id != self._node.id]
+        others.sort(key=lambda other: (other.id != self._leadership.leader, not other.is_started))
         for url in [url for other in others for url in other.peer_urls]:
             with suppress(errors.RequestError, PeerUnreachable):
                 await self._confirm_with(url)
@@ -134,20 +155,20 @@ class ClusterMember:
     async def _confirm_with(self, url: str) -> None:
         """Adopt the list of the peer at `url`. It is fetched between two linearizable reads, so it
         reflects the same conf changes as this member's if none is applied between them."""
-        member, client = self._member, self._network.client
-        await member.reads.readable()
-        updates = member.membership_updates
+        client = self._network.client
+        await self._reads.readable()
+        updates = self._membership_tracker.updates
         if not await has_quorum(client, url):
             return
         response = await client.request(url, "GET", "/members")
         found = members_of(response)
         if not found or found[0] != self._network.identity.cluster_id:
             return
-        await member.reads.readable()
-        awaits_snapshot = member.node.term_at(member.applied_index) is None
-        is_current = member.membership_updates == updates and not awaits_snapshot
+        await self._reads.readable()
+        awaits_snapshot = self._node.term_at(self._apply_loop.applied_index) is None
+        is_current = self._membership_tracker.updates == updates and not awaits_snapshot
         if is_current and UNCONFIRMED_HEADER not in response.headers:
-            member.confirm_members(found[1])
+            self._main_loop.confirm_members(found[1])
 
     # -- leading
 
@@ -156,7 +177,7 @@ class ClusterMember:
         self._run(self._warn_of_v2_keys())
         term = 0
         while True:
-            term = await self._member.term_started(after=term)
+            term = await self._leadership.term_started(after=term)
             self._versions.start(self._loop)
 
     def _update_version(self, versions: Versions) -> None:
@@ -175,7 +196,7 @@ class ClusterMember:
 
     def _propose(self, kind: Kind, request: Message) -> None:
         with suppress(errors.RequestError):  # the monitor repeats it
-            self._member.proposals.propose(kind, request, None)
+            self._proposals.propose(kind, request, None)
 
     # -- publishing
 
@@ -183,16 +204,15 @@ class ClusterMember:
         """Publish this member's name and client URLs through raft, retrying until that succeeds
         (spec/cluster.md §2.1). The member first catches up with the raft log, to learn the cluster
         version that determines the request's format."""
-        member = self._member
         while True:
-            await member.leader_known()
+            await self._leadership.leader_known()
             # Until a new member has received its data, raft ignores the responses to its reads.
-            if not member.node.conf_state.voters:
+            if not self._node.conf_state.voters:
                 await asyncio.sleep(self._config.heartbeat_seconds)
                 continue
             try:
-                await member.reads.readable()
-                check_repaired(member, self._record, self._save_record)
+                await self._reads.readable()
+                check_repaired(self._node, self._apply_loop, self._record, self._save_record)
                 self._check_v2_keys()
                 await self._learn_versions()
                 await self._propose_attributes()
@@ -204,7 +224,7 @@ class ClusterMember:
                 await asyncio.sleep(PROPOSE_RETRY_SECONDS)
         self._log.info(
             "published local member to cluster through raft",
-            local_member_id=f"{member.member_id:x}",
+            local_member_id=f"{self._node.id:x}",
         )
         self.published.set_result(None)
 
@@ -225,18 +245,19 @@ class ClusterMember:
             await asyncio.sleep(VERSION_ASK_SECONDS)
             versions = await self._versions.fetch_versions()
         forms.servers = versions
-        if self._member.is_leader:
+        if self._leadership.is_leader:
             self._update_version(versions)
 
     async def _propose_attributes(self) -> None:
-        name, client_urls = self._config.name, self._config.advertise_client_urls
+        name = self._config.name
+        client_urls = self._config.advertise_client_urls
         request = membership_pb2.ClusterMemberAttrSetRequest(
-            member_ID=self._member.member_id,
+            member_ID=self._node.id,
             member_attributes=membership_pb2.Attributes(name=name, client_urls=client_urls),
         )
         outcomes: asyncio.Queue[errors.RequestError | None] = asyncio.Queue()
         waiter = CallbackWaiter(outcomes.put_nowait)
-        self._member.proposals.propose(Kind.CLUSTER_MEMBER_ATTR_SET, request, waiter)
+        self._proposals.propose(Kind.CLUSTER_MEMBER_ATTR_SET, request, waiter)
         if (error := await outcomes.get()) is not None:
             raise error
 

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from kvserver.app.bootstrap import Recovered, make_state, with_members
 from kvserver.app.cluster_member import ClusterMember
 from kvserver.app.known_history import history_id
+from kvserver.app.member_parts import MemberParts
 from kvserver.auth.passwords import COST_DEFAULT, COSTS
 from kvserver.auth.store import AuthStore
 from kvserver.auth.token_options import make_tokens
@@ -30,7 +31,7 @@ from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.flush_thread import FlushThread
 from kvserver.member.disk.interfaces import Disk, LogThread
 from kvserver.member.disk.storage import MemberStorage
-from kvserver.member.loop import MemberLoop, Plan
+from kvserver.member.loop import Plan
 from kvserver.member.periodic_tasks import PROBE_SECONDS, PeriodicTasks
 from kvserver.member.runtime import Runtime, Wakeup
 from kvserver.membership import Membership
@@ -118,7 +119,7 @@ class Core:
         urls = tuple(config.initial_advertise_peer_urls)
         identity = Identity(recovered.member_id, recovered.cluster_id, urls)
         network = self.network = deps.make_network(identity, membership, inbox, storage)
-        member = MemberLoop(
+        member = MemberParts(
             runtime,
             node,
             state,
@@ -132,8 +133,32 @@ class Core:
         self.member = member
         if interrupted_compaction is not None:
             member.compactions.add(interrupted_compaction)
-        self.cluster = ClusterMember(runtime, member, network, recovered.record, deps.save_record)
-        self.periodic = PeriodicTasks(runtime, member, storage, deps.lag_probe_seconds)
+        self.cluster = ClusterMember(
+            runtime,
+            member.node,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.apply_loop,
+            member.ticker,
+            member.membership_tracker,
+            member.main_loop,
+            network,
+            recovered.record,
+            deps.save_record,
+        )
+        self.periodic = PeriodicTasks(
+            runtime,
+            member.state.store,
+            member.state.lessor,
+            member.leadership,
+            member.proposals,
+            member.revoker,
+            member.ticker,
+            storage,
+            deps.lag_probe_seconds,
+        )
         self._save_record = deps.save_record
         self.cluster.published.add_done_callback(lambda _: self._record_members())
 
@@ -145,7 +170,7 @@ class Core:
         """Store the member list outside the database. Until this member has caught up, its list may
         be older than the stored one."""
         record = with_members(self.recovered.record, self.state.membership.members())
-        history = record.history_id or history_id(self.member)
+        history = record.history_id or history_id(self.member.node, self.member.apply_loop)
         record = record._replace(history_id=history, lost_index=0)
         if self.cluster.published.done() and record != self.recovered.record:
             self.recovered.record = record
@@ -191,11 +216,13 @@ class Core:
         """Start the periodic tasks, apply the committed raft entries, and connect to the other
         members."""
         self.periodic.start()
-        self.member.start()
+        self.member.quota.resume()
+        self.member.main_loop.run_ready()
+        self.member.ticker.campaign_if_alone()
         self.cluster.start()
 
     def stop(self) -> None:
         """Reject new requests and fail those that wait. Doesn't flush applied changes."""
         self.periodic.stop()
-        self.member.stop()
+        self.member.main_loop.stop()
         self.storage.cancel_flush_timer()

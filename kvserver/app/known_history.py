@@ -19,8 +19,9 @@ from dataclasses import dataclass
 from google_crc32c import extend as extend_crc
 
 from kvserver.errors import DamagedLog, FatalError
-from kvserver.member.loop import MemberLoop
+from kvserver.member.applying.apply_loop import ApplyLoop
 from kvserver.membership import Member
+from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rpc.peers.peer_hashes import (
     APPLIED_HEADER,
@@ -54,23 +55,23 @@ class OtherHistory(Exception):
     """The other members lack a part of this member's history. The message names that part."""
 
 
-def history_id(member: MemberLoop) -> int:
+def history_id(node: RawNode, apply_loop: ApplyLoop) -> int:
     """Return a number that identifies the cluster's history, or 0 if it is unknown.
 
     It is the CRC of the cluster's first request, whose ID contains the time. That request must be
     applied and still in the log. Entries and snapshots of term 1 only bootstrap the cluster."""
-    log = member.node.storage
-    if (member.node.term_at(log.first_index - 1) or 0) > 1:
+    log = node.storage
+    if (node.term_at(log.first_index - 1) or 0) > 1:
         return 0
     entries = log.slice(log.first_index, log.last_index)
     first = next((entry for entry in entries if entry.term > 1 and entry.data), None)
-    if first is None or first.index > member.applied_index:
+    if first is None or first.index > apply_loop.applied_index:
         return 0
     return int(extend_crc(0, first.data))
 
 
 def check_repaired(
-    member: MemberLoop, record: MemberRecord, save: Callable[[MemberRecord], None]
+    node: RawNode, apply_loop: ApplyLoop, record: MemberRecord, save: Callable[[MemberRecord], None]
 ) -> None:
     """Raise `FatalError` if the history that a repair received isn't the history that it set aside.
 
@@ -78,9 +79,9 @@ def check_repaired(
     """
     if not record.lost_index:
         return
-    history = history_id(member)
+    history = history_id(node, apply_loop)
     has_other_id = history != 0 and record.history_id not in (0, history)
-    if member.applied_index < record.lost_index or has_other_id:
+    if apply_loop.applied_index < record.lost_index or has_other_id:
         save(record._replace(lost_index=UNREACHABLE_INDEX))
         raise FatalError(
             "the other members have lost this member's history during its repair. Its data is in "

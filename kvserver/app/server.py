@@ -284,7 +284,8 @@ class MemberServer:
         return node.is_repairing and node.leader != 0
 
     def _repair_progress(self) -> RepairProgress:
-        node, stats = self._core.member.node, self._core.network.stats.values()
+        node = self._core.member.node
+        stats = self._core.network.stats.values()
         return RepairProgress(
             is_repairing=True,
             received_bytes=sum(peer.received_bytes for peer in stats),
@@ -293,7 +294,8 @@ class MemberServer:
 
     def _start_maintenance(self) -> None:
         """Start the jobs that concern the database's file. They end with the scheduler."""
-        config, storage = self._config, self._core.storage
+        config = self._config
+        storage = self._core.storage
         Scrubber(self._scheduler, storage, config.scrub_interval).start()
         if config.auto_defrag:
             member = self._core.member
@@ -359,7 +361,7 @@ class MemberServer:
 
     def _set_fatal_error(self, error: BaseException) -> None:
         if not self._fatal.done():
-            self._core.member.stop()
+            self._core.member.main_loop.stop()
             self._fatal.set_exception(error)
             if DIVERGED in str(error):
                 with suppress(OSError):

@@ -127,9 +127,14 @@ class Services:
     """The gRPC and HTTP servers of one member, with their request handlers."""
 
     def __init__(self, core: Core, deps: Dependencies, layout: DataDir) -> None:
-        config, member, storage, network = core.config, core.member, core.storage, core.network
+        config = core.config
+        member = core.member
+        storage = core.storage
+        network = core.network
         recovered = core.recovered
-        loop, clock, log = deps.loop, deps.clock, deps.log
+        loop = deps.loop
+        clock = deps.clock
+        log = deps.log
         self._loop = loop
         self._clock = clock
         self._config = config
@@ -150,9 +155,15 @@ class Services:
             log=log,
         )
         self._password_hasher = PasswordHasher(loop)
-        self._turns = Turns(deps.scheduler, member.step_peer_messages)
-        access = Access(member.applier.auth.checker, member, config.client_cert_auth, log)
-        interceptor = Interceptor(member, access)
+        self._turns = Turns(deps.scheduler, member.main_loop.step_peer_messages)
+        access = Access(
+            member.applier.auth.checker,
+            member.reads,
+            member.apply_loop,
+            config.client_cert_auth,
+            log,
+        )
+        interceptor = Interceptor(member.leadership, access)
         self._busy_keys = BusyKeys(loop)
         self._snapshots = SnapshotService(
             deps.scheduler,
@@ -164,7 +175,17 @@ class Services:
         )
         if config.enable_pprof:
             log.warn("--enable-pprof has no effect; profile this member with py-spy")
-        app = self.monitoring_app = MonitoringApp(member, log)
+        app = self.monitoring_app = MonitoringApp(
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.alarms,
+            member.state.membership,
+            member.storage,
+            member.leadership,
+            member.reads,
+            log,
+        )
         shares = self._shares = connections_max(raise_limit())
         limits = TransportLimits(
             connections_max=shares.clients,
@@ -179,7 +200,12 @@ class Services:
         self.clients = self._client_transport(methods, access, app, client_limits(limits, config))
         raft = RaftHttp(network, self._snapshot_receiver, clock)
         peers = PeerApp(
-            member,
+            member.runtime,
+            member.node,
+            member.state,
+            member.reads,
+            member.sliced_reads,
+            member.apply_loop,
             network.identity,
             self.member_changes,
             self._leases,
@@ -202,7 +228,18 @@ class Services:
             kind="peer",
             turns=Turns(deps.scheduler),
         )
-        self.corruption = CorruptionChecks(member, PeerHashes(network, log), log)
+        self.corruption = CorruptionChecks(
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.sliced_reads,
+            PeerHashes(network, log),
+            log,
+        )
         self.monitoring = Transport(
             (),
             app.serve_metrics_port,
@@ -219,11 +256,22 @@ class Services:
     def _register_metrics(
         self, core: Core, interceptor: Interceptor, app: MonitoringApp, methods: list[Method]
     ) -> None:
-        registry, member, storage = app.registry, core.member, core.storage
-        server_metrics.register_raft(registry, member)
-        server_metrics.register_identity(registry, member, self._config.feature_gates)
-        server_metrics.register_requests(registry, member, interceptor)
-        server_metrics.register_health(registry, member, app.health)
+        registry = app.registry
+        member = core.member
+        storage = core.storage
+        server_metrics.register_raft(
+            registry,
+            member.runtime,
+            member.node,
+            member.leadership,
+            member.proposals,
+            member.apply_loop,
+        )
+        server_metrics.register_identity(
+            registry, member.node, member.state.membership, self._config.feature_gates
+        )
+        server_metrics.register_requests(registry, member.runtime, member.applier, interceptor)
+        server_metrics.register_health(registry, member.state.alarms, app.health)
         server_metrics.register_promotions(registry, self.member_changes)
         server_metrics.register_unused(registry)
         server_metrics.register_settings(registry, self._config)
@@ -232,11 +280,13 @@ class Services:
         )
         storage_metrics.register_repairs(registry, core.recovered.record)
         register_repair(registry, RepairProgress)
-        storage_metrics.register_store(registry, member, storage)
-        storage_metrics.register_maintenance(registry, member)
-        storage_metrics.register_watches(registry, member)
-        storage_metrics.register_leases(registry, member)
-        peer_metrics.register_peers(registry, self._network, member.membership)
+        storage_metrics.register_store(registry, member.state.store, member.applier, storage)
+        storage_metrics.register_maintenance(
+            registry, member.state.store, member.sliced_reads, member.compactions
+        )
+        storage_metrics.register_watches(registry, member.hub, member.watch_times)
+        storage_metrics.register_leases(registry, member.runtime, member.state.lessor)
+        peer_metrics.register_peers(registry, self._network, member.state.membership)
         process_metrics.register_process(registry)
         process_metrics.register_event_loop(registry, core.periodic, app.scrapes)
         process_metrics.register_memory_budget(registry, self.clients.context.memory)
@@ -259,7 +309,7 @@ class Services:
         if config.log_level == "debug":
             recent = self._traffic.recent_slow_calls
             report_all_calls(methods, call_reporter(config, self._clock, self._log, recent))
-        queue = self._member.scheduler.gateway
+        queue = self._member.runtime.scheduler.gateway
         gateway = (
             Gateway(methods, access, queue, self._transport_log, config.max_txn_ops)
             if config.enable_grpc_gateway
@@ -282,21 +332,42 @@ class Services:
         )
 
     def _methods(self, interceptor: Interceptor, access: Access) -> Iterator[Method]:
-        config, member = self._config, self._member
+        config = self._config
+        member = self._member
         size = config.max_request_bytes + GRPC_OVERHEAD_BYTES
         times = ReadTimes(
             self._clock,
             self._log,
-            member.request_times,
-            member.counters,
+            member.runtime.request_times,
+            member.runtime.counters,
             config.warning_apply_duration,
         )
-        kv = KVService(member, interceptor, access, config.max_txn_ops, times, self._turns)
+        kv = KVService(
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.sliced_reads,
+            member.applier,
+            member.header,
+            member.quota,
+            member.compactions,
+            interceptor,
+            access,
+            config.max_txn_ops,
+            times,
+            self._turns,
+        )
         yield from kv.methods(size)
-        guard = LeaderGuard(member, self._loop, config.election_timeout / 1000)
+        guard = LeaderGuard(member.leadership, self._loop, config.election_timeout / 1000)
         interval = progress_interval(config.watch_progress_notify_interval, self._log)
         yield from WatchService(
-            member,
+            member.runtime,
+            member.hub,
+            member.watch_catch_up,
             interceptor,
             guard,
             random.random,
@@ -304,42 +375,94 @@ class Services:
             access.permit_watch,
             self._tracing.watch_created if self._tracing else None,
         ).methods(size)
-        forwarded = LeaseForwarder(member, self._network, self._shares.forwarded)
+        forwarded = LeaseForwarder(
+            member.runtime,
+            member.node,
+            member.state.lessor,
+            member.state.membership,
+            member.leadership,
+            self._network,
+            self._shares.forwarded,
+        )
         lease = self._leases = LeaseService(
-            member, interceptor, guard, forwarded, access.permit_lease_keys
+            member.runtime,
+            member.node,
+            member.state,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.apply_loop,
+            member.header,
+            member.quota,
+            member.request_ids,
+            member.revoker,
+            interceptor,
+            guard,
+            forwarded,
+            access.permit_lease_keys,
         )
         yield from lease.methods(size)
-        queues = LockQueue(LocalClient(member, kv, lease, access))
+        queues = LockQueue(LocalClient(member.hub, member.watch_catch_up, kv, lease, access))
         yield from LockService(queues, interceptor).methods(size)
         yield from ElectionService(queues, interceptor, guard).methods(size)
         self.member_changes = MemberChanges(
-            member, self._network, self._clock, config.strict_reconfig_check
+            member.runtime,
+            member.node,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.inbox,
+            self._network,
+            config.strict_reconfig_check,
         )
-        yield from ClusterService(member, interceptor, self.member_changes).methods(size)
+        yield from ClusterService(
+            member.state.membership, member.reads, member.header, interceptor, self.member_changes
+        ).methods(size)
         health = HealthService()
         stops_on_defragment = config.has_feature("StopGRPCServiceOnDefrag")
         yield from MaintenanceService(
-            member,
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.alarms,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.sliced_reads,
+            member.applier,
+            member.header,
+            member.defragmenter,
             self._storage,
             interceptor,
             access,
             self.member_changes,
             health if stops_on_defragment else None,
         ).methods(size)
-        yield from DowngradeService(member, interceptor).methods(size)
+        yield from DowngradeService(
+            member.state.store,
+            member.state.membership,
+            member.proposals,
+            member.reads,
+            member.header,
+            interceptor,
+        ).methods(size)
         yield from self._snapshots.methods(size)
         yield from ChangesService(self._storage.authors, interceptor, self._loop).methods(size)
         yield from ClientsService(
             self._traffic,
             self._busy_keys,
-            member.member_id,
+            member.node.id,
             member.hub,
             interceptor,
             access,
             self._log,
         ).methods(size)
         yield from AuthService(
-            member,
+            member.state.store,
+            member.proposals,
+            member.reads,
+            member.header,
             member.applier.auth,
             access,
             interceptor,

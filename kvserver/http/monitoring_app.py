@@ -17,15 +17,21 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 
 from kvserver import errors
-from kvserver.apply.alarms import CORRUPT, NOSPACE, alarm_name
+from kvserver.apply.alarms import CORRUPT, NOSPACE, Alarms, alarm_name
 from kvserver.config.sources import redacted_arguments
 from kvserver.http.canonical_path import redirect_to_canonical_path
-from kvserver.member.loop import MemberLoop
+from kvserver.member.consensus.leadership import Leadership
+from kvserver.member.disk.storage import MemberStorage
+from kvserver.member.reads import ReadIndexQueue
+from kvserver.member.runtime import Runtime
+from kvserver.membership import Membership
 from kvserver.observability.logs import Logger
 from kvserver.observability.metrics import CONTENT_TYPE, Registry
 from kvserver.platform.compiled import is_compiled
 from kvserver.proto import rpc_pb2
+from kvserver.raft.rawnode import RawNode
 from kvserver.storage.mvcc.range_cursor import read_range
+from kvserver.storage.mvcc.store import Store
 from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import JSON_HEADERS, NOT_FOUND, TEXT_HEADERS, text_response
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
@@ -58,12 +64,30 @@ class ScrapeCounters:
 
 
 class MonitoringApp:
-    def __init__(self, member: MemberLoop, log: Logger) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        node: RawNode,
+        store: Store,
+        alarms: Alarms,
+        membership: Membership,
+        storage: MemberStorage,
+        leadership: Leadership,
+        reads: ReadIndexQueue,
+        log: Logger,
+    ) -> None:
         self.are_client_ports_open = False
         self.registry = Registry()
         self.health = HealthCounters()
         self.scrapes = ScrapeCounters()
-        self._member = member
+        self._runtime = runtime
+        self._node = node
+        self._store = store
+        self._alarms = alarms
+        self._membership = membership
+        self._storage = storage
+        self._leadership = leadership
+        self._reads = reads
         self._log = log
         self._routes = {
             "/version": self._version,
@@ -72,7 +96,8 @@ class MonitoringApp:
             "/debug/vars": self._debug_vars,
         }
         self._rendering = asyncio.Lock()
-        self._renderings, self._rendered = 0, b""
+        self._renderings = 0
+        self._rendered = b""
         self._checks: dict[str, Check] = {
             "data_corruption": self._check_corruption,
             "serializable_read": self._check_serializable,
@@ -112,8 +137,8 @@ class MonitoringApp:
     async def _version(self, request: HttpRequest) -> HttpResponse:
         fields = {
             "etcdserver": SERVER_VERSION,
-            "etcdcluster": self._member.membership.version or "not_decided",
-            "storage": self._member.membership.version or "unknown",
+            "etcdcluster": self._membership.version or "not_decided",
+            "storage": self._membership.version or "unknown",
             "keydeck": KEYDECK_VERSION,
             "build": "compiled" if is_compiled() else "python",
         }
@@ -140,13 +165,13 @@ class MonitoringApp:
         because rendering takes tens of milliseconds with thousands of connections."""
         earlier = self._renderings
         async with self._rendering:
-            await self._member.scheduler.requests.next_turn()
+            await self._runtime.scheduler.requests.next_turn()
             if self._renderings == earlier:
                 self._renderings, self._rendered = earlier + 1, self.registry.render()
             return self._rendered
 
     async def _debug_vars(self, request: HttpRequest) -> HttpResponse:
-        status = self._member.node.status()
+        status = self._node.status()
         usage = resource.getrusage(resource.RUSAGE_SELF)
         fields = {
             "cmdline": redacted_arguments(sys.argv),
@@ -185,17 +210,17 @@ class MonitoringApp:
 
     async def _unhealthy_reason(self, excluded: set[str], is_serializable: bool) -> str:
         """Why the member is unhealthy, or "". The reason is logged (spec/observability.md §6)."""
-        for _, kind in self._member.alarms.pairs():
+        for _, kind in self._alarms.pairs():
             name = alarm_name(kind)
             if name not in excluded:
                 self._log.warn("serving /health false due to an alarm", alarm=name)
                 return f"ALARM {name if kind in (NOSPACE, CORRUPT) else 'UNKNOWN'}"
-        if not is_serializable and not self._member.has_leader:
+        if not is_serializable and not self._leadership.has_leader:
             self._log.warn("serving /health false; no leader")
             return "RAFT NO LEADER"
         try:
             if not is_serializable:
-                async with asyncio.timeout(self._member.request_timeout_seconds):
+                async with asyncio.timeout(self._runtime.request_timeout_seconds):
                     await self._check_linearizable()
             await self._check_serializable()
         except (errors.RequestError, TimeoutError) as error:
@@ -212,7 +237,8 @@ class MonitoringApp:
         if unknown := excluded.difference(names):
             shown = [name[:100] for name in sorted(unknown)[:10]]  # the caller is anonymous
             self._log.warn("some health checks cannot be excluded", missing_checks=shown)
-        lines, failed = [], False
+        lines = []
+        failed = False
         for name in names:
             if name in excluded:
                 continue
@@ -235,19 +261,27 @@ class MonitoringApp:
         return reason
 
     async def _check_corruption(self) -> None:
-        if self._member.alarms.has_corrupt:
+        if self._alarms.has_corrupt:
             raise errors.RequestError("alarm activated: CORRUPT")
 
     async def _check_serializable(self) -> None:
-        read_range(self._member.store, rpc_pb2.RangeRequest(key=b"\0", limit=1, keys_only=True))
+        read_range(self._store, rpc_pb2.RangeRequest(key=b"\0", limit=1, keys_only=True))
 
     async def _check_linearizable(self) -> None:
         if not self.are_client_ports_open:
             raise errors.RequestError("the member is waiting for a quorum to start")
-        await self._member.responsive()
+        # As in etcd, the check also fails while the disk is stalled.
+        await self._reads.readable()
+        written = asyncio.Event()
+        self._storage.after_appends(written.set)
+        try:
+            async with asyncio.timeout(self._runtime.request_timeout_seconds):
+                await written.wait()
+        except TimeoutError:
+            raise errors.Timeout from None
 
     async def _check_learner(self) -> None:
-        if self._member.is_learner:
+        if self._leadership.is_learner:
             raise errors.RequestError("not supported for learner")
 
 

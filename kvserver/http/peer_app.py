@@ -13,13 +13,18 @@ from google_crc32c import extend as extend_crc
 from kvserver import errors
 from kvserver.http.canonical_path import redirect_to_canonical_path
 from kvserver.limits import PEER_APPLIED_WAIT_SECONDS
-from kvserver.member.loop import MemberLoop
+from kvserver.member.applying.apply_loop import ApplyLoop
+from kvserver.member.reads import ReadIndexQueue
+from kvserver.member.runtime import Runtime
+from kvserver.member.sliced_reads import SlicedReads
+from kvserver.member.state_machines import StateMachines
 from kvserver.membership.codec import member_fields
 from kvserver.membership.ids import format_id
 from kvserver.membership.member import Member
 from kvserver.platform import failpoints
 from kvserver.platform.json_object import JsonObject
 from kvserver.proto import lease_pb2, rpc_pb2
+from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.identity import Identity, PeerRequestRejected
 from kvserver.rafthttp.joining import UNCONFIRMED_HEADER
 from kvserver.rafthttp.server import RaftHttp
@@ -53,7 +58,12 @@ class PeerApp:
 
     def __init__(
         self,
-        member: MemberLoop,
+        runtime: Runtime,
+        node: RawNode,
+        state: StateMachines,
+        reads: ReadIndexQueue,
+        sliced_reads: SlicedReads,
+        apply_loop: ApplyLoop,
         identity: Identity,
         changes: MemberChanges,
         leases: LeaseService,
@@ -62,7 +72,15 @@ class PeerApp:
         history_id: Callable[[], int],
     ) -> None:
         self._history_id = history_id
-        self._member = member
+        self._runtime = runtime
+        self._node = node
+        self._state = state
+        self._store = state.store
+        self._lessor = state.lessor
+        self._membership = state.membership
+        self._reads = reads
+        self._sliced_reads = sliced_reads
+        self._apply_loop = apply_loop
         self._identity = identity
         self._changes = changes
         self._leases = leases
@@ -92,13 +110,13 @@ class PeerApp:
     async def _members(self, request: HttpRequest) -> HttpResponse:
         if request.method not in ("GET", "HEAD"):
             return text_response(405, "Method Not Allowed", Allow="GET")
-        if self._member.node.is_repairing:  # a member that joins or has lost its data asks another
+        if self._node.is_repairing:  # a member that joins or has lost its data asks another
             return text_response(503, "this member is repairing itself")
-        return self._member_list(self._member.membership.known_members())
+        return self._member_list(self._membership.known_members())
 
     def _member_list(self, members: list[Member]) -> HttpResponse:
         headers = {**JSON_HEADERS, "X-Etcd-Cluster-ID": format_id(self._identity.cluster_id)}
-        if self._member.membership.is_unconfirmed:
+        if self._membership.is_unconfirmed:
             headers[UNCONFIRMED_HEADER] = "true"
         body = json.dumps([member_fields(member) for member in members], separators=(",", ":"))
         return HttpResponse(200, headers, body.encode() + b"\n")
@@ -117,7 +135,7 @@ class PeerApp:
             if isinstance(error, PRECONDITIONS):
                 return text_response(412, error.message)
             return HttpResponse(500, JSON_HEADERS, b'{"message":"Internal Server Error"}\n')
-        return self._member_list(self._member.membership.members())
+        return self._member_list(self._membership.members())
 
     # -- leases
 
@@ -154,28 +172,30 @@ class PeerApp:
         if refusal is not None:
             return refusal
         await failpoints.wait("beforeLookupWhenForwardLeaseTimeToLive")
-        lessor, ttl_request = self._member.lessor, wrapped.LeaseTimeToLiveRequest
+        lessor = self._lessor
+        ttl_request = wrapped.LeaseTimeToLiveRequest
         if not lessor.is_primary:
             return text_response(400, "not a primary lessor")
         if not lessor.exists(ttl_request.ID):
             return text_response(404, "lease not found")
-        ttl, granted = lessor.time_to_live(ttl_request.ID, self._member.clock.monotonic())
+        ttl, granted = lessor.time_to_live(ttl_request.ID, self._runtime.clock.monotonic())
         answer = lease_pb2.LeaseInternalResponse()
         found = answer.LeaseTimeToLiveResponse
         found.header.SetInParent()
-        found.ID, found.TTL, found.grantedTTL = ttl_request.ID, ttl, granted
+        found.ID = ttl_request.ID
+        found.TTL = ttl
+        found.grantedTTL = granted
         if ttl_request.keys:
-            found.keys.extend(self._member.state.lease_keys(ttl_request.ID))
+            found.keys.extend(self._state.lease_keys(ttl_request.ID))
         return HttpResponse(200, PROTOBUF, answer.SerializeToString())
 
     async def _wait_applied(self) -> HttpResponse | None:
         """Wait until this member has applied all committed entries, because one of them may grant
         the requested lease. On timeout, return HTTP 408."""
-        member = self._member
-        observable_commit_index = member.node.observable_commit_index
-        end = member.loop.time() + PEER_APPLIED_WAIT_SECONDS
-        while member.applied_index < observable_commit_index:
-            if member.loop.time() > end:
+        observable_commit_index = self._node.observable_commit_index
+        end = self._runtime.loop.time() + PEER_APPLIED_WAIT_SECONDS
+        while self._apply_loop.applied_index < observable_commit_index:
+            if self._runtime.loop.time() > end:
                 return text_response(408, NOT_CAUGHT_UP)
             await asyncio.sleep(0.001)
         return None
@@ -196,25 +216,25 @@ class PeerApp:
         except ValueError:
             return text_response(400, "error unmarshalling request")
         try:
-            found = await local_store_hash(self._member, revision)
+            found = await local_store_hash(self._runtime, self._store, self._sliced_reads, revision)
         except errors.RequestError as error:
             return text_response(400, error.message.removeprefix("etcdserver: "))
         fields = {
-            "header": {"revision": self._member.store.revision},
+            "header": {"revision": self._store.revision},
             "hash": found.hash,
             "compact_revision": found.compact_revision,
             "hash_revision": found.revision,
         }
         headers = {
             **JSON_HEADERS,
-            APPLIED_HEADER: str(self._member.applied_index),
-            SIZE_HEADER: str(self._member.store.backend.size_in_use_bytes),
+            APPLIED_HEADER: str(self._apply_loop.applied_index),
+            SIZE_HEADER: str(self._store.backend.size_in_use_bytes),
             HISTORY_HEADER: str(self._history_id()),
         }
         if revision < 0:  # as a damaged member asks
-            headers[LOG_HEADER] = str(replay_bytes(self._member))
+            headers[LOG_HEADER] = str(replay_bytes(self._node))
         if len(revision_key) in (17, 18):  # a put or a tombstone
-            rows = self._member.store.backend.scan(revision_key, revision_key + b"\0", 1)
+            rows = self._store.backend.scan(revision_key, revision_key + b"\0", 1)
             headers[RECORD_HEADER] = str(extend_crc(0, rows[0][1] if rows else b""))
         return HttpResponse(200, headers, json.dumps(fields, separators=(",", ":")).encode())
 
@@ -223,8 +243,8 @@ class PeerApp:
     async def _downgrade_enabled(self, request: HttpRequest) -> HttpResponse:
         """Tell a joining member whether a downgrade is in progress."""
         try:
-            await self._member.reads.readable()
+            await self._reads.readable()
         except errors.RequestError as error:
             return text_response(500, f"failed linearized read: {error.message}")
-        answer = b"true" if self._member.membership.downgrade_target else b"false"
+        answer = b"true" if self._membership.downgrade_target else b"false"
         return HttpResponse(200, {"Content-Type": "text/plain; charset=utf-8"}, answer)

@@ -10,19 +10,23 @@ from collections.abc import Callable
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.auth.identity import NOBODY
+from kvserver.lease.lessor import Lessor
 from kvserver.limits import (
     CHECKPOINTS_PER_ENTRY_MAX,
     LEASE_EXPIRY_INTERVAL_SECONDS,
     PURGE_INTERVAL_SECONDS,
 )
+from kvserver.member.consensus.leadership import Leadership
+from kvserver.member.consensus.ticker import Ticker
 from kvserver.member.disk.storage import MemberStorage
-from kvserver.member.loop import MemberLoop
 from kvserver.member.maintenance.auto_compaction import make_compactor
-from kvserver.member.proposals import CallbackWaiter
+from kvserver.member.maintenance.lease_revoker import LeaseRevoker
+from kvserver.member.proposals import CallbackWaiter, ProposalQueue
 from kvserver.member.runtime import Runtime
 from kvserver.observability.histogram import Histogram, exponential
 from kvserver.platform.clock import Clock
 from kvserver.proto import internal_pb2, rpc_pb2
+from kvserver.storage.mvcc.store import Store
 
 PROBE_SECONDS = 0.01
 IDLE_PROBES = 8
@@ -73,7 +77,8 @@ class LagProbe:
         self.histogram.observe(late)
         if now > self._window_end:
             self._window_end = now + WINDOW_SECONDS
-            self._previous_window_max, self._window_max = self._window_max, 0.0
+            self._previous_window_max = self._window_max
+            self._window_max = 0.0
         self._window_max = max(self._window_max, late)
         self._arm(self._probe_seconds * (IDLE_PROBES if late < IDLE_SECONDS else 1))
 
@@ -84,7 +89,12 @@ class PeriodicTasks:
     def __init__(
         self,
         runtime: Runtime,
-        member: MemberLoop,
+        store: Store,
+        lessor: Lessor,
+        leadership: Leadership,
+        proposals: ProposalQueue,
+        revoker: LeaseRevoker,
+        ticker: Ticker,
         storage: MemberStorage,
         lag_probe_seconds: float = PROBE_SECONDS,
     ) -> None:
@@ -93,7 +103,13 @@ class PeriodicTasks:
         self._clock = runtime.clock
         self._log = runtime.log
         self._revokes_max = runtime.limits.lease_revokes_per_round_max
-        self._member = member
+        self._runtime = runtime
+        self._store = store
+        self._lessor = lessor
+        self._leadership = leadership
+        self._proposals = proposals
+        self._revoker = revoker
+        self._ticker = ticker
         self._storage = storage
         self._compactor = make_compactor(runtime.config, runtime.clock.monotonic())
         self._heartbeat_seconds = runtime.config.heartbeat_seconds
@@ -125,41 +141,41 @@ class PeriodicTasks:
     def _tick(self) -> None:
         # An error in a reader ends only that reader, but damage must stop the member.
         self._storage.backend.raise_damage()
-        self._member.tick(self._clock.monotonic())
+        self._ticker.tick(self._clock.monotonic())
         self._log.summarize_if_due()
 
     # -- leases (spec/lease.md §8)
 
     def _collect_expired(self) -> None:
-        member = self._member
-        if not member.is_leader or member.is_stopped:
+        if not self._leadership.is_leader or self._runtime.scheduler.is_stopped:
             return
         # None is kept for later, when a new term may have extended it.
-        count_max = self._revokes_max - member.revokes_in_flight
-        for lease_id in member.lessor.due(self._clock.monotonic(), count_max):
-            member.revoke_expired(lease_id)
+        count_max = self._revokes_max - self._revoker.revokes_in_flight
+        for lease_id in self._lessor.due(self._clock.monotonic(), count_max):
+            self._revoker.revoke_expired(lease_id)
 
     def _checkpoint_leases(self) -> None:
         """Write the remaining TTLs of leases to the raft log, so that a new leader doesn't reset
         the leases to their full TTL (spec/lease.md §9)."""
-        member = self._member
-        due = member.lessor.due_checkpoints(self._clock.monotonic(), CHECKPOINTS_PER_ENTRY_MAX)
-        if not due or not member.is_leader or member.is_stopped:
+        due = self._lessor.due_checkpoints(self._clock.monotonic(), CHECKPOINTS_PER_ENTRY_MAX)
+        if not due or not self._leadership.is_leader or self._runtime.scheduler.is_stopped:
             return
         request = internal_pb2.LeaseCheckpointRequest()
         for lease_id, remaining_seconds in due:
             request.checkpoints.add(ID=lease_id, remaining_TTL=remaining_seconds)
         try:
-            member.proposals.propose_as_leader(Kind.LEASE_CHECKPOINT, request, None, NOBODY)
+            self._proposals.propose_as_leader(Kind.LEASE_CHECKPOINT, request, None, NOBODY)
         except errors.RequestError:
             return  # the next checkpoint replaces it
 
     # -- auto-compaction (spec/kv.md §10)
 
     def _auto_compact(self) -> None:
-        member, compactor = self._member, self._compactor
+        compactor = self._compactor
         assert compactor is not None
-        revision = compactor.due(self._clock.monotonic(), member.store.revision, member.is_leader)
+        revision = compactor.due(
+            self._clock.monotonic(), self._store.revision, self._leadership.is_leader
+        )
         if revision is None:
             return
 
@@ -169,6 +185,6 @@ class PeriodicTasks:
 
         request = rpc_pb2.CompactionRequest(revision=revision)
         try:
-            member.proposals.propose(Kind.COMPACTION, request, CallbackWaiter(done))
+            self._proposals.propose(Kind.COMPACTION, request, CallbackWaiter(done))
         except errors.RequestError:
             return  # retried at the next step

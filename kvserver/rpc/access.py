@@ -12,7 +12,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from kvserver import errors
 from kvserver.auth.checker import Checker
@@ -20,6 +20,7 @@ from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.method_access import METHOD_ACCESS, MethodAccess
 from kvserver.auth.store import AuthStore
 from kvserver.auth.tokens import TokenAhead
+from kvserver.member.applying.apply_loop import ApplyLoop
 from kvserver.member.reads import ReadIndexQueue
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
@@ -47,23 +48,21 @@ Restrict = Callable[[Callable[[bytes, bytes], bool]], bool]
 """Limits a stream to the ranges that pass the given test. Returns False if the stream must end."""
 
 
-class AppliedState(Protocol):
-    @property
-    def applied_index(self) -> int: ...
-
-    @property
-    def reads(self) -> ReadIndexQueue: ...
-
-
 class Access:
     """Identifies callers and checks their permissions. Used only on the event loop."""
 
     def __init__(
-        self, checker: Checker, member: AppliedState, client_cert_auth: bool, log: Logger | None
+        self,
+        checker: Checker,
+        reads: ReadIndexQueue,
+        apply_loop: ApplyLoop,
+        client_cert_auth: bool,
+        log: Logger | None,
     ) -> None:
         self.store: AuthStore = checker.store
         self.checker = checker
-        self._member = member
+        self._reads = reads
+        self._apply_loop = apply_loop
         self._client_cert_auth = client_cert_auth
         self._log = log
         self._tasks = CallTasks()
@@ -99,7 +98,7 @@ class Access:
             return certificate_name
         try:
             text = str(token).removeprefix(BEARER)
-            revision, applied = self.store.revision, self._member.applied_index
+            revision, applied = self.store.revision, self._apply_loop.applied_index
             return self.store.tokens.resolve(text, revision, applied).username
         except errors.InvalidAuthToken:
             return ""
@@ -107,7 +106,7 @@ class Access:
     def _resolve(self, token: str) -> Identity:
         store = self.store
         try:
-            identity = store.tokens.resolve(token, store.revision, self._member.applied_index)
+            identity = store.tokens.resolve(token, store.revision, self._apply_loop.applied_index)
             if store.predates_password(identity):
                 raise errors.InvalidAuthToken
             return identity
@@ -167,7 +166,7 @@ class Access:
         self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes
     ) -> Any:
         try:
-            await self._member.reads.readable()
+            await self._reads.readable()
         except errors.Timeout:  # only this one: clients repeat a call with an invalid token
             raise errors.InvalidAuthToken from None
         call.on_cancel = None
@@ -184,7 +183,7 @@ class Access:
             self.identity(call)
         except TokenAhead:
             with suppress(errors.RequestError):  # an unknown token is rejected when it is used
-                await self._member.reads.readable()
+                await self._reads.readable()
         except errors.InvalidAuthToken:
             return
 

@@ -4,12 +4,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Mapping
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
 from kvserver.auth.identity import NOBODY, Identity
+from kvserver.member.consensus.leadership import Leadership
 from kvserver.rpc.access import Access, Restrict
 from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.transport import Method, UnaryCall
@@ -18,14 +19,6 @@ from kvserver.wire.decoding import decode_request
 UnaryHandler = Callable[[AnyCall, bytes], Any]
 """A unary RPC handler. Returns the response, a coroutine, or None if it will reply later."""
 M = TypeVar("M", bound=Message)
-
-
-class MemberState(Protocol):
-    @property
-    def is_learner(self) -> bool: ...
-
-    @property
-    def has_leader(self) -> bool: ...
 
 
 API_VERSIONS: Final = frozenset(f"3.{minor}" for minor in range(10))
@@ -46,8 +39,8 @@ class RequestMetadata:
 class Interceptor:
     """Wraps RPC handlers with common checks, and counts requests by client API version."""
 
-    def __init__(self, member: MemberState, access: Access | None = None) -> None:
-        self._member = member
+    def __init__(self, leadership: Leadership, access: Access | None = None) -> None:
+        self._leadership = leadership
         self._access = access
         self._parsed: dict[tuple[str, str, bool], RequestMetadata] = {}
 
@@ -66,7 +59,7 @@ class Interceptor:
     def unary(self, handler: UnaryHandler, *, learner_ok: bool = False) -> UnaryHandler:
         """Wrap a unary handler so that the call's metadata is checked first. If this member is a
         learner, the call is rejected unless `learner_ok` is set."""
-        member = self._member
+        leadership = self._leadership
         access = self._access
 
         def intercepted(call: AnyCall, body: bytes) -> Any:
@@ -77,9 +70,9 @@ class Interceptor:
                 if isinstance(call, UnaryCall):
                     call.head.parsed_metadata = metadata
             metadata.requests += 1
-            if member.is_learner and not learner_ok:
+            if leadership.is_learner and not learner_ok:
                 raise errors.NotSupportedForLearner
-            if metadata.needs_leader and not member.has_leader:
+            if metadata.needs_leader and not leadership.has_leader:
                 raise errors.NoLeader
             if access is not None and access.store.is_enabled:
                 return access.run(handler, call, body)
@@ -91,9 +84,9 @@ class Interceptor:
         """Check the metadata of a new stream, and whether this member can serve it."""
         metadata = self._parse_metadata("stream", stream.metadata)
         metadata.requests += 1
-        if self._member.is_learner and not learner_ok:
+        if self._leadership.is_learner and not learner_ok:
             raise errors.NotSupportedForLearner
-        if metadata.needs_leader and not self._member.has_leader:
+        if metadata.needs_leader and not self._leadership.has_leader:
             raise errors.NoLeader
         if self._access is not None and self._access.store.is_enabled:
             self._access.admit(stream)

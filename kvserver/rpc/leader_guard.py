@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvserver import errors
-from kvserver.member.loop import MemberLoop
+from kvserver.member.consensus.leadership import Leadership
 from kvserver.rpc.local_call import AnyStream
 
 LEADERLESS_CHECKS_MAX = 3
@@ -21,9 +21,12 @@ class LeaderGuard:
     """Ends gRPC streams that require a leader when this member has had none for too long."""
 
     def __init__(
-        self, member: MemberLoop, loop: asyncio.AbstractEventLoop, election_timeout_seconds: float
+        self,
+        leadership: Leadership,
+        loop: asyncio.AbstractEventLoop,
+        election_timeout_seconds: float,
     ) -> None:
-        self._member = member
+        self._leadership = leadership
         self._loop = loop
         self._seconds = election_timeout_seconds
         self._streams: dict[AnyStream, Callable[[], object]] = {}
@@ -46,7 +49,7 @@ class LeaderGuard:
     def check(self) -> None:
         """Check whether this member has a Raft leader. After three failed checks in a row, end all
         streams that require a leader."""
-        self._leaderless = 0 if self._member.has_leader else self._leaderless + 1
+        self._leaderless = 0 if self._leadership.has_leader else self._leaderless + 1
         if self._leaderless < LEADERLESS_CHECKS_MAX:
             return
         for stream, ended in list(self._streams.items()):

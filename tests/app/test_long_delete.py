@@ -53,7 +53,7 @@ async def test_requests_are_answered_while_many_keys_are_being_deleted(
 
 
 def pending(member: Member) -> int:
-    return member.server._core.member.store.index.pending_count(b"", None)
+    return member.server._core.member.state.store.index.pending_count(b"", None)
 
 
 async def test_deletion_of_many_keys_finishes_without_further_requests(

@@ -262,16 +262,16 @@ async def test_member_publishes_its_name_and_urls_later_if_the_leader_rejects_pr
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as member:
-        loop, cluster = member.server._core.member, member.server._core.cluster
-        before = loop.applied_index
-        loop.proposals.refusal = errors.RequestTooManyRequests
+        parts, cluster = member.server._core.member, member.server._core.cluster
+        before = parts.apply_loop.applied_index
+        parts.proposals.refusal = errors.RequestTooManyRequests
         cluster.published = asyncio.get_running_loop().create_future()
         publishing = asyncio.create_task(cluster._publish())
         async with asyncio.timeout(60):
-            loop.proposals.forms.servers = None
-            while loop.proposals.forms.servers is None:  # noqa: ASYNC110
+            parts.proposals.forms.servers = None
+            while parts.proposals.forms.servers is None:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
-            assert loop.applied_index == before
-            loop.proposals.refusal = None
+            assert parts.apply_loop.applied_index == before
+            parts.proposals.refusal = None
             await publishing
-        assert loop.applied_index > before
+        assert parts.apply_loop.applied_index > before

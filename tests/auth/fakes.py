@@ -85,7 +85,6 @@ class FakeMember:
         self.applied_index = applied
         self.committed = committed
         self.loop = None
-        self.reads = self
         self.read_count = 0
 
     async def readable(self) -> None:
@@ -120,4 +119,5 @@ def make_access(
     client_cert_auth: bool = True, member: Any = None, setup: AuthSetup | None = None
 ) -> Access:
     found = setup or AuthSetup()
-    return Access(found.checker, member or FakeMember(9, 9), client_cert_auth, None)
+    member = member or FakeMember(9, 9)
+    return Access(found.checker, member, member, client_cert_auth, None)

@@ -32,7 +32,6 @@ class FakeMember:
     def __init__(self, applier: AuthApplier) -> None:
         self.loop = asyncio.get_running_loop()
         self.applier = applier
-        self.proposals = self.reads = self
         self.forms = EntryForms(Membership(MemoryBackend()))
         self.forms.servers = {}
         self.applied_index = 10
@@ -69,11 +68,19 @@ class Served:
             self.store.change_password(name, hash_password(name + " password", COST))
         self.applier = AuthApplier(self.store, self.setup.checker)
         self.member: Any = FakeMember(self.applier)
-        self.access = Access(self.setup.checker, self.member, False, None)
+        self.access = Access(self.setup.checker, self.member, self.member, False, None)
         interceptor = Interceptor(self.member, self.access)
         self.hashing = PasswordHasher(self.member.loop)
         self.service = AuthService(
-            self.member, self.applier, self.access, interceptor, self.hashing, COST
+            store=None,
+            proposals=self.member,
+            reads=self.member,
+            header=None,
+            applier=self.applier,
+            access=self.access,
+            interceptor=interceptor,
+            hasher=self.hashing,
+            bcrypt_cost=COST,
         )
         self.methods = {m.path.rpartition("/")[2]: m for m in self.service.methods(1 << 20)}
 

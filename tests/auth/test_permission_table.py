@@ -40,7 +40,7 @@ def test_every_rpc_method_has_one_access_rule() -> None:
 
 
 def test_rpc_method_without_an_access_rule_cannot_be_registered() -> None:
-    access = Access(AuthSetup().checker, None, False, None)  # type: ignore[arg-type]
+    access = Access(AuthSetup().checker, None, None, False, None)  # type: ignore[arg-type]
     methods = [Method(path, "unary", lambda call, body: b"", 1) for path in METHODS]
     access.require_rules(methods)
     methods.append(Method("/etcdserverpb.KV/Peek", "unary", lambda call, body: b"", 1))

@@ -44,19 +44,20 @@ def begin(setup: AuthSetup) -> Callable[[], bytes]:
         start=lambda job, call, reply: answers.append(reply),
         read_ahead=SimpleNamespace(is_active=False),
     )
-    member: Any = SimpleNamespace(
-        store=None,
-        sliced_reads=sliced_reads,
-        header=lambda revision: b"header ",
-        applier=None,
-        proposals=None,
-        is_learner=False,
-    )
-    interceptor: Any = None
+    unused = "runtime node store membership proposals reads applier quota compactions interceptor"
     log: Any = None
     times = ReadTimes(SystemClock(), log, RequestTimes(), Counters(), 60.0)
     turns = Turns(ManualLoop().scheduler)
-    service = KVService(member, interceptor, make_access(setup=setup), 128, times, turns)
+    service = KVService(
+        **dict.fromkeys(unused.split()),
+        leadership=SimpleNamespace(is_learner=False),
+        sliced_reads=sliced_reads,
+        header=lambda revision: b"header ",
+        access=make_access(setup=setup),
+        txn_ops_max=128,
+        times=times,
+        turns=turns,
+    )
     call = call_of(None, token=setup.store.tokens.assign("u", "x", 1))
     request = rpc_pb2.RangeRequest(key=b"a", range_end=b"b", serializable=True)
     assert service.range_(call, request.SerializeToString()) is None

@@ -34,7 +34,21 @@ class Served:
         self.lessor = self.member.lessor
         self.guard = LeaderGuard(self.member, self.member.loop, WAIT_SECONDS)
         self.service = LeaseService(
-            self.member, Interceptor(self.member), self.guard, leader, authorize
+            runtime=self.member,
+            node=self.member.node,
+            state=self.member,
+            leadership=self.member,
+            proposals=self.member,
+            reads=self.member,
+            apply_loop=self.member,
+            header=self.member.header,
+            quota=self.member,
+            request_ids=self.member.request_ids,
+            revoker=self.member,
+            interceptor=Interceptor(self.member),
+            guard=self.guard,
+            leader=leader,
+            authorize=authorize,
         )
         self.channel: grpc.aio.Channel
 

@@ -28,11 +28,11 @@ async def test_write_timeout_after_waiting_for_a_token_is_not_reported_as_invali
     async def write(call: Any, body: bytes) -> bytes:
         raise errors.Timeout
 
-    member: Any = SimpleNamespace(reads=SimpleNamespace(readable=readable))
+    reads: Any = SimpleNamespace(readable=readable)
     checker: Any = SimpleNamespace(store=SimpleNamespace(listeners=[]))
     call = LocalCall({}, Remote("test"))
     with pytest.raises(errors.Timeout):
-        await Access(checker, member, False, None)._run_later(write, call, b"")
+        await Access(checker, reads, None, False, None)._run_later(write, call, b"")
 
 
 async def test_server_ends_a_waiting_lock_call_with_unavailable_at_its_deadline(

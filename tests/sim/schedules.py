@@ -58,7 +58,7 @@ def read_at_a_replaced_leader(scripted: Scripted, *, at_follower: bool = False) 
     scripted.until(lambda: scripted.leader is not old)
     scripted.ask(scripted.leader.name, put(b"new"))
     scripted.run(0.001)
-    assert old.core.member.is_leader, "it doesn't know yet that it was replaced"
+    assert old.core.member.leadership.is_leader, "it doesn't know yet that it was replaced"
     scripted.ask(names[0] if at_follower else old.name, READ)
     return is_stale(scripted)
 
@@ -104,7 +104,7 @@ def leader_replaced_after_a_lost_early_commit_hint(scripted: Scripted) -> bool:
     scripted.until(lambda: node.last_index > before)
     scripted.isolate(old.name)
     scripted.until(lambda: node.observable_commit_index > before)
-    scripted.until(lambda: by.core.member.applied_index > before)
+    scripted.until(lambda: by.core.member.apply_loop.applied_index > before)
     scripted.heal()
     try:
         scripted.run(3.0)

@@ -43,7 +43,7 @@ def test_waiting_proposals_reach_the_next_leader_once(scripted: Scripted) -> Non
     old, new = scripted.leader, scripted.followers[0]
     answers = put_during_a_slow_write(scripted)
     old.core.member.node.transfer_leader(new.member_id)
-    old.core.member.wake()
+    old.core.member.main_loop.wake()
     scripted.until(lambda: all(answers))
     assert scripted.leader is new
     assert scripted.ask(new.name, rpc.RangeRequest(key=b"k")).kvs[0].version == PUTS

@@ -58,8 +58,8 @@ def test_token_issued_before_a_password_change_is_invalid_on_a_lagging_member(
     for _ in range(30):
         scripted.ask(leader, rpc.PutRequest(key=b"k"))
     scripted.heal()
-    applied = scripted.leader.core.member.applied_index
-    scripted.until(lambda: lagging.core.member.applied_index >= applied)
+    applied = scripted.leader.core.member.apply_loop.applied_index
+    scripted.until(lambda: lagging.core.member.apply_loop.applied_index >= applied)
     assert lagging.applied_from > 20, "it received a snapshot"
     scripted.client.token = token
     for name in (leader, lagging.name):
@@ -82,9 +82,11 @@ def test_expired_token_stays_invalid_on_a_member_that_applies_its_entry_late(
     scripted.run(4.0)
     scripted.heal()
     scripted.cluster.restart(late)
-    applied = scripted.leader.core.member.applied_index
+    applied = scripted.leader.core.member.apply_loop.applied_index
     scripted.until(
-        lambda: late.process.is_serving and late.process.core.member.applied_index >= applied
+        lambda: (
+            late.process.is_serving and late.process.core.member.apply_loop.applied_index >= applied
+        )
     )
     assert message_of(scripted.ask(late.name, PUT)) == errors.InvalidAuthToken.message
     scripted.client.token = scripted.ask(leader, login).token

@@ -30,7 +30,15 @@ def scripted(limits: WorkLimits) -> Iterator[Scripted]:
 
 
 def renew_many(follower: Process) -> list[asyncio.Task[int | None]]:
-    forwarder = LeaseForwarder(follower.core.member, follower.network, connections_max=1)
+    forwarder = LeaseForwarder(
+        follower.core.member.runtime,
+        follower.core.member.node,
+        follower.core.member.state.lessor,
+        follower.core.member.state.membership,
+        follower.core.member.leadership,
+        follower.network,
+        connections_max=1,
+    )
     return [follower.loop.create_task(forwarder.renew(1)) for _ in range(50)]
 
 
@@ -76,19 +84,37 @@ def test_renewal_of_an_expired_lease_does_not_hold_its_slot_during_a_backlog_of_
     scripted.ask(scripted.leader.name, rpc.LeaseGrantRequest(ID=2, TTL=2))
     scripted.run(3.0)
     follower = scripted.followers[0]
-    forwarder = LeaseForwarder(follower.core.member, follower.network, connections_max=1)
+    forwarder = LeaseForwarder(
+        follower.core.member.runtime,
+        follower.core.member.node,
+        follower.core.member.state.lessor,
+        follower.core.member.state.membership,
+        follower.core.member.leadership,
+        follower.network,
+        connections_max=1,
+    )
     renewals = [follower.loop.create_task(forwarder.renew(lease_id)) for lease_id in (2, 1)]
     scripted.run(0.5)
     assert [task.result() for task in renewals if task.done()] == [0, 60]
-    assert scripted.leader.core.member.counters.leases_expired == 1
+    assert scripted.leader.core.member.runtime.counters.leases_expired == 1
 
 
 def test_expired_leases_leave_slots_for_live_ones_if_the_leader_delays_them_like_etcd(
     scripted: Scripted, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # K6
-    monkeypatch.setattr(scripted.leader.core.member, "revoke_expired", lambda lease_id: None)
+    monkeypatch.setattr(
+        scripted.leader.core.member.revoker, "revoke_expired", lambda lease_id: None
+    )
     follower = scripted.followers[0]
-    forwarder = LeaseForwarder(follower.core.member, follower.network, connections_max=16)
+    forwarder = LeaseForwarder(
+        follower.core.member.runtime,
+        follower.core.member.node,
+        follower.core.member.state.lessor,
+        follower.core.member.state.membership,
+        follower.core.member.leadership,
+        follower.network,
+        connections_max=16,
+    )
     granted, renewed, expired = 1, 2, 3
     for lease_id in (renewed, expired):
         scripted.ask(scripted.leader.name, rpc.LeaseGrantRequest(ID=lease_id, TTL=2))

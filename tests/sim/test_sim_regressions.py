@@ -70,10 +70,10 @@ def test_leader_that_was_paused_is_not_active_until_it_confirms_its_leadership(m
     leader.loop.resume()
     scripted.run(0.3)
     assert scripted.leader is leader
-    assert not member.is_active_leader(leader.clock.monotonic())
-    task = leader.loop.create_task(member.confirm_leadership())
+    assert not member.leadership.is_active_leader(leader.clock.monotonic())
+    task = leader.loop.create_task(member.leadership.confirm_leadership())
     scripted.until(task.done)
-    assert member.is_active_leader(leader.clock.monotonic())
+    assert member.leadership.is_active_leader(leader.clock.monotonic())
 
 
 @pytest.mark.parametrize("is_asked_directly", [True, False])
@@ -112,7 +112,7 @@ def test_lease_requests_wait_until_committed_entries_are_applied(make: Make, siz
     scripted.run(1.0)
     leader.stall_applying(0.5)
     scripted.begin(leader.name, rpc.LeaseGrantRequest(ID=7, TTL=60))
-    scripted.until(lambda: member.node.committed > member.applied_index)
+    scripted.until(lambda: member.node.committed > member.apply_loop.applied_index)
 
     renewals = scripted.renew(leader.name, 7)
     left = scripted.ask(leader.name, rpc.LeaseTimeToLiveRequest(ID=7))
@@ -146,7 +146,7 @@ def test_follower_next_to_an_old_etcd_accepts_a_revision_that_it_has_not_applied
 ) -> None:
     scripted = make()
     leader, slow = scripted.leader, scripted.followers[0]
-    monkeypatch.setattr(type(slow.core.member.membership), "rules_version", lambda _: (3, 6))
+    monkeypatch.setattr(type(slow.core.member.state.membership), "rules_version", lambda _: (3, 6))
     scripted.fabric.slow[leader.name, slow.name] = 0.2
     read = rpc.RangeRequest(key=b"k", revision=scripted.ask(leader.name, put(b"1")).header.revision)
     operations = rpc.RequestOp(request_put=put(b"2")), rpc.RequestOp(request_range=read)
@@ -164,13 +164,13 @@ def test_reelected_leader_forgets_the_leases_that_expired_in_its_last_term(make:
     for follower in scripted.followers:
         follower.loop.pause()
     scripted.isolate(leader.name)
-    scripted.until(lambda: not member.is_leader)
+    scripted.until(lambda: not member.leadership.is_leader)
     scripted.heal()
     next(p for p in scripted.cluster.processes() if p is not leader).loop.resume()
-    scripted.until(lambda: member.lessor.is_primary)
-    extended = len(member.lessor)
+    scripted.until(lambda: member.state.lessor.is_primary)
+    extended = len(member.state.lessor)
     scripted.run(2.0)
-    assert count > len(member.lessor) == extended > 0
+    assert count > len(member.state.lessor) == extended > 0
 
 
 @pytest.mark.parametrize("is_reached", [True, False])
@@ -183,8 +183,8 @@ def test_write_during_a_leadership_transfer_waits_until_the_transfer_ends(
     old, target = scripted.leader, scripted.followers[0]
     if not is_reached:
         target.loop.pause()
-    old.core.member.node.transfer_leader(target.core.member.member_id)
-    old.core.member.wake()
+    old.core.member.node.transfer_leader(target.core.member.node.id)
+    old.core.member.main_loop.wake()
     answered = scripted.begin(old.name, rpc.PutRequest(key=b"k"))
     if not is_reached:
         scripted.run(0.3)
@@ -209,8 +209,8 @@ def test_forwarded_write_during_a_leadership_transfer_waits_until_the_transfer_e
     scripted.run(1.0)  # the target needs all entries to win an election
     # The target never receives the request to campaign, so the old leader keeps waiting.
     scripted.fabric.set_cut({(old.name, target.name)})
-    old.core.member.node.transfer_leader(target.core.member.member_id)
-    old.core.member.wake()
+    old.core.member.node.transfer_leader(target.core.member.node.id)
+    old.core.member.main_loop.wake()
     answered = scripted.begin(by.name, rpc.PutRequest(key=b"k"))
     scripted.until(lambda: bool(held))
     assert answered == []
@@ -219,8 +219,8 @@ def test_forwarded_write_during_a_leadership_transfer_waits_until_the_transfer_e
         old_member, target_member = old.core.member, target.core.member
         last_word = Message(
             MessageType.TIMEOUT_NOW,
-            target_member.member_id,
-            old_member.member_id,
+            target_member.node.id,
+            old_member.node.id,
             old_member.node.term,
         )
         target_member.inbox.receive([last_word])
@@ -241,8 +241,8 @@ def test_next_leader_does_not_revoke_a_lease_that_expired_during_the_leadership_
     granted = scripted.ask(old.name, rpc.LeaseGrantRequest(TTL=60))
     scripted.fabric.set_cut({(old.name, target.name)})
     member = old.core.member
-    member.node.transfer_leader(target.core.member.member_id)
-    member.wake()
+    member.node.transfer_leader(target.core.member.node.id)
+    member.main_loop.wake()
     scripted.run(0.01)
     answered = scripted.begin(old.name, rpc.PutRequest(key=b"k"))
     scripted.until(lambda: len(member.proposals) == 1)
@@ -281,14 +281,14 @@ def test_write_timeout_after_a_link_failure_reports_the_lost_connection(
     scripted.run(5.0)
     started_at = process.clock.monotonic()
     scripted.run(0.1)
-    assert type(member._timeouts.choose(member.leader, started_at)) is errors.Timeout
+    assert type(member.timeouts.choose(member.leadership.leader, started_at)) is errors.Timeout
     scripted.isolate(process.name)
     scripted.run(0.1)
     scripted.heal()
     scripted.run(0.1)
-    assert member.leader
+    assert member.leadership.leader
     assert (
-        type(member._timeouts.choose(member.leader, started_at))
+        type(member.timeouts.choose(member.leadership.leader, started_at))
         is errors.TimeoutDueToConnectionLost
     )
 
@@ -297,7 +297,7 @@ def test_paused_leader_counts_and_logs_late_heartbeats(make: Make) -> None:
     scripted = make()
     leader = scripted.leader
     scripted.run(1.0)
-    counters = leader.core.member.counters
+    counters = leader.core.member.runtime.counters
     assert counters.late_heartbeats == 0
     leader.loop.pause()
     scripted.run(0.4)
@@ -329,10 +329,10 @@ def test_rejected_conf_change_does_not_extend_leases(make: Make) -> None:
     granted = scripted.ask(leader.name, rpc.LeaseGrantRequest(TTL=60))
     scripted.run(10.0)
     member = leader.core.member
-    applied = member.applied_index
+    applied = member.apply_loop.applied_index
     member.node.propose([b""])
-    member.wake()
-    scripted.until(lambda: member.applied_index > applied)
+    member.main_loop.wake()
+    scripted.until(lambda: member.apply_loop.applied_index > applied)
     left = scripted.ask(leader.name, rpc.LeaseTimeToLiveRequest(ID=granted.ID))
     assert left.TTL <= 50
 
@@ -345,11 +345,11 @@ def test_removed_leader_does_not_retry_proposals_endlessly(
     scripted = make(is_strict=False)
     leader = scripted.leader
     cluster, member = leader.core.cluster, leader.core.member
-    scripted.begin(leader.name, rpc.MemberRemoveRequest(ID=member.member_id))
-    scripted.until(lambda: leader.core.state.membership.is_removed(member.member_id))
-    assert member.is_leader
+    scripted.begin(leader.name, rpc.MemberRemoveRequest(ID=member.node.id))
+    scripted.until(lambda: leader.core.state.membership.is_removed(member.node.id))
+    assert member.leadership.is_leader
     # As if it had been removed right after the read with which publishing begins.
-    monkeypatch.setattr(member.reads, "readable", member.leader_known)
+    monkeypatch.setattr(member.reads, "readable", member.leadership.leader_known)
     cluster.published = leader.loop.create_future()
     propose = Mock(wraps=member.proposals.propose)
     monkeypatch.setattr(member.proposals, "propose", propose)
@@ -370,7 +370,7 @@ def test_survivor_of_two_voters_goes_on_after_a_crash_at_any_step_of_the_removal
     if removes_leader:
         removed, survivor = survivor, removed
     scripted.run(1.0)
-    scripted.begin(removed.name, rpc.MemberRemoveRequest(ID=removed.core.member.member_id))
+    scripted.begin(removed.name, rpc.MemberRemoveRequest(ID=removed.core.member.node.id))
     survivor.steps_left = steps
     scripted.run(3.0)
     if len(scripted.cluster.invariants.members) == 1:
@@ -432,7 +432,7 @@ def test_only_voter_with_an_unapplied_promotion_reads_what_the_new_voter_acknowl
     scripted.begin(first.name, rpc.PutRequest(key=b"slow"))
     scripted.run(0.1)
     scripted.begin(first.name, rpc.MemberPromoteRequest(ID=second.member_id))
-    scripted.until(lambda: not second.core.member.is_learner)
+    scripted.until(lambda: not second.core.member.leadership.is_learner)
     assert isinstance(scripted.ask(second.name, put(b"new")), rpc.PutResponse)
     assert first.core.member.node.conf_state.voters == (first.member_id,)
     scripted.client.timeout_seconds = 5.0

@@ -259,8 +259,18 @@ def test_move_of_the_leadership_to_a_repairing_member_delays_no_write(scripted: 
     leader = scripted.leader
     number = stall_repair(scripted, scripted.followers[0].machine)
     member = leader.core.member
-    changes = MemberChanges(member, leader.network, leader.clock, True)
-    move = changes.move_leader(member.membership.get(number))
+    changes = MemberChanges(
+        member.runtime,
+        member.node,
+        member.state.membership,
+        member.leadership,
+        member.proposals,
+        member.reads,
+        member.inbox,
+        leader.network,
+        True,
+    )
+    move = changes.move_leader(member.state.membership.get(number))
     scripted.world.call_soon(leader.loop, leader.loop.create_task, move)
     scripted.run(0.1)
     answers = scripted.begin(leader.name, put(b"meanwhile"))
@@ -274,12 +284,22 @@ def test_stopping_leader_is_not_succeeded_by_a_repairing_member(
 ) -> None:
     leader, followers = scripted.leader, scripted.followers
     stall_repair(scripted, followers.pop(position).machine)
-    changes = MemberChanges(leader.core.member, leader.network, leader.clock, True)
+    changes = MemberChanges(
+        leader.core.member.runtime,
+        leader.core.member.node,
+        leader.core.member.state.membership,
+        leader.core.member.leadership,
+        leader.core.member.proposals,
+        leader.core.member.reads,
+        leader.core.member.inbox,
+        leader.network,
+        True,
+    )
     scripted.world.call_soon(
         leader.loop, leader.loop.create_task, changes.transfer_leadership(1, NULL_LOGGER)
     )
     scripted.run(0.2)
-    assert followers[0].core.member.is_leader
+    assert followers[0].core.member.leadership.is_leader
 
 
 def test_learner_that_has_the_log_but_has_not_applied_it_is_not_promoted(
@@ -321,11 +341,11 @@ def test_repairing_member_keeps_the_current_addresses_while_it_replays_old_ones(
 
         def watched() -> None:
             reconcile()
-            sizes.add(len(member.membership.known_members()))
+            sizes.add(len(member.state.membership.known_members()))
 
         founder.process.network.reconcile = watched
         scripted.until(lambda: not founder.is_damaged)
-        assert sizes == {3} and not member.membership.joined_members
+        assert sizes == {3} and not member.state.membership.joined_members
 
 
 @pytest.mark.parametrize(("first_limit", "replay_limit"), [(1, 3), (2, 1)])
@@ -359,8 +379,8 @@ def test_repair_from_learners_of_etcd_under_another_limit_ends_with_the_clusters
         scripted.run(2.0)
         for _ in range(2):
             member, leader = machine.process.core.member, scripted.leader.core.member
-            assert not member.membership.is_unconfirmed
-            assert member.membership.members() == leader.membership.members()
+            assert not member.state.membership.is_unconfirmed
+            assert member.state.membership.members() == leader.state.membership.members()
             assert member.node.conf_state == leader.node.conf_state
             machine.crash()
             machine.start()

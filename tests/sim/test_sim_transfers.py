@@ -57,10 +57,13 @@ def has_logged(scripted: Scripted, name: str, words: str) -> bool:
 
 def wait_until_caught_up(scripted: Scripted, name: str) -> None:
     leader = scripted.leader
-    applied = leader.core.member.applied_index
+    applied = leader.core.member.apply_loop.applied_index
     machine = scripted.cluster.machines[name]
     scripted.until(
-        lambda: machine.process is not None and machine.process.core.member.applied_index >= applied
+        lambda: (
+            machine.process is not None
+            and machine.process.core.member.apply_loop.applied_index >= applied
+        )
     )
 
 
@@ -176,7 +179,7 @@ def test_database_is_that_of_the_moment_before_the_receiver_is_probed(
 
     monkeypatch.setattr(leader.network.client, "request", slow_request)
     scripted.run(1.0)
-    index = leader.core.member.applied_index
+    index = leader.core.member.apply_loop.applied_index
     send_database(leader, receiver)
     scripted.ask(leader.name, rpc.PutRequest(key=b"later"))
     scripted.until(lambda: has_received(receiver, "0"))
@@ -203,9 +206,9 @@ def test_transfer_of_a_former_leader_does_not_delay_that_of_the_new_one(
     if change == "power loss":
         scripted.fabric.close_notice_chance = 0.0
         old.machine.crash()
-        scripted.until(lambda: other.core.member.leader not in (0, old.member_id))
+        scripted.until(lambda: other.core.member.leadership.leader not in (0, old.member_id))
     else:
-        old.loop.create_task(old.core.member.move_leader(other.member_id))
+        old.loop.create_task(old.core.member.leadership.move_leader(other.member_id))
         scripted.until(lambda: ended[False] == 1 and not has_received(receiver))
     send_database(other, receiver)
     scripted.until(lambda: ended[True] == 1 and not has_received(receiver))

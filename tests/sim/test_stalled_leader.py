@@ -78,7 +78,7 @@ def block_raft_loop(scripted: Scripted, leader: Process) -> None:
     failpoints.arm("raftBeforeSave", f'1*sleep("{STALL_SECONDS}s")')
     member, request = leader.core.member, rpc.PutRequest(key=b"k")
     member.proposals.propose_as_leader(Kind.PUT, request, None, NOBODY)
-    member.run_ready()
+    member.main_loop.run_ready()
 
 
 def freeze_disk(scripted: Scripted, leader: Process) -> None:
@@ -153,7 +153,7 @@ def test_leader_whose_ticks_are_always_late_renews_leases(
     start: Callable[..., Scripted], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def delay_ticks(scripted: Scripted, leader: Process) -> None:
-        monkeypatch.setattr(leader.core.member, "is_active_leader", lambda now: False)
+        monkeypatch.setattr(leader.core.member.leadership, "is_active_leader", lambda now: False)
 
     scripted = start()
     assert_lease_outlasts(scripted, delay_ticks, scripted.followers[:1])

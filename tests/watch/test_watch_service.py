@@ -31,7 +31,13 @@ class Served:
         self.checked_ranges: list[tuple[bytes, bytes]] = []
         interceptor = Interceptor(self.member)
         self.service = WatchService(
-            self.member, interceptor, self.guard, lambda: 0.5, authorize=self.authorize
+            self.member,
+            self.member.hub,
+            self.member.watch_catch_up,
+            interceptor,
+            self.guard,
+            lambda: 0.5,
+            authorize=self.authorize,
         )
         self.channel: grpc.aio.Channel
 

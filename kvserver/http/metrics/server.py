@@ -7,36 +7,53 @@ import platform
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from kvserver.apply.alarms import alarm_name
+from kvserver.apply.alarms import Alarms, alarm_name
+from kvserver.apply.applier import Applier
 from kvserver.config import Config
 from kvserver.config.values import GATES
 from kvserver.http.monitoring_app import HealthCounters
-from kvserver.member.loop import MemberLoop
+from kvserver.member.applying.apply_loop import ApplyLoop
+from kvserver.member.consensus.leadership import Leadership
+from kvserver.member.proposals import ProposalQueue
+from kvserver.member.runtime import Runtime
+from kvserver.membership import Membership
 from kvserver.observability.histogram import LabelledHistograms
 from kvserver.observability.metrics import Registry, Samples
+from kvserver.raft.rawnode import RawNode
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 
-def register_raft(registry: Registry, member: MemberLoop) -> None:
-    counters = member.counters
-    registry.gauge("etcd_server_has_leader", "1 if a leader is known.", lambda: member.has_leader)
-    registry.gauge("etcd_server_is_leader", "1 on the leader.", lambda: member.is_leader)
-    registry.gauge("etcd_server_is_learner", "1 on a learner.", lambda: member.is_learner)
+def register_raft(
+    registry: Registry,
+    runtime: Runtime,
+    node: RawNode,
+    leadership: Leadership,
+    proposals: ProposalQueue,
+    apply_loop: ApplyLoop,
+) -> None:
+    counters = runtime.counters
+    registry.gauge(
+        "etcd_server_has_leader", "1 if a leader is known.", lambda: leadership.has_leader
+    )
+    registry.gauge("etcd_server_is_leader", "1 on the leader.", lambda: leadership.is_leader)
+    registry.gauge("etcd_server_is_learner", "1 on a learner.", lambda: leadership.is_learner)
     registry.counter(
         "etcd_server_leader_changes_seen_total", "Leader changes.", lambda: counters.leader_changes
     )
     registry.gauge(
-        "etcd_server_proposals_committed_total", "The commit index.", lambda: member.node.committed
+        "etcd_server_proposals_committed_total", "The commit index.", lambda: node.committed
     )
     registry.gauge(
-        "etcd_server_proposals_applied_total", "The applied index.", lambda: member.applied_index
+        "etcd_server_proposals_applied_total",
+        "The applied index.",
+        lambda: apply_loop.applied_index,
     )
     registry.gauge(
         "etcd_server_proposals_pending",
         "Proposals that are not applied yet.",
-        lambda: len(member.proposals),
+        lambda: len(proposals),
     )
     registry.counter(
         "etcd_server_proposals_failed_total", "Failed proposals.", lambda: counters.proposals_failed
@@ -58,13 +75,15 @@ def register_raft(registry: Registry, member: MemberLoop) -> None:
     )
 
 
-def register_identity(registry: Registry, member: MemberLoop, features: Mapping[str, bool]) -> None:
+def register_identity(
+    registry: Registry, node: RawNode, membership: Membership, features: Mapping[str, bool]
+) -> None:
     """Register the info metrics, whose labels give versions, the member ID and feature gates."""
     versions: dict[str, int] = {}
 
     def cluster_versions() -> Samples:
         # Earlier versions stay, with 0: Prometheus shows an ended series for some minutes.
-        version = member.membership.version
+        version = membership.version
         if version:
             versions.update(dict.fromkeys(versions, 0))
             versions[version.rpartition(".")[0]] = 1
@@ -81,7 +100,7 @@ def register_identity(registry: Registry, member: MemberLoop, features: Mapping[
     constant("etcd_server_version", "The server's etcd version.", server_version=SERVER_VERSION)
     constant("keydeck_version", "The Keydeck release.", version=KEYDECK_VERSION)
     constant("etcd_server_go_version", "The server's Python version.", server_go_version=python)
-    constant("etcd_server_id", "The ID of this member.", server_id=f"{member.member_id:x}")
+    constant("etcd_server_id", "The ID of this member.", server_id=f"{node.id:x}")
     registry.labelled(
         "etcd_cluster_version", "gauge", "1 for the cluster version.", cluster_versions
     )
@@ -118,8 +137,11 @@ def register_certificates(registry: Registry, ends: Callable[[], Mapping[str, fl
     )
 
 
-def register_requests(registry: Registry, member: MemberLoop, interceptor: Interceptor) -> None:
-    times, auth = member.request_times, member.applier.auth.store
+def register_requests(
+    registry: Registry, runtime: Runtime, applier: Applier, interceptor: Interceptor
+) -> None:
+    times = runtime.request_times
+    auth = applier.auth.store
 
     def settled(histograms: LabelledHistograms) -> Samples:
         times.settle()
@@ -143,16 +165,16 @@ def register_requests(registry: Registry, member: MemberLoop, interceptor: Inter
         client_requests,
     )
     registry.counter(
-        "etcd_server_slow_apply_total", "Slow requests.", lambda: member.counters.slow_applies
+        "etcd_server_slow_apply_total", "Slow requests.", lambda: runtime.counters.slow_applies
     )
     registry.gauge(
         "etcd_debugging_auth_revision", "The revision of users and roles.", lambda: auth.revision
     )
 
 
-def register_health(registry: Registry, member: MemberLoop, health: HealthCounters) -> None:
-    def alarms() -> Samples:
-        for owner, kind in member.alarms.pairs():
+def register_health(registry: Registry, alarms: Alarms, health: HealthCounters) -> None:
+    def active_alarms() -> Samples:
+        for owner, kind in alarms.pairs():
             yield {"server_id": f"{owner:x}", "alarm_type": alarm_name(kind)}, 1
 
     def last() -> Samples:
@@ -163,7 +185,9 @@ def register_health(registry: Registry, member: MemberLoop, health: HealthCounte
         for (root, name, status), count in health.checks.items():
             yield {"type": root, "name": name, "status": status}, count
 
-    registry.labelled("etcd_debugging_server_alarms", "gauge", "1 for each active alarm.", alarms)
+    registry.labelled(
+        "etcd_debugging_server_alarms", "gauge", "1 for each active alarm.", active_alarms
+    )
     registry.counter("etcd_server_health_success", "Passed /health checks.", lambda: health.success)
     registry.counter(
         "etcd_server_health_failures", "Failed /health checks.", lambda: health.failures

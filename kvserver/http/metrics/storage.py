@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from kvserver.apply.applier import Applier
+from kvserver.lease.lessor import Lessor
 from kvserver.member.disk.defragmenter import Defragmenter
 from kvserver.member.disk.stats import DISK_BUCKETS
 from kvserver.member.disk.storage import MemberStorage
-from kvserver.member.loop import MemberLoop
+from kvserver.member.maintenance.compaction_runner import CompactionRunner
+from kvserver.member.runtime import Runtime
+from kvserver.member.sliced_reads import SlicedReads
 from kvserver.observability.histogram import Histogram
 from kvserver.observability.metrics import Registry
+from kvserver.observability.watch_times import WatchTimes
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
 from kvserver.storage.member_record import MemberRecord
+from kvserver.storage.mvcc.store import Store
+from kvserver.watch.hub import WatchHub
 
 
 def register_disk(
@@ -20,7 +27,8 @@ def register_disk(
 ) -> None:
     stats = storage.stats
     empty = Histogram(DISK_BUCKETS)
-    commit, save = "etcd_debugging_disk_backend_commit", "etcd_debugging_snap_save"
+    commit = "etcd_debugging_disk_backend_commit"
+    save = "etcd_debugging_snap_save"
     for name, help_text, histogram in (
         ("etcd_disk_wal_fsync", "Time to write and sync the WAL.", stats.wal_fsync),
         ("etcd_disk_wal_write", "Time to write and sync the WAL.", stats.wal_fsync),
@@ -68,8 +76,10 @@ def register_repairs(registry: Registry, record: MemberRecord) -> None:
     )
 
 
-def register_store(registry: Registry, member: MemberLoop, storage: MemberStorage) -> None:
-    store, backend = member.store, storage.backend
+def register_store(
+    registry: Registry, store: Store, applier: Applier, storage: MemberStorage
+) -> None:
+    backend = storage.backend
     for prefix in ("etcd_mvcc", "etcd_debugging_mvcc"):  # dashboards for 3.4 use the second
         registry.gauge(
             f"{prefix}_db_total_size_in_bytes", "Size of the database.", lambda: backend.size_bytes
@@ -84,7 +94,7 @@ def register_store(registry: Registry, member: MemberLoop, storage: MemberStorag
         lambda: backend.size_in_use_bytes,
     )
     registry.gauge(
-        "etcd_server_quota_backend_bytes", "The quota.", lambda: max(member.applier.quota_bytes, 0)
+        "etcd_server_quota_backend_bytes", "The quota.", lambda: max(applier.quota_bytes, 0)
     )
     registry.gauge("etcd_mvcc_db_open_read_transactions", "Always 1.", lambda: 1)
     registry.gauge("etcd_debugging_mvcc_keys_total", "Keys.", lambda: store.live_keys)
@@ -101,8 +111,11 @@ def register_store(registry: Registry, member: MemberLoop, storage: MemberStorag
     )
 
 
-def register_maintenance(registry: Registry, member: MemberLoop) -> None:
-    stats, reads = member.compactions.stats, member.sliced_reads
+def register_maintenance(
+    registry: Registry, store: Store, sliced_reads: SlicedReads, compactions: CompactionRunner
+) -> None:
+    stats = compactions.stats
+    reads = sliced_reads
     for name, help_text, histogram in (
         ("db_compaction_pause", "Time of a compaction's slice.", stats.pause_ms),
         ("index_compaction_pause", "Time of a compaction's slice.", stats.index_pause_ms),
@@ -118,7 +131,7 @@ def register_maintenance(registry: Registry, member: MemberLoop) -> None:
     registry.counter(
         "etcd_debugging_mvcc_db_compaction_keys_total",
         "Records that compactions have removed.",
-        lambda: member.store.compactions.removed_records,
+        lambda: store.compactions.removed_records,
     )
     registry.histogram("etcd_mvcc_hash_duration_seconds", "Time of a Hash.", reads.hash_seconds)
     registry.histogram(
@@ -129,8 +142,8 @@ def register_maintenance(registry: Registry, member: MemberLoop) -> None:
     )
 
 
-def register_watches(registry: Registry, member: MemberLoop) -> None:
-    hub, times = member.hub, member.watch_times
+def register_watches(registry: Registry, hub: WatchHub, watch_times: WatchTimes) -> None:
+    times = watch_times
     registry.gauge(
         "etcd_debugging_mvcc_watch_stream_total", "Watch streams.", lambda: len(hub.streams)
     )
@@ -156,8 +169,7 @@ def register_watches(registry: Registry, member: MemberLoop) -> None:
         registry.histogram(name, help_text, histogram)
 
 
-def register_leases(registry: Registry, member: MemberLoop) -> None:
-    lessor = member.lessor
+def register_leases(registry: Registry, runtime: Runtime, lessor: Lessor) -> None:
     registry.counter("etcd_debugging_lease_granted_total", "Grants.", lambda: lessor.granted_total)
     registry.counter(
         "etcd_debugging_lease_revoked_total", "Revocations.", lambda: lessor.revoked_total
@@ -168,6 +180,6 @@ def register_leases(registry: Registry, member: MemberLoop) -> None:
     registry.counter(
         "etcd_debugging_server_lease_expired_total",
         "Expired leases.",
-        lambda: member.counters.leases_expired,
+        lambda: runtime.counters.leases_expired,
     )
     registry.histogram("etcd_debugging_lease_ttl_total", "TTLs of granted leases.", lessor.ttls)

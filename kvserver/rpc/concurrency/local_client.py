@@ -13,7 +13,7 @@ from typing import Any
 
 from kvserver.errors import Code, RequestError
 from kvserver.limits import WATCH_QUEUE_RESPONSES_MAX
-from kvserver.member.loop import MemberLoop
+from kvserver.platform.scheduler import Job
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import (
@@ -26,6 +26,7 @@ from kvserver.rpc.local_call import (
 )
 from kvserver.rpc.services.kv import KVService
 from kvserver.rpc.services.lease import LeaseService
+from kvserver.watch.hub import WatchHub
 from kvserver.watch.stream import WatchStream
 
 Caller = AnyCall | AnyStream
@@ -35,9 +36,10 @@ class LocalClient:
     """Calls the KV and Lease services in-process, on behalf of the user of a gRPC call."""
 
     def __init__(
-        self, member: MemberLoop, kv: KVService, lease: LeaseService, access: Access
+        self, hub: WatchHub, watch_catch_up: Job, kv: KVService, lease: LeaseService, access: Access
     ) -> None:
-        self._member = member
+        self._hub = hub
+        self._watch_catch_up = watch_catch_up
         self._kv = kv
         self._lease = lease
         self._access = access
@@ -70,7 +72,7 @@ class LocalClient:
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> LocalWatch:
         """Start a watch, without a permission check: the caller must have read its keys with
         `range_`. Like a client's watch, it then outlasts the token."""
-        return LocalWatch(self._member, request)
+        return LocalWatch(self._hub, self._watch_catch_up, request)
 
     async def _request(self, caller: Caller, handler: Handler, request: Any) -> bytes:
         await self._access.wait_for_token(caller)
@@ -88,14 +90,17 @@ class LocalWatch:
 
     Ends if a compaction cancels the watch. Raises `RequestError` if the watch fails."""
 
-    def __init__(self, member: MemberLoop, request: rpc_pb2.WatchCreateRequest) -> None:
-        self._member = member
+    def __init__(
+        self, hub: WatchHub, watch_catch_up: Job, request: rpc_pb2.WatchCreateRequest
+    ) -> None:
+        self._hub = hub
+        self._watch_catch_up = watch_catch_up
         self._responses: deque[list[bytes]] = deque()
         """The parts of each response. Large ones are shared with other watches."""
         self._arrived = asyncio.Event()
         self._is_full = False
         self._bytes = 0
-        self._watches = WatchStream(member.hub, self)
+        self._watches = WatchStream(hub, self)
         self._watches.request(rpc_pb2.WatchRequest(create_request=request))
         self._run_hub()
 
@@ -153,5 +158,5 @@ class LocalWatch:
         del self._watches  # it refers to this object
 
     def _run_hub(self) -> None:
-        if self._member.hub.has_work:
-            self._member.schedule_hub()
+        if self._hub.has_work:
+            self._watch_catch_up.wake()

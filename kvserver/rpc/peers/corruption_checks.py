@@ -12,27 +12,52 @@ from collections.abc import Awaitable, Callable
 from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.errors import FatalError
-from kvserver.member.loop import MemberLoop
+from kvserver.member.consensus.leadership import Leadership
 from kvserver.member.maintenance.corruption import (
     PeerHash,
     compare_compact_hashes,
     find_corrupt_member,
     mismatched_peers,
 )
-from kvserver.member.proposals import CallbackWaiter
+from kvserver.member.proposals import CallbackWaiter, ProposalQueue
+from kvserver.member.reads import ReadIndexQueue
+from kvserver.member.runtime import Runtime
+from kvserver.member.sliced_reads import SlicedReads
+from kvserver.membership import Membership
 from kvserver.membership.ids import format_id
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
+from kvserver.raft.rawnode import RawNode
 from kvserver.rpc.peers.peer_hashes import PeerHashes, local_store_hash
 from kvserver.storage.mvcc.hash_scan import KVHash
+from kvserver.storage.mvcc.store import Store
 
 
 class CorruptionChecks:
     """Detects corrupt data by comparing the members' KV hashes: at startup, and periodically while
     this member is the leader."""
 
-    def __init__(self, member: MemberLoop, peers: PeerHashes, log: Logger) -> None:
-        self._member = member
+    def __init__(
+        self,
+        runtime: Runtime,
+        node: RawNode,
+        store: Store,
+        membership: Membership,
+        leadership: Leadership,
+        proposals: ProposalQueue,
+        reads: ReadIndexQueue,
+        sliced_reads: SlicedReads,
+        peers: PeerHashes,
+        log: Logger,
+    ) -> None:
+        self._runtime = runtime
+        self._node = node
+        self._store = store
+        self._membership = membership
+        self._leadership = leadership
+        self._proposals = proposals
+        self._reads = reads
+        self._sliced_reads = sliced_reads
         self._peers = peers
         self._log = log
         self._compaction_checked = 0
@@ -49,16 +74,16 @@ class CorruptionChecks:
             (compaction_period_seconds, self.check_compactions),
         ):
             if seconds > 0:
-                self._tasks.append(self._member.loop.create_task(self._repeat(seconds, check)))
+                self._tasks.append(self._runtime.loop.create_task(self._repeat(seconds, check)))
 
     def stop(self) -> None:
         for task in self._tasks:
             task.cancel()
 
     async def _repeat(self, seconds: float, check: Callable[[], Awaitable[None]]) -> None:
-        while not self._member.is_stopped:
+        while not self._runtime.scheduler.is_stopped:
             await asyncio.sleep(seconds)
-            if not self._member.is_leader:
+            if not self._leadership.is_leader:
                 continue
             try:
                 await check()
@@ -71,10 +96,10 @@ class CorruptionChecks:
 
     async def check_before_start(self) -> None:
         """Compare this member's KV hash with its peers'. Raises `FatalError` on a mismatch."""
-        local_id = self._member.member_id
+        local_id = self._node.id
         self._log.info("starting initial corruption check", local_member_id=format_id(local_id))
-        local_hash = await local_store_hash(self._member, 0)
-        hashes = await self._peers.ask_all(self._member.membership.members(), local_hash.revision)
+        local_hash = await local_store_hash(self._runtime, self._store, self._sliced_reads, 0)
+        hashes = await self._peers.ask_all(self._membership.members(), local_hash.revision)
         answered = {member_id: found for member_id, found in hashes.items() if found is not None}
         mismatched = mismatched_peers(_as_peer_hash(local_hash), answered)
         for member_id in mismatched:
@@ -99,14 +124,13 @@ class CorruptionChecks:
 
     async def check_members(self) -> None:
         """Compare all members' KV hashes, and activate the CORRUPT alarm if they differ."""
-        member = self._member
-        first = await local_store_hash(self._member, 0)
-        hashes = await self._peers.ask_all(member.membership.members(), first.revision)
-        await member.reads.readable()
-        second = await local_store_hash(self._member, 0)
+        first = await local_store_hash(self._runtime, self._store, self._sliced_reads, 0)
+        hashes = await self._peers.ask_all(self._membership.members(), first.revision)
+        await self._reads.readable()
+        second = await local_store_hash(self._runtime, self._store, self._sliced_reads, 0)
         answered = {member_id: found for member_id, found in hashes.items() if found is not None}
         corrupt_id = find_corrupt_member(
-            member.member_id, _as_peer_hash(first), _as_peer_hash(second), answered
+            self._node.id, _as_peer_hash(first), _as_peer_hash(second), answered
         )
         if corrupt_id is None:
             self._log.info(
@@ -120,14 +144,13 @@ class CorruptionChecks:
 
     async def check_compactions(self) -> None:
         """Compare the hashes that members computed during compactions (spec/maintenance.md C3)."""
-        member = self._member
-        for local_hash in reversed(tuple(member.store.compactions.hashes)):
+        for local_hash in reversed(tuple(self._store.compactions.hashes)):
             if local_hash.revision <= self._compaction_checked:
                 return
-            hashes = await self._peers.ask_all(member.membership.members(), local_hash.revision)
+            hashes = await self._peers.ask_all(self._membership.members(), local_hash.revision)
             if not hashes:
                 return
-            verdict = compare_compact_hashes(member.member_id, _as_peer_hash(local_hash), hashes)
+            verdict = compare_compact_hashes(self._node.id, _as_peer_hash(local_hash), hashes)
             for member_id in verdict.corrupt_members:
                 self._raise_alarm(member_id, local_hash)
             if not verdict.corrupt_members and verdict.is_complete:
@@ -153,7 +176,7 @@ class CorruptionChecks:
             action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc_pb2.CORRUPT
         )
         waiter = CallbackWaiter(self._on_alarm_raised)
-        self._member.proposals.propose(Kind.ALARM, request, waiter)
+        self._proposals.propose(Kind.ALARM, request, waiter)
 
     def _on_alarm_raised(self, error: errors.RequestError | None) -> None:
         if error is not None:

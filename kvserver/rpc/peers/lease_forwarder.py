@@ -12,9 +12,13 @@ from google.protobuf.message import DecodeError, Message
 
 from kvserver import errors
 from kvserver.errors import KeydeckError
+from kvserver.lease.lessor import Lessor
 from kvserver.limits import LEADER_ASK_SECONDS, LEASE_FORWARDS_MAX
-from kvserver.member.loop import MemberLoop
+from kvserver.member.consensus.leadership import Leadership
+from kvserver.member.runtime import Runtime
+from kvserver.membership import Membership
 from kvserver.proto import lease_pb2, rpc_pb2
+from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.http_client import PeerResponse
 from kvserver.rafthttp.network import PeerNetwork
 
@@ -28,20 +32,34 @@ TIME_TO_LIVE: Final = "/leases/internal"
 class LeaseForwarder:
     """Forwards a follower's lease renewals and TimeToLive requests to the leader."""
 
-    def __init__(self, member: MemberLoop, network: PeerNetwork, connections_max: int = 64) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        node: RawNode,
+        lessor: Lessor,
+        membership: Membership,
+        leadership: Leadership,
+        network: PeerNetwork,
+        connections_max: int = 64,
+    ) -> None:
         """Create a forwarder with at most `connections_max` concurrent requests per member."""
-        self._member = member
+        self._runtime = runtime
+        self._node = node
+        self._lessor = lessor
+        self._membership = membership
+        self._leadership = leadership
         self._network = network
         slots = min(max(1, connections_max // 2), LEASE_FORWARDS_MAX)
         self._slots = {RENEW: asyncio.Semaphore(slots), TIME_TO_LIVE: asyncio.Semaphore(slots)}
         self._slow_slots = asyncio.Semaphore(slots - slots // 8)
         """Limits the slots for leases that may have expired. An etcd leader answers such a renewal
         only when it has revoked the lease, which can take longer than the TTL of other leases."""
-        self._answered_at = member.loop.time()
+        self._answered_at = runtime.loop.time()
 
     async def renew(self, lease_id: int) -> int | None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
-        lessor, now = self._member.lessor, self._member.clock.monotonic()
+        lessor = self._lessor
+        now = self._runtime.clock.monotonic()
         may_be_slow = not lessor.is_probably_live(lease_id, now)
         answer = await self._request(RENEW, request.SerializeToString(), may_be_slow=may_be_slow)
         if answer is None:
@@ -75,17 +93,16 @@ class LeaseForwarder:
         A request that has a slot continues if its caller is cancelled. Otherwise each client that
         gives up would close a connection, and the retries would open new ones faster than a busy
         leader accepts them."""
-        member = self._member
-        arrived_at = member.loop.time()
+        arrived_at = self._runtime.loop.time()
         needed = [self._slow_slots, self._slots[path]] if may_be_slow else [self._slots[path]]
         with ExitStack() as held:
             for slots in needed:
                 await slots.acquire()
                 held.callback(slots.release)
             taken = held.pop_all()
-        end = max(arrived_at, self._answered_at) + member.request_timeout_seconds
+        end = max(arrived_at, self._answered_at) + self._runtime.request_timeout_seconds
         # A variable for the task would form a reference cycle with the traceback of its error.
-        tasks = [member.loop.create_task(self._forward(path, body, end, may_be_slow))]
+        tasks = [self._runtime.loop.create_task(self._forward(path, body, end, may_be_slow))]
         tasks[0].add_done_callback(partial(_release, taken))
         await asyncio.wait(tasks)
         return tasks.pop().result()
@@ -94,23 +111,24 @@ class LeaseForwarder:
         self, path: str, body: bytes, end: float, may_be_slow: bool
     ) -> PeerResponse | None:
         """Send a lease request to the leader, and to each new leader, until the time `end`."""
-        member = self._member
         attempts: dict[int, asyncio.Task[PeerResponse]] = {}
         try:
-            while (targets := self._targets(path)) != [member.member_id]:
-                if member.loop.time() > end:
-                    raise errors.Timeout if member.leader else errors.NoLeader
+            while (targets := self._targets(path)) != [self._node.id]:
+                if self._runtime.loop.time() > end:
+                    raise errors.Timeout if self._leadership.leader else errors.NoLeader
                 for member_id in [member_id for member_id in attempts if member_id not in targets]:
                     attempts.pop(member_id).cancel()
-                if targets == [member.leader] == [0]:  # polling would slow the election down
+                if (
+                    targets == [self._leadership.leader] == [0]
+                ):  # polling would slow the election down
                     with suppress(TimeoutError):
                         async with asyncio.timeout(LEADERLESS_SECONDS):
-                            await member.leader_known()
+                            await self._leadership.leader_known()
                     continue
                 for member_id in targets:
                     if member_id not in attempts:
                         request = self._request_from(member_id, path, body, may_be_slow)
-                        attempts[member_id] = member.loop.create_task(request)
+                        attempts[member_id] = self._runtime.loop.create_task(request)
                 await asyncio.wait(
                     attempts.values(),
                     timeout=LEADER_ASK_SECONDS,
@@ -129,11 +147,10 @@ class LeaseForwarder:
 
         Normally that is only the leader, or 0 if there is none. While this member's Raft processing
         is stalled, its idea of the leader may be outdated, so renewals go to all other voters."""
-        member = self._member
-        if path == RENEW and member.is_blocked(member.clock.monotonic()):
-            voters = member.node.conf_state.voters
-            return [voter for voter in voters if voter != member.member_id] or [0]
-        return [member.leader]
+        if path == RENEW and self._leadership.is_blocked(self._runtime.clock.monotonic()):
+            voters = self._node.conf_state.voters
+            return [voter for voter in voters if voter != self._node.id] or [0]
+        return [self._leadership.leader]
 
     async def _request_from(
         self, member_id: int, path: str, body: bytes, may_be_slow: bool
@@ -141,7 +158,7 @@ class LeaseForwarder:
         """POST a lease request to a member, and retry until it responds as the leader."""
         client = self._network.client
         while True:
-            known = self._member.membership.get(member_id)
+            known = self._membership.get(member_id)
             for url in known.peer_urls if known else ():
                 try:
                     answer = await client.request(
@@ -151,7 +168,7 @@ class LeaseForwarder:
                     continue
                 # A proxy in front of a dead leader may respond with 404 too.
                 if answer.status == 200 or (answer.status, answer.text) == (404, "lease not found"):
-                    self._answered_at = self._member.loop.time()
+                    self._answered_at = self._runtime.loop.time()
                     return answer
             await asyncio.sleep(LEADER_ASK_SECONDS)
 

@@ -14,13 +14,17 @@ from contextlib import suppress
 from kvserver import errors
 from kvserver.errors import KeydeckError
 from kvserver.limits import LEADER_ASK_SECONDS, PEER_READY_SECONDS_MIN
-from kvserver.member.loop import TRANSFER_TIMED_OUT, MemberLoop
+from kvserver.member.consensus.leadership import TRANSFER_TIMED_OUT, Leadership
+from kvserver.member.consensus.raft_messages import RaftInbox
+from kvserver.member.proposals import ProposalQueue
+from kvserver.member.reads import ReadIndexQueue
+from kvserver.member.runtime import Runtime
 from kvserver.membership import Member, Membership, member_id
 from kvserver.membership.codec import encode_conf_context
 from kvserver.membership.membership import REMOVE
 from kvserver.membership.quorum_checks import check_add, check_promote, check_remove, is_in_sync
 from kvserver.observability.logs import Logger
-from kvserver.platform.clock import Clock
+from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import ConfChangeType
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.rafthttp.new_term import READ_PATH
@@ -30,26 +34,36 @@ from kvserver.rpc.local_call import FutureWaiter
 
 class MemberChanges:
     def __init__(
-        self, member: MemberLoop, network: PeerNetwork, clock: Clock, is_strict: bool
+        self,
+        runtime: Runtime,
+        node: RawNode,
+        membership: Membership,
+        leadership: Leadership,
+        proposals: ProposalQueue,
+        reads: ReadIndexQueue,
+        inbox: RaftInbox,
+        network: PeerNetwork,
+        is_strict: bool,
     ) -> None:
-        self._member = member
+        self._runtime = runtime
+        self._node = node
+        self._membership = membership
+        self._leadership = leadership
+        self._proposals = proposals
+        self._reads = reads
+        self._inbox = inbox
         self._network = network
-        self._clock = clock
         self._is_strict = is_strict
         self._lock = asyncio.Lock()
         self.promote_successes = 0
         self.promote_failures: Counter[str] = Counter()
         """The number of failed learner promotions, by reason. Only the leader counts them."""
 
-    @property
-    def _membership(self) -> Membership:
-        return self._member.membership
-
     # -- changes; each returns when it is applied here, and raises `RequestError`
 
     async def add(self, peer_urls: Sequence[str], is_learner: bool) -> Member:
         urls = _checked_urls(peer_urls)
-        number = member_id(urls, "", int(self._clock.wall()))
+        number = member_id(urls, "", int(self._runtime.clock.wall()))
         added = Member(number, urls, is_learner=is_learner)
         kind = ConfChangeType.ADD_LEARNER_NODE if is_learner else ConfChangeType.ADD_NODE
         async with self._lock:
@@ -64,7 +78,7 @@ class MemberChanges:
     async def remove(self, number: int) -> None:
         def check(ready: set[int]) -> None:
             is_up = self._network.active_since(number) is not None
-            check_remove(self._membership.members(), number, self._member.member_id, ready, is_up)
+            check_remove(self._membership.members(), number, self._node.id, ready, is_up)
 
         async with self._lock:
             if self._membership.get(number) is None:
@@ -87,32 +101,32 @@ class MemberChanges:
     async def promote(self, number: int, token: str = "") -> None:
         """Promote the learner whose member ID is `number`. A follower asks the leader to do it,
         with the caller's auth token, which an etcd leader checks."""
-        end = self._member.loop.time() + self._member.request_timeout_seconds
+        end = self._runtime.loop.time() + self._runtime.request_timeout_seconds
         while True:
-            if self._member.is_leader:
+            if self._leadership.is_leader:
                 await self.promote_here(number)
                 return
-            if self._member.leader and await self._ask_leader_to_promote(number, token):
+            if self._leadership.leader and await self._ask_leader_to_promote(number, token):
                 return
-            if self._member.loop.time() > end:
+            if self._runtime.loop.time() > end:
                 raise errors.Timeout
             await asyncio.sleep(LEADER_ASK_SECONDS)
 
     async def move_leader(self, target: Member) -> None:
         """Transfer the leadership once `target` is ready, because a transfer blocks writes."""
-        await self._member.move_leader(await self._first_ready([target]))
+        await self._leadership.move_leader(await self._first_ready([target]))
 
     async def transfer_leadership(self, seconds_max: float, log: Logger) -> None:
         """Transfer the leadership, if any, before this member stops (spec/cluster.md §4). Errors
         are only logged."""
-        member, voters = self._member, self._membership.voters()
+        voters = self._membership.voters()
         connected = [one for one in voters if self._network.active_since(one.id) is not None]
-        if not member.is_leader or member.inbox.removed.done() or not connected:
+        if not self._leadership.is_leader or self._inbox.removed.done() or not connected:
             return
         log.info("leadership transfer starting")
         try:
             async with asyncio.timeout(seconds_max):
-                await member.move_leader(target := await self._first_ready(connected))
+                await self._leadership.move_leader(target := await self._first_ready(connected))
         except (errors.RequestError, TimeoutError) as error:
             log.warn("leadership transfer failed", error=repr(error))
         else:
@@ -127,7 +141,7 @@ class MemberChanges:
         self.promote_successes += 1
 
     async def _promote_here(self, number: int) -> None:
-        if not self._member.is_leader:
+        if not self._leadership.is_leader:
             raise errors.NotLeader
         async with self._lock:
             known = self._membership.get(number)
@@ -144,9 +158,11 @@ class MemberChanges:
     async def _check_in_sync(self, known: Member) -> None:
         """The leader's record of a learner's log outlives the learner, and counts old entries too.
         So the learner must also be connected, have an entry of the current term, and be ready."""
-        node, number = self._member.node, known.id
+        node = self._node
+        number = known.id
         progress = node.status().progress
-        leader, learner = progress.get(node.id), progress.get(number)
+        leader = progress.get(node.id)
+        learner = progress.get(number)
         if (
             leader is None
             or learner is None
@@ -160,7 +176,7 @@ class MemberChanges:
     async def _ask_leader_to_promote(self, number: int, token: str) -> bool:
         """Ask the leader to promote the learner with the member ID `number`. Return False if the
         leader didn't respond or is no longer the leader."""
-        leader = self._membership.get(self._member.leader)
+        leader = self._membership.get(self._leadership.leader)
         # Without authentication the token is unchecked, and a line break would end the header.
         headers = {"Authorization": token} if token and token.isprintable() else {}
         for url in leader.peer_urls if leader else ():
@@ -170,13 +186,13 @@ class MemberChanges:
                     "POST",
                     f"/members/promote/{number}",
                     headers,
-                    timeout_seconds=self._member.request_timeout_seconds,
+                    timeout_seconds=self._runtime.request_timeout_seconds,
                     is_repeatable=False,
                 )
             except KeydeckError:
                 continue
             if answer.status == 200:
-                await self._member.reads.readable()
+                await self._reads.readable()
                 return True
             if answer.status == 404:
                 raise errors.MemberNotFound
@@ -195,8 +211,8 @@ class MemberChanges:
         It gets the IDs of this member, and of the voters that have been connected for a while and
         are ready. The member with the ID `leaving` doesn't have to be ready."""
         stable = [voter for voter in self._membership.voters() if self._network.is_stable(voter.id)]
-        ready = {self._member.member_id} | {voter.id for voter in stable if voter.id == leaving}
-        start = self._member.loop.create_task
+        ready = {self._node.id} | {voter.id for voter in stable if voter.id == leaving}
+        start = self._runtime.loop.create_task
         asked = {one.id: start(self._is_ready(one)) for one in stable if one.id != leaving}
         try:
             while asked:
@@ -218,8 +234,8 @@ class MemberChanges:
                 await asyncio.sleep(LEADER_ASK_SECONDS)
             return peer.id
 
-        waits = [self._member.loop.create_task(wait_for(peer)) for peer in peers]
-        seconds = self._member.request_timeout_seconds
+        waits = [self._runtime.loop.create_task(wait_for(peer)) for peer in peers]
+        seconds = self._runtime.request_timeout_seconds
         try:
             await asyncio.wait(waits, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
             for wait in filter(asyncio.Task.done, waits):
@@ -232,22 +248,22 @@ class MemberChanges:
     async def _is_ready(self, peer: Member) -> bool:
         """Whether `peer` makes a linearizable read in time, and so has all committed entries. One
         that repairs itself or receives a snapshot is connected, but can't acknowledge writes."""
-        committed = self._member.node.committed
-        seconds = max(PEER_READY_SECONDS_MIN, self._member.election_seconds)
+        committed = self._node.committed
+        seconds = max(PEER_READY_SECONDS_MIN, self._runtime.election_seconds)
         for url in peer.peer_urls:
             with suppress(KeydeckError):
                 answer = await self._network.client.request(
                     url, "GET", READ_PATH, timeout_seconds=seconds
                 )
                 if answer.status == 404:  # etcd 3.4 lacks this request
-                    progress = self._member.node.status().progress.get(peer.id)
+                    progress = self._node.status().progress.get(peer.id)
                     return progress is None or progress.match >= committed
                 return answer.status == 200
         return False
 
     async def _propose(self, kind: ConfChangeType, number: int, context: bytes) -> None:
         waiter = FutureWaiter()
-        self._member.proposals.propose_conf_change(kind, number, context, waiter)
+        self._proposals.propose_conf_change(kind, number, context, waiter)
         await waiter.result()
 
 

@@ -9,16 +9,19 @@ from collections.abc import Iterable
 from kvserver import errors
 from kvserver.errors import KeydeckError
 from kvserver.limits import PEER_HASH_SECONDS
-from kvserver.member.loop import MemberLoop
 from kvserver.member.maintenance.corruption import PeerHash
+from kvserver.member.runtime import Runtime
+from kvserver.member.sliced_reads import SlicedReads
 from kvserver.membership.ids import format_id
 from kvserver.membership.member import Member
 from kvserver.observability.logs import Logger
 from kvserver.platform.json_object import JsonObject
+from kvserver.raft.rawnode import RawNode
 from kvserver.rafthttp.http_client import HttpClient, PeerResponse
 from kvserver.rafthttp.network import PeerNetwork
 from kvserver.storage.mvcc.hash_job import HashJob
 from kvserver.storage.mvcc.hash_scan import KVHash
+from kvserver.storage.mvcc.store import Store
 
 APPLIED_HEADER = "x-keydeck-applied-index"
 HISTORY_HEADER = "x-keydeck-history-id"
@@ -31,21 +34,23 @@ ENTRY_OVERHEAD_BYTES = 64
 """What the WAL or the database adds to the data of an entry, roughly."""
 
 
-def replay_bytes(member: MemberLoop) -> int:
+def replay_bytes(node: RawNode) -> int:
     """Return the size of the log that this member would send to an empty one, or 0 if it would send
     its database."""
-    log = member.node.storage
+    log = node.storage
     return 0 if log.offset else sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in log.entries)
 
 
-async def local_store_hash(member: MemberLoop, revision: int) -> KVHash:
+async def local_store_hash(
+    runtime: Runtime, store: Store, sliced_reads: SlicedReads, revision: int
+) -> KVHash:
     """Compute this member's KV hash at `revision` (0: the current revision). Raises `RequestError`
     on failure, for example if a snapshot replaces the store during the computation."""
-    generation = member.sliced_reads.store_generation
-    job = HashJob(member.store, revision)
+    generation = sliced_reads.store_generation
+    job = HashJob(store, revision)
     while not job.step():
-        await member.scheduler.maintenance.next_turn()
-        if member.sliced_reads.store_generation != generation:
+        await runtime.scheduler.maintenance.next_turn()
+        if sliced_reads.store_generation != generation:
             raise errors.LeaderChanged
     assert job.hash is not None
     return job.hash

@@ -20,15 +20,18 @@ from kvserver.apply.command import Kind
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.passwords import hash_password, password_matches
 from kvserver.auth.store import NoPasswordUser, check_name, checked_permission
-from kvserver.member.loop import MemberLoop
 from kvserver.member.password_hasher import LoginQueue, PasswordHasher
+from kvserver.member.proposals import ProposalQueue
+from kvserver.member.reads import ReadIndexQueue
 from kvserver.proto import auth_pb2, internal_pb2, rpc_pb2
 from kvserver.rpc.access import Access
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall, FutureWaiter
+from kvserver.storage.mvcc.store import Store
 from kvserver.transport import Method
 from kvserver.transport.remote import Remote
+from kvserver.wire.response_header import ResponseHeaderEncoder
 
 PREFIX = "/etcdserverpb.Auth/"
 TOKEN_LETTERS = 16
@@ -62,7 +65,10 @@ READS: dict[str, tuple[Kind, type[Message]]] = {
 class AuthService:
     def __init__(
         self,
-        member: MemberLoop,
+        store: Store,
+        proposals: ProposalQueue,
+        reads: ReadIndexQueue,
+        header: ResponseHeaderEncoder,
         applier: AuthApplier,
         access: Access,
         interceptor: Interceptor,
@@ -71,9 +77,12 @@ class AuthService:
         choose: Callable[[str], str] = secrets.choice,
     ) -> None:
         """Create the service. `choose` must return a cryptographically random letter."""
-        self._member = member
+        self._store = store
+        self._proposals = proposals
+        self._reads = reads
+        self._header = header
         self._applier = applier
-        self._store = applier.store
+        self._auth_store = applier.store
         self._access = access
         self._interceptor = interceptor
         self._hasher = hasher
@@ -111,9 +120,9 @@ class AuthService:
                 open_to_all = kind is Kind.AUTH_STATUS
                 identity = NOBODY if open_to_all else self._access.identity(call)
                 reply = self._applier.answer(kind, request, identity)
-                return self._member.header(self._member.store.revision) + reply
+                return self._header(self._store.revision) + reply
 
-            return self._member.reads.read(call, answer)
+            return self._reads.read(call, answer)
 
         return handler
 
@@ -142,7 +151,7 @@ class AuthService:
     async def _hash_and_propose(
         self, call: AnyCall, kind: Kind, request: Any, identity: Identity
     ) -> None:
-        await self._member.reads.readable()
+        await self._reads.readable()
         # Checked at apply, and here too, so that anonymous clients can't keep the hashers busy.
         self._access.checker.permit_admin(identity)
         hashed = await self._hasher.run(hash_password, request.password, self._bcrypt_cost)
@@ -160,21 +169,21 @@ class AuthService:
         except errors.RequestError:
             self._access.checker.permit_admin(identity)  # this error comes first
             raise
-        self._member.proposals.propose(kind, request, call, identity)
+        self._proposals.propose(kind, request, call, identity)
 
     # -- logging in
 
     def authenticate(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.AuthenticateRequest, body)
-        if not self._store.is_enabled:
+        if not self._auth_store.is_enabled:
             raise errors.AuthNotEnabled
         self._tasks.start(call, self._authenticate, request, call.remote)
 
     async def _authenticate(self, request: rpc_pb2.AuthenticateRequest, remote: Remote) -> bytes:
         """Check a password and issue an auth token. Retry if users or roles change meanwhile."""
-        store = self._store
+        store = self._auth_store
         while True:
-            await self._member.reads.readable()
+            await self._reads.readable()
             async with self._logins.turn(remote.host, id(remote)):
                 revision = store.revision
                 await self._check_password(store.user(request.name), request.password)
@@ -182,7 +191,7 @@ class AuthService:
                 name=request.name, simple_token=self._letters()
             )
             waiter = FutureWaiter()
-            self._member.proposals.propose(Kind.AUTHENTICATE, entry, waiter, NOBODY)
+            self._proposals.propose(Kind.AUTHENTICATE, entry, waiter, NOBODY)
             reply = await waiter.result()
             if store.revision == revision:
                 break
@@ -193,7 +202,7 @@ class AuthService:
 
     async def _check_password(self, user: auth_pb2.User | None, password: str) -> None:
         """Check a password. An unknown user gets the same delay and error as a wrong one."""
-        if not self._store.is_enabled:
+        if not self._auth_store.is_enabled:
             raise errors.AuthNotEnabled
         if user is None:
             if self._decoy is None:

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 from google.protobuf.message import Message
 
-from kvserver.member.loop import MemberLoop
+from kvserver.member.reads import ReadIndexQueue
+from kvserver.membership import Membership
 from kvserver.membership.member import Member
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.access import BEARER
@@ -15,15 +16,23 @@ from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
 from kvserver.rpc.local_call import AnyCall
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.transport import Method
+from kvserver.wire.response_header import ResponseHeaderEncoder
 
 PREFIX = "/etcdserverpb.Cluster/"
 
 
 class ClusterService:
     def __init__(
-        self, member: MemberLoop, interceptor: Interceptor, changes: MemberChanges
+        self,
+        membership: Membership,
+        reads: ReadIndexQueue,
+        header: ResponseHeaderEncoder,
+        interceptor: Interceptor,
+        changes: MemberChanges,
     ) -> None:
-        self._member = member
+        self._membership = membership
+        self._reads = reads
+        self._header = header
         self._interceptor = interceptor
         self._changes = changes
         self._tasks = CallTasks()
@@ -43,14 +52,14 @@ class ClusterService:
     def member_list(self, call: AnyCall, body: bytes) -> bytes | None:
         request = parse(rpc_pb2.MemberListRequest, body)
         if request.linearizable:
-            return self._member.reads.read(call, self._list)
+            return self._reads.read(call, self._list)
         return self._list()
 
     def _list(self) -> bytes:
         return self._reply(rpc_pb2.MemberListResponse(members=self._members()))
 
     def _members(self) -> list[rpc_pb2.Member]:
-        return [_member_message(member) for member in self._member.membership.members()]
+        return [_member_message(member) for member in self._membership.members()]
 
     # -- changes: answered once they are applied here
 
@@ -78,7 +87,7 @@ class ClusterService:
         return self._reply(rpc_pb2.MemberPromoteResponse(members=self._members()))
 
     def _reply(self, response: Message) -> bytes:
-        return self._member.header(0) + response.SerializeToString()
+        return self._header(0) + response.SerializeToString()
 
 
 def _member_message(member: Member) -> rpc_pb2.Member:

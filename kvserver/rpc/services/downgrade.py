@@ -9,14 +9,18 @@ from collections.abc import Iterator
 
 from kvserver import errors
 from kvserver.apply.command import Kind
-from kvserver.member.loop import MemberLoop
+from kvserver.member.proposals import ProposalQueue
+from kvserver.member.reads import ReadIndexQueue
+from kvserver.membership import Membership
 from kvserver.proto import membership_pb2, rpc_pb2
 from kvserver.rafthttp.version_monitor import previous_minor
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyCall, FutureWaiter
+from kvserver.storage.mvcc.store import Store
 from kvserver.transport import Method
 from kvserver.version import minor_version
+from kvserver.wire.response_header import ResponseHeaderEncoder
 
 PATH = "/etcdserverpb.Maintenance/Downgrade"
 VERSION = re.compile(r"v?([0-9]{1,18})\.([0-9]{1,18})(?:\.[0-9]+(?:[-+].*)?)?")
@@ -30,8 +34,20 @@ class UnknownAction(errors.RequestError):
 
 
 class DowngradeService:
-    def __init__(self, member: MemberLoop, interceptor: Interceptor) -> None:
-        self._member = member
+    def __init__(
+        self,
+        store: Store,
+        membership: Membership,
+        proposals: ProposalQueue,
+        reads: ReadIndexQueue,
+        header: ResponseHeaderEncoder,
+        interceptor: Interceptor,
+    ) -> None:
+        self._store = store
+        self._membership = membership
+        self._proposals = proposals
+        self._reads = reads
+        self._header = header
         self._interceptor = interceptor
         self._tasks = CallTasks()
         self._lock = asyncio.Lock()
@@ -47,10 +63,9 @@ class DowngradeService:
     async def _run(self, request: rpc_pb2.DowngradeRequest) -> bytes:
         async with self._lock:
             await self._act(request)
-        member = self._member
-        major, minor = minor_version(member.membership.version or "0.0.0") or (0, 0)
+        major, minor = minor_version(self._membership.version or "0.0.0") or (0, 0)
         response = rpc_pb2.DowngradeResponse(version=f"{major}.{minor}")
-        return member.header(member.store.revision) + response.SerializeToString()
+        return self._header(self._store.revision) + response.SerializeToString()
 
     async def _act(self, request: rpc_pb2.DowngradeRequest) -> None:
         if request.action == Action.VALIDATE:
@@ -68,8 +83,8 @@ class DowngradeService:
         if match is None:
             raise errors.WrongDowngradeVersionFormat
         target = f"{int(match[1])}.{int(match[2])}.0"
-        await self._member.reads.readable()
-        membership = self._member.membership
+        await self._reads.readable()
+        membership = self._membership
         if membership.version is None:
             raise errors.ClusterVersionUnavailable
         if target != previous_minor(membership.version):
@@ -81,5 +96,5 @@ class DowngradeService:
     async def _propose(self, enabled: bool, target: str) -> None:
         request = membership_pb2.DowngradeInfoSetRequest(enabled=enabled, ver=target)
         waiter = FutureWaiter()
-        self._member.proposals.propose(Kind.DOWNGRADE_INFO_SET, request, waiter)
+        self._proposals.propose(Kind.DOWNGRADE_INFO_SET, request, waiter)
         await waiter.result()

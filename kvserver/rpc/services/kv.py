@@ -9,15 +9,22 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvserver import errors
+from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind
 from kvserver.apply.quota import put_cost, txn_cost
 from kvserver.auth.identity import NOBODY
 from kvserver.limits import REQUEST_BYTES_MAX
-from kvserver.member.loop import MemberLoop
-from kvserver.member.maintenance.compaction_runner import PhysicalWaiter
-from kvserver.member.reads import answer_late
+from kvserver.member.consensus.leadership import Leadership
+from kvserver.member.maintenance.compaction_runner import CompactionRunner, PhysicalWaiter
+from kvserver.member.maintenance.quota_alarm import QuotaAlarm
+from kvserver.member.proposals import ProposalQueue
+from kvserver.member.reads import ReadIndexQueue, answer_late
+from kvserver.member.runtime import Runtime
+from kvserver.member.sliced_reads import SlicedReads
+from kvserver.membership import Membership
 from kvserver.platform import failpoints
 from kvserver.proto import rpc_pb2
+from kvserver.raft.rawnode import RawNode
 from kvserver.rpc.access import Access
 from kvserver.rpc.diagnostics.read_times import ReadTimes
 from kvserver.rpc.interceptor import Interceptor, UnaryHandler, parse
@@ -25,6 +32,7 @@ from kvserver.rpc.local_call import AnyCall, AnyStream, LocalCall
 from kvserver.storage.mvcc.range_cursor import open_range, read_range
 from kvserver.storage.mvcc.range_slices import REVISION_BYTES
 from kvserver.storage.mvcc.range_stream import RangeStream, SortedKeys
+from kvserver.storage.mvcc.store import Store
 from kvserver.storage.mvcc.txn import Choice, check_revision, execute
 from kvserver.storage.mvcc.txn_cost import check_txn_cost
 from kvserver.storage.mvcc.txn_response import txn_response
@@ -42,6 +50,7 @@ from kvserver.transport.http2.unary_call import UnaryCall, reply_or_join
 from kvserver.transport.memory_share import SMALL_BYTES
 from kvserver.transport.turns import Turns
 from kvserver.wire.plain_requests import PlainTxn, plain_get, plain_put, plain_txn
+from kvserver.wire.response_header import ResponseHeaderEncoder
 
 PREFIX: Final = "/etcdserverpb.KV/"
 
@@ -49,19 +58,37 @@ PREFIX: Final = "/etcdserverpb.KV/"
 class KVService:
     def __init__(
         self,
-        member: MemberLoop,
+        runtime: Runtime,
+        node: RawNode,
+        store: Store,
+        membership: Membership,
+        leadership: Leadership,
+        proposals: ProposalQueue,
+        reads: ReadIndexQueue,
+        sliced_reads: SlicedReads,
+        applier: Applier,
+        header: ResponseHeaderEncoder,
+        quota: QuotaAlarm,
+        compactions: CompactionRunner,
         interceptor: Interceptor,
         access: Access,
         txn_ops_max: int,
         times: ReadTimes,
         turns: Turns,
     ) -> None:
-        self._read_ahead = member.sliced_reads.read_ahead
-        self._member = member
-        self._applier = member.applier
-        self._proposals = member.proposals
-        self._store = member.store
-        self._sliced_reads = member.sliced_reads
+        self._read_ahead = sliced_reads.read_ahead
+        self._runtime = runtime
+        self._node = node
+        self._membership = membership
+        self._leadership = leadership
+        self._reads = reads
+        self._header = header
+        self._quota = quota
+        self._compactions = compactions
+        self._applier = applier
+        self._proposals = proposals
+        self._store = store
+        self._sliced_reads = sliced_reads
         self._interceptor = interceptor
         self._access = access
         self._auth = access.store
@@ -88,7 +115,7 @@ class KVService:
         # Hot path, like `range_`: keep it minimal.
         request = plain_put(body) or parse(rpc_pb2.PutRequest, body)
         if self._applier.is_near_quota:
-            self._member.quota.check(put_cost(request))
+            self._quota.check(put_cost(request))
         if isinstance(request, rpc_pb2.PutRequest):
             check_put(request)
         identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
@@ -102,7 +129,7 @@ class KVService:
 
     def compact(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.CompactionRequest, body)
-        waiter = PhysicalWaiter(self._member.compactions, call) if request.physical else call
+        waiter = PhysicalWaiter(self._compactions, call) if request.physical else call
         identity = self._access.identity(call)
         self._proposals.propose(Kind.COMPACTION, request, waiter, identity)
 
@@ -119,7 +146,7 @@ class KVService:
         if self._applier.is_near_quota:
             if max(len(request.success), len(request.failure)) > self._txn_ops_max:
                 raise errors.TooManyOps  # before the operations are validated
-            self._member.quota.check(txn_cost(request))
+            self._quota.check(txn_cost(request))
         is_read_only = check_txn(request, self._txn_ops_max)
         if isinstance(call, UnaryCall):
             call.count_parsed(txn_parsed_bytes(request))
@@ -127,7 +154,7 @@ class KVService:
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
             return self._read(call, lambda: self._read_txn(call, request, arrived))
-        if self._member.membership.rules_version() < (3, 7) and any(
+        if self._membership.rules_version() < (3, 7) and any(
             op.request_range.revision > 0 for op in (*request.success, *request.failure)
         ):  # `_check_ranges` needs the current revisions
             return self._read(call, lambda: self._propose_txn(call, request))
@@ -149,7 +176,7 @@ class KVService:
         """If the cluster may have etcd members before 3.7, check the permissions and revisions of a
         transaction's reads before proposing it. Such members would apply the writes even if a read
         fails (spec/raft-wire.md W4)."""
-        if self._member.membership.rules_version() >= (3, 7):
+        if self._membership.rules_version() >= (3, 7):
             return
         txn = request.message() if isinstance(request, PlainTxn) else request
         for op in (*txn.success, *txn.failure):
@@ -181,7 +208,7 @@ class KVService:
 
             def answer() -> bytes | None:
                 self._check_revision(auth_revision)
-                parts = response.response(self._member.header(choice.revision))
+                parts = response.response(self._header(choice.revision))
                 self._times.note_txn(request, arrived, sum(map(len, parts)))
                 return reply_or_join(call, parts)
 
@@ -195,12 +222,11 @@ class KVService:
     # -- reads
 
     def range_(self, call: AnyCall, body: bytes) -> bytes | None:
-        member = self._member
         arrived = self._times.now()
         key, is_serializable = plain_get(body)
         if (
             key
-            and (is_serializable or member.node.is_read_index_applied())
+            and (is_serializable or self._node.is_read_index_applied())
             and not self._auth.is_enabled
             and not self._read_ahead.is_active
         ):
@@ -209,15 +235,15 @@ class KVService:
                 return self._answer_get(revision, found, body, arrived)
         request = parse(rpc_pb2.RangeRequest, body)
         check_range(request)
-        if request.serializable or member.node.is_read_index_applied():
+        if request.serializable or self._node.is_read_index_applied():
             return self._read_range(call, request, arrived)
-        if member.is_learner:
+        if self._leadership.is_learner:
             raise errors.NotSupportedForLearner
         return self._read(call, lambda: self._read_range(call, request, arrived))
 
     def _answer_get(self, revision: int, found: bytes, body: bytes, arrived: float) -> bytes:
         """Answer a simple single-key Range request. `body` is the encoded request."""
-        reply = self._member.header(revision) + found
+        reply = self._header(revision) + found
         took = self._times.now() - arrived
         if took < self._quick_seconds:
             counted = self._request_times
@@ -237,23 +263,23 @@ class KVService:
             self._turns.add(lambda: answer_late(call, answer))
             return None
 
-        return self._member.reads.read(call, answer_in_turn)
+        return self._reads.read(call, answer_in_turn)
 
     def _read_range(
         self, call: AnyCall, request: rpc_pb2.RangeRequest, arrived: float
     ) -> bytes | None:
-        member, times = self._member, self._times
+        times = self._times
         began = times.now()
         try:
             if self._auth.is_enabled:
                 self._access.permit(call, request)
             if not request.range_end and not self._read_ahead.is_active:  # needs no cursor
-                revision, found = read_range(member.store, request)
+                revision, found = read_range(self._store, request)
                 if len(found) <= SMALL_BYTES or call.remote.responses.has_room(len(found)):
-                    reply = member.header(revision) + found
+                    reply = self._header(revision) + found
                     times.note_range(request, arrived, began, reply)
                     return reply
-            cursor = open_range(member.store, request)
+            cursor = open_range(self._store, request)
         except errors.RequestError as error:
             times.note_failure(request, arrived, error)
             raise
@@ -261,7 +287,7 @@ class KVService:
 
         def answer() -> bytes | None:
             self._check_revision(auth_revision)
-            parts = cursor.response(member.header)
+            parts = cursor.response(self._header)
             times.note_range(request, arrived, began, parts, cursor.kv_count)
             return reply_or_join(call, parts)
 
@@ -286,13 +312,13 @@ class KVService:
             request = await self._interceptor.parse_message(stream, rpc_pb2.RangeRequest, body)
             check_range_stream(request)
             if not request.serializable:
-                await self._member.reads.readable()
+                await self._reads.readable()
             await self._access.wait_for_token(stream)
             self._access.permit(stream, request)
             auth_revision = self._auth.revision
-            await self._member.scheduler.requests.next_turn()  # many streams may begin at once
+            await self._runtime.scheduler.requests.next_turn()  # many streams may begin at once
             generation = self._sliced_reads.store_generation
-            read = RangeStream(self._store, request, self._member.header)
+            read = RangeStream(self._store, request, self._header)
             try:
                 if read.sorted_keys is not None:
                     await self._sort(stream, read.sorted_keys)
@@ -329,4 +355,4 @@ class KVService:
                 chunk = None  # only the stream's copy is counted
                 await stream.drain()
             # A client that reads fast never makes `drain` wait.
-            await self._member.scheduler.requests.next_turn()
+            await self._runtime.scheduler.requests.next_turn()

@@ -15,16 +15,26 @@ from kvserver import errors
 from kvserver.apply.command import Kind
 from kvserver.lease.errors import NotPrimary
 from kvserver.limits import LEASE_COST_BYTES
-from kvserver.member.loop import MemberLoop
+from kvserver.member.applying.apply_loop import ApplyLoop
+from kvserver.member.consensus.leadership import Leadership
+from kvserver.member.maintenance.lease_revoker import LeaseRevoker
+from kvserver.member.maintenance.quota_alarm import QuotaAlarm
+from kvserver.member.proposals import ProposalQueue
+from kvserver.member.reads import ReadIndexQueue
+from kvserver.member.runtime import Runtime
+from kvserver.member.state_machines import StateMachines
+from kvserver.membership.ids import RequestIds
 from kvserver.platform import failpoints
 from kvserver.platform.scheduler import STEP_SECONDS
 from kvserver.proto import internal_pb2, rpc_pb2
+from kvserver.raft.rawnode import RawNode
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.leader_guard import LeaderGuard
 from kvserver.rpc.local_call import AnyCall, AnyStream, FutureWaiter
 from kvserver.transport import Method, StreamingCall
 from kvserver.wire.plain_requests import plain_keep_alive
+from kvserver.wire.response_header import ResponseHeaderEncoder
 from kvserver.wire.responses import keep_alive_response
 
 PREFIX: Final = "/etcdserverpb.Lease/"
@@ -65,13 +75,35 @@ class LeaderLeases(Protocol):
 class LeaseService:
     def __init__(
         self,
-        member: MemberLoop,
+        runtime: Runtime,
+        node: RawNode,
+        state: StateMachines,
+        leadership: Leadership,
+        proposals: ProposalQueue,
+        reads: ReadIndexQueue,
+        apply_loop: ApplyLoop,
+        header: ResponseHeaderEncoder,
+        quota: QuotaAlarm,
+        request_ids: RequestIds,
+        revoker: LeaseRevoker,
         interceptor: Interceptor,
         guard: LeaderGuard,
         leader: LeaderLeases | None = None,
         authorize: Authorize | None = None,
     ) -> None:
-        self._member = member
+        self._runtime = runtime
+        self._node = node
+        self._state = state
+        self._store = state.store
+        self._lessor = state.lessor
+        self._leadership = leadership
+        self._proposals = proposals
+        self._reads = reads
+        self._apply_loop = apply_loop
+        self._header = header
+        self._quota = quota
+        self._request_ids = request_ids
+        self._revoker = revoker
         self._interceptor = interceptor
         self._guard = guard
         self._leader = leader
@@ -97,51 +129,48 @@ class LeaseService:
     def grant(self, call: AnyCall, body: bytes) -> None:
         """Propose a new lease. Raises `RequestError` if the request is refused at once."""
         request = parse(rpc_pb2.LeaseGrantRequest, body)
-        member = self._member
-        member.quota.check(LEASE_COST_BYTES)
+        self._quota.check(LEASE_COST_BYTES)
         self._permit(call, "write", ())
         if request.ID == 0:  # picked here, so that it is the same on every member (G2)
-            while request.ID == 0 or member.lessor.exists(request.ID):
-                request.ID = member.request_ids.next_lease_id()
-        member.proposals.propose(Kind.LEASE_GRANT, request, call, self._interceptor.identity(call))
+            while request.ID == 0 or self._lessor.exists(request.ID):
+                request.ID = self._request_ids.next_lease_id()
+        self._proposals.propose(Kind.LEASE_GRANT, request, call, self._interceptor.identity(call))
 
     def revoke(self, call: AnyCall, body: bytes) -> None:
         """Propose to revoke a lease. Raises `RequestError` if the request is refused at once."""
         request = parse(rpc_pb2.LeaseRevokeRequest, body)
         self._permit(call, "write", ())
         identity = self._interceptor.identity(call)
-        self._member.proposals.propose(Kind.LEASE_REVOKE, request, call, identity)
+        self._proposals.propose(Kind.LEASE_REVOKE, request, call, identity)
 
     # -- reads
 
     def leases(self, call: AnyCall, body: bytes) -> None:
         """List the leases from this member's local state (spec/lease.md L1)."""
         parse(rpc_pb2.LeaseLeasesRequest, body)
-        size = LISTED_LEASE_BYTES * len(self._member.lessor)
+        size = LISTED_LEASE_BYTES * len(self._lessor)
         self._tasks.start(call, _within_budget, call, size, partial(self._list_leases, call))
 
     async def _list_leases(self, call: AnyCall) -> bytes:
-        member = self._member
         async with self._listing:
-            ids = member.lessor.leases()
-            parts = [member.header(member.store.revision)]
+            ids = self._lessor.leases()
+            parts = [self._header(self._store.revision)]
             for first in range(0, len(ids), LISTED_PER_STEP):
                 response = rpc_pb2.LeaseLeasesResponse()
                 for lease_id in ids[first : first + LISTED_PER_STEP]:
-                    if keys := member.state.lease_keys(lease_id):
+                    if keys := self._state.lease_keys(lease_id):
                         self._permit(call, "read", keys)
                     response.leases.add(ID=lease_id)
                 parts.append(response.SerializeToString())
-                await member.scheduler.requests.next_turn()
+                await self._runtime.scheduler.requests.next_turn()
         return b"".join(parts)
 
     def time_to_live(self, call: AnyCall, body: bytes) -> bytes | None:
         request = parse(rpc_pb2.LeaseTimeToLiveRequest, body)
-        member = self._member
         is_delayed = failpoints.is_armed("beforeLookupWhenLeaseTimeToLive")
-        if member.lessor.is_primary and not (self._is_behind() or is_delayed or request.keys):
+        if self._lessor.is_primary and not (self._is_behind() or is_delayed or request.keys):
             return self._time_to_live(call, request)
-        keys = member.lessor.keys(request.ID) if request.keys else ()
+        keys = self._lessor.keys(request.ID) if request.keys else ()
         size = len(keys) * len(keys[0]) if keys else 0
         self._tasks.start(
             call, _within_budget, call, size, partial(self._time_to_live_later, call, request)
@@ -149,35 +178,33 @@ class LeaseService:
         return None
 
     def _time_to_live(self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest) -> bytes:
-        ttl, granted = self._member.lessor.time_to_live(request.ID, self._member.clock.monotonic())
+        ttl, granted = self._lessor.time_to_live(request.ID, self._runtime.clock.monotonic())
         return self._describe(call, request, ttl, granted)
 
     def _describe(
         self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest, ttl: int, granted: int
     ) -> bytes:
-        member = self._member
         lease_id = request.ID
         response = rpc_pb2.LeaseTimeToLiveResponse(ID=lease_id, TTL=ttl, grantedTTL=granted)
         if request.keys:
-            keys = member.state.lease_keys(lease_id) if granted else ()
+            keys = self._state.lease_keys(lease_id) if granted else ()
             self._permit(call, "read", keys)
             response.keys.extend(keys)
-        return member.header(member.store.revision) + response.SerializeToString()
+        return self._header(self._store.revision) + response.SerializeToString()
 
     async def _time_to_live_later(
         self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest
     ) -> bytes:
-        member = self._member
         try:
-            if not member.lessor.is_primary and self._leader is not None:
+            if not self._lessor.is_primary and self._leader is not None:
                 # This member has the keys too, and they may be many.
                 without_keys = rpc_pb2.LeaseTimeToLiveRequest(ID=request.ID)
                 known = await self._leader.time_to_live(without_keys)
                 if known is not None:
                     if request.keys:
-                        await member.reads.readable()
+                        await self._reads.readable()
                         await self._turn_to_list()
-                    if request.keys and not member.lessor.exists(request.ID):
+                    if request.keys and not self._lessor.exists(request.ID):
                         return self._describe(call, request, ttl=-1, granted=0)
                     return self._describe(call, request, known.TTL, known.grantedTTL)
             await self._wait_until_primary()
@@ -191,7 +218,7 @@ class LeaseService:
 
     async def _turn_to_list(self) -> None:
         async with self._listing:  # one list per turn
-            await self._member.scheduler.requests.next_turn()
+            await self._runtime.scheduler.requests.next_turn()
 
     # -- renewals
 
@@ -201,18 +228,17 @@ class LeaseService:
         interceptor.open_stream(stream)
         if stream.metadata.get("hasleader") == "true":
             self._guard.add(stream)
-        member = self._member
         try:
             async for first in stream:
                 bodies = [first]
                 if isinstance(stream, StreamingCall):
                     bodies += stream.take_received(self._read_ahead_max())
-                if member.lessor.is_primary:
-                    began = member.clock.monotonic()
+                if self._lessor.is_primary:
+                    began = self._runtime.clock.monotonic()
                     for body in self._renew_at_once(stream, bodies, began):
                         if isinstance(stream, StreamingCall) and self._must_pause(began, body):
                             await stream.next_turn(STEP_SECONDS)
-                            began = member.clock.monotonic()
+                            began = self._runtime.clock.monotonic()
                         stream.send(await self._answer(stream, body))
                 else:
                     await self._forward_together(stream, bodies)
@@ -223,10 +249,9 @@ class LeaseService:
 
     def _read_ahead_max(self) -> int:
         """Return how many more keep-alives of a stream may join the first one in a batch."""
-        member = self._member
-        if not member.lessor.is_primary:
+        if not self._lessor.is_primary:
             return min(FORWARDS_PER_STREAM_MAX - 1, FORWARDS_AHEAD_MAX - self._forwards_ahead)
-        is_fast = self._may_renew_at_once(member.clock.monotonic())
+        is_fast = self._may_renew_at_once(self._runtime.clock.monotonic())
         return RENEWALS_PER_BATCH_MAX - 1 if is_fast else 0
 
     async def _forward_together(self, stream: AnyStream, bodies: list[bytes]) -> None:
@@ -235,7 +260,7 @@ class LeaseService:
         # A variable for a task would form a reference cycle with the traceback of its error.
         ahead: list[asyncio.Task[bytes]] = []
         for body in bodies[1:]:
-            ahead.append(self._member.loop.create_task(self._answer(stream, body)))
+            ahead.append(self._runtime.loop.create_task(self._answer(stream, body)))
             ahead[-1].add_done_callback(_read_error)
         self._forwards_ahead += len(bodies) - 1
         try:
@@ -250,33 +275,32 @@ class LeaseService:
     async def _answer(self, stream: AnyStream, body: bytes) -> bytes:
         """Handle an encoded keep-alive, and return the encoded response."""
         request = await self._interceptor.parse_message(stream, rpc_pb2.LeaseKeepAliveRequest, body)
-        header = self._member.header(self._member.store.revision)  # before the renewal (K5)
+        header = self._header(self._store.revision)  # before the renewal (K5)
         ttl = await self._renew(stream, request.ID)
         return header + rpc_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=ttl).SerializeToString()
 
     def _may_renew_at_once(self, now: float) -> bool:
         """Whether this member can renew leases without asking its peers."""
         return (
-            self._member.lessor.is_primary
-            and self._member.is_active_leader(now)
-            and not self._is_pending(Kind.LEASE_REVOKE, 0, self._member.node.committed)
+            self._lessor.is_primary
+            and self._leadership.is_active_leader(now)
+            and not self._is_pending(Kind.LEASE_REVOKE, 0, self._node.committed)
             and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
         )
 
     def _renew_at_once(self, stream: AnyStream, bodies: list[bytes], now: float) -> list[bytes]:
         """Answer the encoded keep-alive requests in `bodies` in order. Stop at the first request
         that might have to wait or might fail, and return the unanswered requests."""
-        member = self._member
         if not self._may_renew_at_once(now):
             return bodies
-        header = member.header(member.store.revision)
+        header = self._header(self._store.revision)
         is_open = self._interceptor.is_auth_disabled
         answers = []
         for body in bodies:
             lease_id = plain_keep_alive(body)
             if not lease_id or not (is_open or self._is_permitted(stream, lease_id)):
                 break
-            ttl = member.lessor.renew(lease_id, now)
+            ttl = self._lessor.renew(lease_id, now)
             if not ttl:
                 break
             answers.append(keep_alive_response(header, body, ttl))
@@ -289,26 +313,27 @@ class LeaseService:
     def _must_pause(self, began: float, body: bytes) -> bool:
         """Whether a batch has used up its turn, and the keep-alive `body` may be slow to check.
         Cheap keep-alives never pause, or a leader that lacks CPU time would answer too few."""
-        member = self._member
-        if self._interceptor.is_auth_disabled or member.clock.monotonic() - began <= STEP_SECONDS:
+        if (
+            self._interceptor.is_auth_disabled
+            or self._runtime.clock.monotonic() - began <= STEP_SECONDS
+        ):
             return False
         lease_id = plain_keep_alive(body)
-        return not lease_id or len(member.lessor.keys(lease_id)) > CHEAP_CHECK_KEYS_MAX
+        return not lease_id or len(self._lessor.keys(lease_id)) > CHEAP_CHECK_KEYS_MAX
 
     def _is_permitted(self, stream: AnyStream, lease_id: int) -> bool:
         try:
-            self._permit(stream, "write", self._member.state.lease_keys(lease_id))
+            self._permit(stream, "write", self._state.lease_keys(lease_id))
         except errors.RequestError:
             return False  # `_renew` waits for a new token, or reports the error
         return True
 
     async def _renew(self, stream: AnyStream, lease_id: int) -> int:
         """Renew a lease. Return its granted TTL, or 0 if it doesn't exist."""
-        member = self._member
-        lessor = member.lessor
+        lessor = self._lessor
         if self._authorize is not None:
             await self._interceptor.wait_for_token(stream)
-            self._authorize(stream, "write", member.state.lease_keys(lease_id))
+            self._authorize(stream, "write", self._state.lease_keys(lease_id))
         while True:
             ttl = await self.renew_here(lease_id) if lessor.is_primary else None
             if ttl is None and self._leader is not None:
@@ -321,22 +346,23 @@ class LeaseService:
         """Renew a lease on this member, without forwarding. Return the lease's TTL, or 0 if the
         lease doesn't exist. Return None if this member isn't sure that it is the leader. Raises
         `RequestError`, for example if a wait for the other members times out."""
-        member = self._member
-        lessor = member.lessor
+        lessor = self._lessor
         # Another member may have seen the lease's end.
-        if self._is_pending(Kind.LEASE_REVOKE, lease_id, member.node.committed):
+        if self._is_pending(Kind.LEASE_REVOKE, lease_id, self._node.committed):
             with suppress(errors.RequestError):
                 await self._wait_until_applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
-        known_index = member.node.observable_commit_index
+        known_index = self._node.observable_commit_index
         # One confirmation is enough: any later leader starts its countdown after this request. In a
         # slow event loop, the last tick is too old again after each confirmation.
         is_confirmed = False
-        while lessor.is_primary and not member.is_blocked(member.clock.monotonic()):
-            now = member.clock.monotonic()
-            if not (is_confirmed or member.is_active_leader(now)):
+        while lessor.is_primary and not self._leadership.is_blocked(
+            self._runtime.clock.monotonic()
+        ):
+            now = self._runtime.clock.monotonic()
+            if not (is_confirmed or self._leadership.is_active_leader(now)):
                 with suppress(errors.LeaderChanged):
-                    await member.confirm_leadership()
+                    await self._leadership.confirm_leadership()
                     is_confirmed = True
                 continue
             ttl = lessor.renew(lease_id, now)
@@ -344,8 +370,8 @@ class LeaseService:
                 return ttl
             if ttl is None:
                 await self._wait_until_renewable(lease_id)
-            elif member.applied_index < known_index and self._is_pending(
-                Kind.LEASE_GRANT, lease_id, member.applied_index
+            elif self._apply_loop.applied_index < known_index and self._is_pending(
+                Kind.LEASE_GRANT, lease_id, self._apply_loop.applied_index
             ):
                 await self._wait_until_applied()  # K7
             else:
@@ -354,30 +380,29 @@ class LeaseService:
 
     async def _wait_until_renewable(self, lease_id: int) -> None:
         """Wait until a lease can be renewed again or no longer exists (spec/lease.md K4, K10)."""
-        member = self._member
         waiter = FutureWaiter()
-        if member.lessor.is_expired(lease_id, member.clock.monotonic()):
-            member.lessor.when_ended(lease_id, lambda: waiter.reply(b""))
+        if self._lessor.is_expired(lease_id, self._runtime.clock.monotonic()):
+            self._lessor.when_ended(lease_id, lambda: waiter.reply(b""))
             # Renewals of live leases wait behind this one, in its stream or at a follower.
-            if member.lessor.take_if_due(lease_id, member.clock.monotonic()):
-                member.revoke_expired(lease_id)
+            if self._lessor.take_if_due(lease_id, self._runtime.clock.monotonic()):
+                self._revoker.revoke_expired(lease_id)
         else:
             request = internal_pb2.LeaseCheckpointRequest()
             request.checkpoints.add(ID=lease_id, remaining_TTL=0)
-            member.proposals.propose(Kind.LEASE_CHECKPOINT, request, waiter)
+            self._proposals.propose(Kind.LEASE_CHECKPOINT, request, waiter)
         await waiter.result()
 
     # -- waiting
 
     async def _wait_until_primary(self) -> None:
         """Wait until this member manages lease expiry as leader. Raises `NoLeader` on timeout."""
-        if self._member.lessor.is_primary:
+        if self._lessor.is_primary:
             return
         if self._promotion is None:  # shared by all waiters
             self._promotion = asyncio.Event()
-            self._member.lessor.when_primary(self._promotion.set)
+            self._lessor.when_primary(self._promotion.set)
         try:
-            async with asyncio.timeout(self._member.request_timeout_seconds):
+            async with asyncio.timeout(self._runtime.request_timeout_seconds):
                 await self._promotion.wait()
         except TimeoutError:
             raise errors.NoLeader from None
@@ -387,13 +412,13 @@ class LeaseService:
         """Wait until this member has applied all committed Raft entries (spec/lease.md K7, T3)."""
         try:
             async with asyncio.timeout(APPLIED_WAIT_SECONDS_MAX):
-                await self._member.reads.caught_up()
+                await self._reads.caught_up()
         except TimeoutError:
             raise errors.TimeoutWaitAppliedIndex from None
 
     def _is_behind(self) -> bool:
         """Whether the cluster may have committed Raft entries that this member hasn't applied."""
-        return bool(self._member.node.observable_commit_index > self._member.applied_index)
+        return bool(self._node.observable_commit_index > self._apply_loop.applied_index)
 
     def _is_pending(self, kind: Kind, lease_id: int, after: int) -> bool:
         """Whether an entry of `kind` for a lease may have been committed after the Raft index
@@ -401,7 +426,7 @@ class LeaseService:
 
         Renewals wait only for such entries. If they waited for all entries, the delays in a stream
         would add up until its leases expire."""
-        node = self._member.node
+        node = self._node
         if node.observable_commit_index <= after:
             return False
         tag = bytes([kind << 3 | 2])  # spec/raft-wire.md §3

@@ -10,12 +10,18 @@ import asyncio
 from collections.abc import Iterator
 
 from kvserver import errors
-from kvserver.apply.alarms import alarm_name
+from kvserver.apply.alarms import Alarms, alarm_name
+from kvserver.apply.applier import Applier
 from kvserver.apply.command import Kind
+from kvserver.member.consensus.leadership import Leadership
+from kvserver.member.disk.defragmenter import Defragmenter
 from kvserver.member.disk.storage import MemberStorage
-from kvserver.member.loop import MemberLoop
-from kvserver.membership import Member
+from kvserver.member.proposals import ProposalQueue
+from kvserver.member.runtime import Runtime
+from kvserver.member.sliced_reads import SlicedReads
+from kvserver.membership import Member, Membership
 from kvserver.proto import rpc_pb2
+from kvserver.raft.rawnode import RawNode
 from kvserver.rpc.access import Access
 from kvserver.rpc.call_tasks import CallTasks
 from kvserver.rpc.interceptor import Interceptor, parse
@@ -23,8 +29,10 @@ from kvserver.rpc.local_call import AnyCall, LocalCall
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.services.health import HealthService
 from kvserver.storage.mvcc.hash_job import BackendHash, HashJob
+from kvserver.storage.mvcc.store import Store
 from kvserver.transport import Method
 from kvserver.version import SERVER_VERSION
+from kvserver.wire.response_header import ResponseHeaderEncoder
 
 PREFIX = "/etcdserverpb.Maintenance/"
 
@@ -32,7 +40,17 @@ PREFIX = "/etcdserverpb.Maintenance/"
 class MaintenanceService:
     def __init__(
         self,
-        member: MemberLoop,
+        runtime: Runtime,
+        node: RawNode,
+        store: Store,
+        alarms: Alarms,
+        membership: Membership,
+        leadership: Leadership,
+        proposals: ProposalQueue,
+        sliced_reads: SlicedReads,
+        applier: Applier,
+        header: ResponseHeaderEncoder,
+        defragmenter: Defragmenter,
         storage: MemberStorage,
         interceptor: Interceptor,
         access: Access,
@@ -41,9 +59,18 @@ class MaintenanceService:
     ) -> None:
         """Create the service. `health` is set to NOT_SERVING during a defragmentation."""
         self._health = health
-        self._member = member
+        self._runtime = runtime
+        self._node = node
+        self._store = store
+        self._alarms = alarms
+        self._membership = membership
+        self._leadership = leadership
+        self._proposals = proposals
+        self._applier = applier
+        self._header = header
+        self._defragmenter = defragmenter
         self._storage = storage
-        self._reads = member.sliced_reads
+        self._sliced_reads = sliced_reads
         self._interceptor = interceptor
         self._access = access
         self._changes = changes
@@ -68,12 +95,11 @@ class MaintenanceService:
         request = parse(rpc_pb2.AlarmRequest, body)
         if request.action != rpc_pb2.AlarmRequest.GET:
             self._access.permit_admin(call)
-        self._member.proposals.propose(Kind.ALARM, request, call, self._access.identity(call))
+        self._proposals.propose(Kind.ALARM, request, call, self._access.identity(call))
 
     def status(self, call: AnyCall, body: bytes) -> bytes:
         parse(rpc_pb2.StatusRequest, body)
-        member = self._member
-        status = member.node.status()
+        status = self._node.status()
         response = rpc_pb2.StatusResponse(
             version=SERVER_VERSION,
             dbSize=self._storage.backend.size_bytes,
@@ -82,23 +108,23 @@ class MaintenanceService:
             raftIndex=status.committed,
             raftTerm=status.term,
             raftAppliedIndex=status.applied,
-            isLearner=member.is_learner,
-            storageVersion=member.membership.version or "",
-            dbSizeQuota=member.applier.quota_bytes,
+            isLearner=self._leadership.is_learner,
+            storageVersion=self._membership.version or "",
+            dbSizeQuota=self._applier.quota_bytes,
         )
-        target = member.membership.downgrade_target
+        target = self._membership.downgrade_target
         response.downgradeInfo.enabled = bool(target)
         response.downgradeInfo.targetVersion = target
         response.downgradeInfo.SetInParent()
         response.errors.extend(self._errors(status.leader))
-        return member.header(member.store.revision) + response.SerializeToString()
+        return self._header(self._store.revision) + response.SerializeToString()
 
     def _errors(self, leader: int) -> Iterator[str]:
         if not leader:
             yield errors.NoLeader.message
-        for member_id, kind in self._member.alarms.pairs():
+        for member_id, kind in self._alarms.pairs():
             yield f"memberID:{member_id} alarm:{alarm_name(kind)} "
-        if self._storage.append_seconds > self._member.request_timeout_seconds:
+        if self._storage.append_seconds > self._runtime.request_timeout_seconds:
             yield errors.DISK_STALLED
 
     def defragment(self, call: AnyCall, body: bytes) -> None:
@@ -109,12 +135,13 @@ class MaintenanceService:
         if len(self._defragmenting) == 1:
             if self._health is not None:
                 self._health.set_serving(False)
-            self._member.defragmenter.run(self._defragmented)
+            self._defragmenter.run(self._defragmented)
 
     def _defragmented(self, failure: str) -> None:
         if self._health is not None:
             self._health.set_serving(True)
-        calls, self._defragmenting = self._defragmenting, []
+        calls = self._defragmenting
+        self._defragmenting = []
         for call in calls:
             if failure:
                 call.fail(errors.Code.UNKNOWN, failure)
@@ -125,13 +152,12 @@ class MaintenanceService:
         """Transfer the Raft leadership to another member. Fails if this member isn't the leader
         (spec/maintenance.md L1 to L4)."""
         request = parse(rpc_pb2.MoveLeaderRequest, body)
-        member = self._member
-        if not member.is_leader:
+        if not self._leadership.is_leader:
             raise errors.NotLeader
         target = request.targetID
-        if target == member.member_id:
+        if target == self._node.id:
             return b""
-        known = member.membership.get(target)
+        known = self._membership.get(target)
         if known is None or known.is_learner:
             raise errors.BadLeaderTransferee
         self._tasks.start(call, self._move_leader, known, outlives_call=True)
@@ -150,26 +176,24 @@ class MaintenanceService:
             return await LocalCall(call.metadata, call.remote).call_handler(self._start_hash, b"")
 
     def _start_hash(self, call: AnyCall, body: bytes) -> None:
-        member = self._member
         job = BackendHash(self._storage.backend)
-        started = member.clock.monotonic()
+        started = self._runtime.clock.monotonic()
 
         def reply() -> bytes:
-            self._reads.hash_seconds.observe(member.clock.monotonic() - started)
+            self._sliced_reads.hash_seconds.observe(self._runtime.clock.monotonic() - started)
             response = rpc_pb2.HashResponse(hash=job.result())
-            return member.header(member.store.revision) + response.SerializeToString()
+            return self._header(self._store.revision) + response.SerializeToString()
 
-        self._reads.run(job, call, reply, job.close)
+        self._sliced_reads.run(job, call, reply, job.close)
 
     def hash_kv(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.HashKVRequest, body)
-        member = self._member
-        job = HashJob(member.store, request.revision)
-        started = member.clock.monotonic()
+        job = HashJob(self._store, request.revision)
+        started = self._runtime.clock.monotonic()
 
         def reply() -> bytes:
-            self._reads.hash_rev_seconds.observe(member.clock.monotonic() - started)
+            self._sliced_reads.hash_rev_seconds.observe(self._runtime.clock.monotonic() - started)
             revision, found = job.result()
-            return member.header(revision) + found
+            return self._header(revision) + found
 
-        self._reads.run(job, call, reply)
+        self._sliced_reads.run(job, call, reply)

@@ -10,12 +10,14 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from kvserver.errors import InvalidAuthToken, RequestError
 from kvserver.limits import WATCH_PROGRESS_INTERVAL_SECONDS, WATCH_PROGRESS_INTERVAL_SECONDS_MIN
+from kvserver.member.runtime import Runtime
 from kvserver.observability.logs import Logger
 from kvserver.observability.watch_times import WatchTimes
+from kvserver.platform.scheduler import Job
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
@@ -39,23 +41,14 @@ _CODE_NAMES: Final = {3: "InvalidArgument", 7: "PermissionDenied", 16: "Unauthen
 """Names of gRPC status codes, as they appear in the `cancel_reason` of a rejected watch."""
 
 
-class WatchMember(Protocol):
-    @property
-    def hub(self) -> WatchHub: ...
-
-    @property
-    def loop(self) -> asyncio.AbstractEventLoop: ...
-
-    def schedule_hub(self) -> None:
-        """Start a background job that sends all pending watch events."""
-
-
 class WatchService:
     """The Watch gRPC service. `random` is a function that returns random numbers in [0, 1)."""
 
     def __init__(
         self,
-        member: WatchMember,
+        runtime: Runtime,
+        hub: WatchHub,
+        watch_catch_up: Job,
         interceptor: Interceptor,
         guard: LeaderGuard,
         random: Callable[[], float],
@@ -63,7 +56,9 @@ class WatchService:
         authorize: Authorize | None = None,
         on_create: OnCreate | None = None,
     ) -> None:
-        self._member = member
+        self._runtime = runtime
+        self._hub = hub
+        self._watch_catch_up = watch_catch_up
         self._interceptor = interceptor
         self._guard = guard
         self._random = random
@@ -76,12 +71,12 @@ class WatchService:
 
     async def watch(self, stream: AnyStream) -> None:
         self._interceptor.open_stream(stream)
-        loop = self._member.loop
+        loop = self._runtime.loop
         authorize = partial(self._refusal, stream)
-        watches = WatchStream(self._member.hub, stream, authorize, self._resume_later)
+        watches = WatchStream(self._hub, stream, authorize, self._resume_later)
         stream.on_writable = partial(self._resume, watches.state)
         interval = self._progress_interval_seconds * (1 + PROGRESS_JITTER * self._random())
-        ticker = ProgressTicker(loop, watches, interval, self._member.hub.timer)
+        ticker = ProgressTicker(loop, watches, interval, self._hub.timer)
         ended: asyncio.Future[None] = loop.create_future()
         if stream.metadata.get("hasleader") == "true":
             self._guard.add(stream, ended.cancel)
@@ -117,21 +112,21 @@ class WatchService:
         if not watches.state.watchers:
             with suppress(InvalidAuthToken):  # then no watch is created
                 self._interceptor.end_when_revoked(stream, watches.restrict)
-        hub = self._member.hub
+        hub = self._hub
         began = hub.timer.now()
         watches.request(request)
         hub.timer.answered(began)
         if self._on_create is not None and request.HasField("create_request"):
             self._on_create(stream, request.create_request)
         if hub.has_work:
-            self._member.schedule_hub()
+            self._watch_catch_up.wake()
 
     def _resume(self, state: StreamState) -> None:
-        self._member.hub.resume(state)
-        self._member.schedule_hub()
+        self._hub.resume(state)
+        self._watch_catch_up.wake()
 
     def _resume_later(self, seconds: float, state: StreamState) -> None:
-        self._member.loop.call_later(seconds, self._resume, state)
+        self._runtime.loop.call_later(seconds, self._resume, state)
 
     def _refusal(self, stream: AnyStream, key: bytes, end: bytes) -> str | None:
         """Return an error message, or None if the stream's user may watch [key, end)."""

@@ -4,8 +4,8 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,8 +26,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MeasuredCluste
 
 
 def test_every_rpc_method_and_http_path_of_the_client_port_has_a_case() -> None:
-    unused: Any = SimpleNamespace(responsive=None)
-    paths = {*MonitoringApp(unused, unused)._routes, "/livez", "/readyz"}
+    unused: Any = dict.fromkeys(inspect.signature(MonitoringApp).parameters)
+    paths = {*MonitoringApp(**unused)._routes, "/livez", "/readyz"}
     entrances = {*METHOD_ACCESS, *paths, *(f"/v3/{path}" for path in PATHS)}
     assert not entrances - {case.entrance for case in CASES}
 

@@ -58,8 +58,8 @@ def discards_in_the_leaders_term(monkeypatch: pytest.MonkeyPatch) -> None:
     the member."""
 
     async def check_in_sync(self: MemberChanges, known: Member) -> None:
-        progress = self._member.node.status().progress
-        own = progress.get(self._member.member_id)
+        progress = self._node.status().progress
+        own = progress.get(self._node.id)
         if own is None or not is_in_sync(progress[known.id].match, own.match):
             raise errors.LearnerNotReady
 

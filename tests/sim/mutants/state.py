@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from kvserver.app.member_parts import MemberParts
 from kvserver.member.applying.snapshot_installer import SnapshotInstaller
-from kvserver.member.loop import MemberLoop
+from kvserver.member.consensus.leadership import Leadership
 from kvserver.member.periodic_tasks import PeriodicTasks
 from kvserver.member.proposals import ProposalQueue
 from kvserver.proto import rpc_pb2
@@ -48,23 +49,28 @@ def forwards_revokes_of_expired_leases(monkeypatch: pytest.MonkeyPatch) -> None:
 def renews_leases_after_a_pause_without_confirming_leadership(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(MemberLoop, "is_active_leader", lambda self, now: True)
+    monkeypatch.setattr(Leadership, "is_active_leader", lambda self, now: True)
 
 
 def repeats_proposals_after_a_leader_change(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: proposals are sent again to a new leader, so those already in the log are applied
     twice."""
-    note_leader = MemberLoop._note_leader
+    build = MemberParts.__init__
 
-    def note_and_repeat(self: MemberLoop, new: int) -> None:
-        if new and new != self.leader:
-            proposals = self.proposals
-            proposals.new += proposals.forwarded.values()
-            proposals.forwarded = {}
-            self.wake()
-        note_leader(self, new)
+    def build_and_plant(self: MemberParts, *arguments: Any) -> None:
+        build(self, *arguments)
+        note_leader = self.leadership.note_leader
 
-    monkeypatch.setattr(MemberLoop, "_note_leader", note_and_repeat)
+        def note_and_repeat(new: int) -> None:
+            if new and new != self.leadership.leader:
+                self.proposals.new += self.proposals.forwarded.values()
+                self.proposals.forwarded = {}
+                self.main_loop.wake()
+            note_leader(new)
+
+        monkeypatch.setattr(self.leadership, "note_leader", note_and_repeat)
+
+    monkeypatch.setattr(MemberParts, "__init__", build_and_plant)
 
 
 def loses_the_tombstone_at_the_compact_revision(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,15 +48,16 @@ class FakeClock:
 
 
 class FakeMember:
+    """Stands in for several parts of a member, such as its runtime, leadership and queues."""
+
     def __init__(self, *, checkpoints: bool = False) -> None:
         self.loop = asyncio.get_running_loop()
         self.clock = FakeClock()
-        self.proposals = self.reads = self.state = self.quota = self
         self.scheduler = Scheduler(self.loop, self.loop.time)
         self.store = FakeHistory()
         self.header = encode_header
         self.hub = new_hub(self.store)
-        self.schedule_hub = Job(self.scheduler.maintenance, self.hub.step).wake
+        self.watch_catch_up = Job(self.scheduler.maintenance, self.hub.step)
         self.lessor = Lessor(ttl_min=2, checkpoints=checkpoints)
         self.lessor.promote(self.clock.now, 0.0)
         self.request_ids = RequestIds(9, 0)

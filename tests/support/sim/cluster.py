@@ -285,7 +285,9 @@ class Cluster:
         def voters(members: Iterable[Member]) -> list[Machine]:
             return [self.machines[name_of(m.peer_urls)] for m in members if not m.is_learner]
 
-        known = [voters(process.core.member.membership.members()) for process in self.processes()]
+        known = [
+            voters(process.core.member.state.membership.members()) for process in self.processes()
+        ]
         return (
             len(voters(self.invariants.members)) == 3
             and bool(known)
@@ -357,7 +359,7 @@ class Cluster:
             if process is None:
                 faults.append(f"member {member:x} of the cluster does not run")
                 continue
-            applied = process.core.member.applied_index
+            applied = process.core.member.apply_loop.applied_index
             if applied < core.member.node.committed:
                 faults.append(
                     f"{process.name} has applied {applied} of {core.member.node.committed}"

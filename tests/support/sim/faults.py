@@ -442,7 +442,7 @@ class Nemesis:
             voters = leader.core.member.node.conf_state.voters
             target = self._rng.choice(voters)
             leader.core.member.node.transfer_leader(target)
-            leader.core.member.wake()
+            leader.core.member.main_loop.wake()
 
     def _membership(self) -> None:
         """Make one or both of two independent admins change the membership."""

@@ -321,7 +321,7 @@ class Invariants:
 
     def _check_proposed(self, process: Process, entries: Sequence[Entry]) -> None:
         """Check that a repaired member raises no alarm on the strength of old entries."""
-        if process.core.member.applied_index < self._discarded.get(process.name, 0):
+        if process.core.member.apply_loop.applied_index < self._discarded.get(process.name, 0):
             normal = [entry for entry in entries if entry.type is EntryType.NORMAL]
             if any(decode_command(entry.data, 0)[0] is Kind.ALARM for entry in normal):
                 raise Violation(f"{process.name} raises an alarm before it has caught up")

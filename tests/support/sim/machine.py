@@ -417,33 +417,94 @@ class Process:
     def _build_services(self, config: Config) -> None:
         core, loop = self.core, self.loop
         member = core.member
-        access = Access(member.applier.auth.checker, member, True, self.log)  # type: ignore[arg-type]
-        interceptor = Interceptor(member, access)
-        guard = LeaderGuard(member, loop, config.election_timeout / 1000)
-        changes = MemberChanges(member, self.network, self.clock, config.strict_reconfig_check)  # type: ignore[arg-type]
+        access = Access(
+            member.applier.auth.checker, member.reads, member.apply_loop, True, self.log
+        )  # type: ignore[arg-type]
+        interceptor = Interceptor(member.leadership, access)
+        guard = LeaderGuard(member.leadership, loop, config.election_timeout / 1000)
+        changes = MemberChanges(
+            member.runtime,
+            member.node,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.inbox,
+            self.network,
+            config.strict_reconfig_check,
+        )  # type: ignore[arg-type]
         leases = LeaseService(
-            member,
+            member.runtime,
+            member.node,
+            member.state,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.apply_loop,
+            member.header,
+            member.quota,
+            member.request_ids,
+            member.revoker,
             interceptor,
             guard,
-            LeaseForwarder(member, self.network),
+            LeaseForwarder(
+                member.runtime,
+                member.node,
+                member.state.lessor,
+                member.state.membership,
+                member.leadership,
+                self.network,
+            ),
             access.permit_lease_keys,  # type: ignore[arg-type]
         )
         interval = 1.0
-        times = ReadTimes(self.clock, self.log, member.request_times, member.counters, 1.0)  # type: ignore[arg-type]
+        times = ReadTimes(
+            self.clock, self.log, member.runtime.request_times, member.runtime.counters, 1.0
+        )  # type: ignore[arg-type]
         turns = Turns(self.scheduler)
-        kv = KVService(member, interceptor, access, config.max_txn_ops, times, turns)
-        queues = LockQueue(LocalClient(member, kv, leases, access))
+        kv = KVService(
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.sliced_reads,
+            member.applier,
+            member.header,
+            member.quota,
+            member.compactions,
+            interceptor,
+            access,
+            config.max_txn_ops,
+            times,
+            turns,
+        )
+        queues = LockQueue(LocalClient(member.hub, member.watch_catch_up, kv, leases, access))
         services = (
             kv,
             LockService(queues, interceptor),
             ElectionService(queues, interceptor, guard),
             WatchService(
-                member, interceptor, guard, self.rng.random, interval, access.permit_watch
+                member.runtime,
+                member.hub,
+                member.watch_catch_up,
+                interceptor,
+                guard,
+                self.rng.random,
+                interval,
+                access.permit_watch,
             ),
             leases,
-            ClusterService(member, interceptor, changes),
+            ClusterService(
+                member.state.membership, member.reads, member.header, interceptor, changes
+            ),
             AuthService(
-                member,
+                member.state.store,
+                member.proposals,
+                member.reads,
+                member.header,
                 member.applier.auth,
                 access,
                 interceptor,
@@ -458,9 +519,25 @@ class Process:
         }
         mark_writes(self.methods.values())
         hashes = PeerHashes(self.network, self.log)  # type: ignore[arg-type]
-        self.corruption = CorruptionChecks(member, hashes, self.log)  # type: ignore[arg-type]
+        self.corruption = CorruptionChecks(
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.sliced_reads,
+            hashes,
+            self.log,
+        )  # type: ignore[arg-type]
         self._peer_app = PeerApp(
-            member,
+            member.runtime,
+            member.node,
+            member.state,
+            member.reads,
+            member.sliced_reads,
+            member.apply_loop,
             self.network.identity,
             changes,
             leases,
@@ -498,7 +575,7 @@ class Process:
 
         def resume() -> None:
             member.apply_loop.delay.is_active = False
-            member.wake()
+            member.main_loop.wake()
 
         self.loop.call_later(seconds, resume)
 
