@@ -14,7 +14,10 @@ that order, so the event loop never waits for a disk.
     checksums.py     the checksum of each row, and the totals of each table
     check.py         checks the whole file at the start; pages.py reads it without LMDB
     scrub.py         checks all rows while the member runs
+    intact_rows.py   reads the undamaged rows of a damaged file
 
 The most important invariant: `consistent_index` and the changes of all entries up to it are written
-atomically (spec/storage.md §4.2, §7.6). After a crash, the log continues from there.
+in one transaction. After a crash, the member applies the log from that index on. If the index were
+behind the data, a put would be applied twice; if it were ahead, a put would be lost. Either way,
+this member's revisions would differ from the others' (spec/storage.md §4.2, §7.6).
 """

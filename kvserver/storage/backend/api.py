@@ -91,7 +91,8 @@ class Backend(Protocol):
     # Records of the key table
 
     def append(self, revision_key: bytes, record: bytes) -> None:
-        """Add an MVCC record. `revision_key` must be higher than all stored revision keys."""
+        """Add an MVCC record. Raises `FatalError` unless `revision_key` is higher than all stored
+        revision keys."""
 
     def append_tombstones(self, tombstones: Sequence[Pair]) -> None:
         """Add the tombstones of a large deletion, without copying the sequence. Their revision keys
@@ -164,7 +165,8 @@ class Backend(Protocol):
 
     def begin_flush(self) -> Job | None:
         """Return a job that writes the buffered changes to disk. Return None if there is nothing to
-        write, or if another job is in progress."""
+        write, or if another job is in progress. Raises `DamagedDatabase` if an earlier read found
+        damage."""
 
     def finish_flush(self, job: Job) -> int:
         """Complete a flush on the event loop after `job` has run. Return the index of the last raft
@@ -210,7 +212,8 @@ class FileBackend(Backend, Protocol):
     def adopt(self, path: str) -> Job:
         """Replace this database with the database file at `path`, and drop all unflushed changes.
         Return a job that closes the old file. Must not be called while another job runs. The file
-        isn't checked: a backend of this process must have written or prepared it."""
+        isn't checked: a backend of this process must have written or prepared it. Raises
+        `FatalError` if the file can't be opened or renamed."""
 
     def raise_damage(self) -> None:
         """Raise the `DamagedDatabase` that an earlier read has raised, if any."""

@@ -35,24 +35,27 @@ def open_pages(path: str, *, skips_damage: bool = False) -> Iterator[Pages]:
     try:
         file = open(path, "rb", buffering=0)  # noqa: SIM115  # errors of the caller aren't converted
     except OSError as error:
-        raise damaged(str(error)) if error.errno in BAD_SECTOR else error from None
+        if error.errno in BAD_SECTOR:
+            raise damaged(str(error)) from None
+        raise
     with file:
         yield Pages(file.fileno(), newest_meta(file.fileno()), skips_damage=skips_damage)
 
 
 def read_catalog(pages: Pages) -> Catalog:
-    """Raises `DamagedDatabase`. A file before its first transaction has no trees."""
+    """Read the tables' trees and totals. A file has no trees before its first transaction. Raises
+    `DamagedDatabase`."""
     rows = dict(chain(*pages.leaves(pages.meta.main)))
     if not rows and not pages.meta.transaction:
         return Catalog({}, empty_totals())
-    stored = rows.pop(TOTALS, None)
-    expected = {table.encode(): TREE.size for table in TABLES}
-    if {name: len(value) for name, value in rows.items()} != expected:
+    stored_totals = rows.pop(TOTALS, None)
+    expected_sizes = {table.encode(): TREE.size for table in TABLES}
+    if {name: len(value) for name, value in rows.items()} != expected_sizes:
         raise damaged("it doesn't have the tables of a member")
-    if stored is None:
+    if stored_totals is None:
         raise damaged("it has no checksums")
     trees = {name.decode(): Tree(*TREE.unpack(value)) for name, value in rows.items()}
-    return Catalog(trees, decode_totals(stored))
+    return Catalog(trees, decode_totals(stored_totals))
 
 
 def check_file(path: str) -> Catalog:
@@ -62,7 +65,7 @@ def check_file(path: str) -> Catalog:
 
 
 def check_pages(pages: Pages) -> Catalog:
-    """Do what `check_file` does, with an open file."""
+    """Read every page and row of an open file. Raises `DamagedDatabase` or `OSError`."""
     catalog = read_catalog(pages)
     for table, tree in catalog.trees.items():
         for _ in checked_table(pages.leaves(tree), table, catalog.totals):

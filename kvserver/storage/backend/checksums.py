@@ -9,6 +9,10 @@ numbered in the order in which they were appended; other rows have the number 0.
 
 Every transaction also stores the `Totals`: each table's number of rows and the sum of their CRCs. A
 read of a whole table compares them. A read of a part of the key table checks the numbers instead.
+
+LMDB has no checksums, so without ours a flipped bit would reach clients as a valid value. The CRC
+of a row isn't enough: if the disk loses a write, the page keeps older rows whose CRCs are correct.
+Only the totals and the numbers reveal that.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ class Checksum:
     """Adds and verifies the trailers of one table.
 
     The seed is chosen so that the CRC of a key and its stored value is the seed again. The same
-    then holds for any number of rows in a row, so one call verifies them all."""
+    then holds for any number of concatenated rows, so one call verifies them all."""
 
     def __init__(self, table: str) -> None:
         self._table = table
@@ -72,18 +76,20 @@ class Checksum:
         return stored[:-TRAILER_BYTES]
 
     def values(self, keys: Sequence[bytes], stored: list[bytes]) -> list[bytes]:
-        """Like `value`, for many rows."""
+        """Return stored values without their trailers. Raises `DamagedDatabase`."""
         if stored and len(stored[0]) <= JOINED_BYTES_MAX:
-            parts = stored * 2
-            parts[::2], parts[1::2] = keys, stored
+            parts = stored * 2  # becomes [key, value, key, value, ...]
+            parts[::2] = keys
+            parts[1::2] = stored
             if extend_crc(self._seed, b"".join(parts)) == self._seed:
                 return list(map(_WITHOUT_TRAILER, stored))
         return [self.value(keys[at], row) for at, row in enumerate(stored)]
 
     def pairs(self, stored: list[Pair], after: bytes) -> list[Pair]:
-        """Like `values`. Also checks that the keys ascend, and are above the key `after`."""
-        keys = [pair[0] for pair in stored]
-        values = self.values(keys, [pair[1] for pair in stored])
+        """Return stored rows without their trailers. Raises `DamagedDatabase` if a checksum is
+        wrong, or if the keys aren't ascending and above the key `after`."""
+        keys = [key for key, _ in stored]
+        values = self.values(keys, [value for _, value in stored])
         if not all(map(lt, [after, *keys], keys)):
             raise damaged(f"the rows of table {self._table} are out of order")
         return list(zip(keys, values, strict=True))
@@ -94,10 +100,12 @@ _TOTALS_CHECKSUM: Final = Checksum("")
 
 
 def number_of(stored: bytes) -> int:
+    """Return the record number in the trailer of a stored value."""
     return int.from_bytes(stored[-TRAILER_BYTES:-CRC_BYTES], "little")
 
 
 def crc_of(stored: bytes) -> int:
+    """Return the CRC in the trailer of a stored value."""
     return stored[-4] | stored[-3] << 8 | stored[-2] << 16 | stored[-1] << 24
 
 
@@ -113,10 +121,10 @@ class Tally:
         self.digest += digest
 
     def add_rows(self, stored: list[Pair]) -> None:
-        self.add(len(stored), sum([crc_of(pair[1]) for pair in stored]))
+        self.add(len(stored), sum([crc_of(value) for _, value in stored]))
 
     def expect(self, written: Tally, table: str) -> None:
-        """Raise `DamagedDatabase` unless the rows are the `written` ones."""
+        """Raise `DamagedDatabase` if this tally differs from the tally of the `written` rows."""
         if self.rows != written.rows:
             raise damaged(f"table {table} has {self.rows} rows instead of {written.rows}")
         if self.digest != written.digest:
@@ -125,7 +133,8 @@ class Tally:
 
 @dataclass
 class Totals:
-    """What a database must contain. A flush changes a copy, so that threads can share one."""
+    """A summary of the rows that a database must contain. Threads share this object, so a flush
+    changes a copy."""
 
     tables: dict[str, Tally]
     appended: int = 0
@@ -148,7 +157,7 @@ def empty_totals() -> Totals:
 
 
 def decode_totals(stored: bytes) -> Totals:
-    """Raises `DamagedDatabase`."""
+    """Decode the result of `Totals.encode`. Raises `DamagedDatabase`."""
     if not _TOTALS_CHECKSUM.is_intact(TOTALS, stored):
         raise damaged("its totals have a wrong checksum")
     tables, appended, removed = json.loads(stored[:-TRAILER_BYTES])
@@ -157,34 +166,47 @@ def decode_totals(stored: bytes) -> Totals:
 
 def checked_table(pieces: Iterable[list[Pair]], table: str, totals: Totals) -> Iterator[list[Pair]]:
     """Verify all stored rows of a table, and yield them without their trailers. Raises
-    `DamagedDatabase`; for lost and outdated rows only after the last piece."""
-    found, after = Tally(), b""
+    `DamagedDatabase`. Lost and outdated rows are detected only after the last piece."""
+    tally = Tally()
+    after = b""
     for piece in pieces:
         rows = CHECKSUMS[table].pairs(piece, after)
-        found.add_rows(piece)
+        tally.add_rows(piece)
         after = piece[-1][0]
         yield rows
-    found.expect(totals.tables[table], table)
+    tally.expect(totals.tables[table], table)
 
 
 def checked_records(
     pieces: Iterable[list[Pair]], before: Pair | None, totals: Totals
 ) -> Iterator[list[Pair]]:
     """Verify the stored records that follow the record `before` (None: all records), and yield them
-    without their trailers. Raises `DamagedDatabase`, also instead of skipping a record that is
-    newer than the last compaction."""
-    after, number = b"", totals.removed
+    without their trailers. Raises `DamagedDatabase` if a record is damaged, or if a record that is
+    newer than the last compaction is missing."""
+    after = b""
+    number = totals.removed
     if before is not None:
-        CHECKSUMS[KEY].value(before[0], before[1])
-        after, number = before[0], max(number, number_of(before[1]))
+        after, stored_before = before
+        CHECKSUMS[KEY].value(after, stored_before)
+        number = max(number, number_of(stored_before))
     for piece in pieces:
-        records, last = CHECKSUMS[KEY].pairs(piece, after), number_of(piece[-1][1])
-        if last > number:
-            first = len(piece) - (last - number)
-            if first < 0 or number_of(piece[first][1]) != number + 1:
+        records = CHECKSUMS[KEY].pairs(piece, after)
+        last_key, last_stored = piece[-1]
+        last_number = number_of(last_stored)
+        if last_number > number:
+            if not _has_numbers(piece, number + 1, last_number):
                 raise damaged(f"records after {after.hex()} are missing")
-            number = last
-        after = piece[-1][0]
+            number = last_number
+        after = last_key
         yield records
     if number != totals.appended:
         raise damaged(f"the records after {after.hex()} are missing")
+
+
+def _has_numbers(piece: list[Pair], first_number: int, last_number: int) -> bool:
+    """Whether `piece`, which ends with `last_number`, has every record from `first_number` on."""
+    count = last_number - first_number + 1
+    if count > len(piece):
+        return False
+    _, stored = piece[-count]
+    return number_of(stored) == first_number

@@ -73,11 +73,14 @@ class DefragmentJob:
     def note(self, flush: FlushJob) -> None:
         """Record a flush that has finished since the last step."""
         self._appended_bytes += flush.buffer.record_bytes
-        self._changed += [
-            (table, key)
-            for table, key, _, _ in flush.changes
-            if table not in self._tables or (table == self._tables[0] and key <= self._last_key)
-        ]
+        for table, key, _, _ in flush.changes:
+            if self._is_copied(table, key):
+                self._changed.append((table, key))
+
+    def _is_copied(self, table: str, key: bytes) -> bool:
+        if table not in self._tables:
+            return True
+        return table == self._tables[0] and key <= self._last_key
 
     def run(self, pause: Pause) -> None:
         """Do one step. Raises `FatalError` if the old file is damaged or the rename fails."""
@@ -105,7 +108,8 @@ class DefragmentJob:
         discard(self._temporary)
 
     def _step(self, pause: Pause) -> Environment:
-        """Copy more than was appended since the last step, and commit it."""
+        """Copy the next rows and commit them. A step copies more bytes than were appended since the
+        last step. Otherwise the copy would never catch up with a busy member."""
         room = self._step_bytes + self._appended_bytes
         if self._copy is None:
             failpoints.hit("defragBeforeCopy")
@@ -163,7 +167,9 @@ class DefragmentJob:
             table = self._tables[0]
             cursor = old.cursor(self.environment.tables[table])
             has_more = cursor.set_range(self._last_key) if self._last_key else cursor.first()
-            if has_more and (cursor.key() != self._last_key or cursor.next()):
+            if has_more and cursor.key() == self._last_key:
+                has_more = cursor.next()
+            if has_more:
                 rows = next(bounded_slices(cursor.iternext(), FLUSH_SLICE_RECORDS, bytes_max))
                 _, added = new.cursor(copy.tables[table]).putmulti(rows, append=True)
                 if added != len(rows):
@@ -181,10 +187,10 @@ class DefragmentJob:
         if decode_totals(old.get(TOTALS) or b"") != totals:
             raise damaged("the defragmentation found outdated totals")
         for table, handle in copy.tables.items():
-            found = new.stat(handle)["entries"]
+            copied = new.stat(handle)["entries"]
             written = totals.tables[table].rows
-            if found != written:
-                raise damaged(f"table {table} has {found} rows instead of {written}")
+            if copied != written:
+                raise damaged(f"table {table} has {copied} rows instead of {written}")
         new.put(TOTALS, totals.encode())
         self.size_in_use_bytes = copy.in_use_bytes(new)
 

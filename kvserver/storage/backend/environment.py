@@ -5,9 +5,9 @@ defragmentation. LMDB runs with its default sync: a commit is durable when it re
 whole or absent. An LMDB file grows and never shrinks; pages that its trees no longer
 use are in a free list for the next transactions.
 
-Crash rules (spec/storage.md §5): killed during a commit, the file is as before it. Killed during a
-defragmentation, `<name>` is either the old file or a complete, synced copy with the same contents;
-left-over copies are deleted at the next start. A lock file without its process is reset by LMDB.
+A crash during a commit leaves the file as it was before the commit. After a crash during a
+defragmentation, `<name>` is either the old file or a complete, synced copy with the same contents.
+The next start deletes leftover copies, and LMDB resets the lock file (spec/storage.md §5).
 """
 
 from __future__ import annotations
@@ -81,7 +81,9 @@ class Environment:
                 self._main = self.lmdb.open_db(None, txn=txn)
                 if not txn.stat(self._main)["entries"]:
                     txn.put(TOTALS, empty_totals().encode())
-                self.tables = {t: self.lmdb.open_db(t.encode(), txn=txn) for t in TABLES}
+                self.tables = {
+                    table: self.lmdb.open_db(table.encode(), txn=txn) for table in TABLES
+                }
                 self.totals = decode_totals(txn.get(TOTALS) or b"")
                 """The totals of the last finished flush."""
             self.page_bytes: int = self.lmdb.stat()["psize"]
@@ -127,8 +129,8 @@ class Environment:
         return (last_page + 1) * self.page_bytes
 
     def release(self) -> None:
-        """Record that a snapshot of this file was closed. If it was the last of a replaced file,
-        close that in a thread: freeing it takes up to a second per gigabyte."""
+        """Record that a snapshot of this file was closed. If the file was replaced and has no other
+        snapshots, close it in a thread, because freeing it takes up to a second per gigabyte."""
         self.snapshots -= 1
         if self.is_retired and not self.snapshots:
             threading.Thread(target=self.close, name="close-database").start()
@@ -142,7 +144,9 @@ def _open_for_writing(path: str, map_size_bytes: int) -> lmdb.Environment:
     """Open a file that no other process writes, with a lock file that belongs to it.
 
     LMDB takes the last transaction's number from the lock file, and doesn't reset it while a tool
-    like `mdb_dump` has that open. With a replaced file's number, a commit destroys this one."""
+    like `mdb_dump` has the lock file open. If the database was replaced meanwhile, e.g. by `kvutl
+    defrag`, that number belongs to the old file. LMDB could then start from the new file's empty
+    meta page, and overwrite all data. So a lock file with a wrong number is deleted."""
     environment = lmdb.open(
         path,
         subdir=False,

@@ -1,8 +1,11 @@
 """The lock that gives a database file either one writer or any number of readers, as in etcd.
 
-A member couldn't reuse pages while another process reads, so its file would grow to the quota.
-LMDB's own lock file is used only by the writer: it must be writable, it outlives a replaced
-database, and it identifies processes by their ID, which is 1 in every container."""
+Readers and the writer exclude each other, because a member can't reuse pages while another process
+reads them. Its file would grow until it reaches the quota.
+
+Readers don't use LMDB's own lock file, for three reasons: they would need write access to it, it
+remains when the database is replaced, and it identifies processes by their ID, which is 1 in every
+container."""
 
 from __future__ import annotations
 
@@ -12,17 +15,19 @@ from kvserver.errors import FatalError
 from kvserver.platform import system
 
 OFFSET: Final = 1 << 62
-"""Beyond all data, because some network file systems reject writes to a locked range."""
+"""The position of the locked byte. It is beyond all data, because some network file systems reject
+writes to a locked range."""
 
 
 def read_lock(path: str) -> BinaryIO:
-    """Exclude a writer until the result is closed. Raises `FatalError` or `OSError`."""
+    """Lock out writers until the returned file is closed. Raises `FatalError` or `OSError`."""
     return _lock(path, "rb", "a running member: save a snapshot of it instead")
 
 
 def write_lock(path: str) -> BinaryIO:
-    """Exclude all others until the result is closed. Raises `FatalError` or `OSError`."""
-    return _lock(path, "r+b", "another program, such as kvutl: end it first")
+    """Lock out readers and other writers until the returned file is closed. Raises `FatalError` or
+    `OSError`."""
+    return _lock(path, "r+b", "another program, such as kvutl: stop it first")
 
 
 def _lock(path: str, mode: Literal["rb", "r+b"], holder: str) -> BinaryIO:

@@ -111,15 +111,21 @@ class FlushJob:
         self, txn: lmdb.Transaction[bytes], table: str, key: bytes, value: bytes | None
     ) -> None:
         """Replace a row, or delete it if `value` is None, and update the totals."""
-        handle, checksum = self.environment.tables[table], CHECKSUMS[table]
+        handle = self.environment.tables[table]
+        checksum = CHECKSUMS[table]
         if value is None:
-            old, rows, digest = txn.pop(key, db=handle), 0, 0
+            old = txn.pop(key, db=handle)
+            rows_change = 0
+            digest_change = 0
         else:
             new = checksum.seal(key, value)
-            old, rows, digest = txn.replace(key, new, db=handle), 1, crc_of(new)
+            old = txn.replace(key, new, db=handle)
+            rows_change = 1
+            digest_change = crc_of(new)
         if old is not None:
-            checksum.value(key, old)
-            rows, digest = rows - 1, digest - crc_of(old)
+            checksum.value(key, old)  # raises if the old row is damaged
+            rows_change -= 1
+            digest_change -= crc_of(old)
             self.totals.removed = max(self.totals.removed, number_of(old))
-        self.totals.tables[table].add(rows, digest)
-        self.changes.append((table, key, rows, digest))
+        self.totals.tables[table].add(rows_change, digest_change)
+        self.changes.append((table, key, rows_change, digest_change))

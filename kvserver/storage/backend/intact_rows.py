@@ -1,8 +1,19 @@
-"""Reads the rows with a valid checksum from a damaged database file, and describes the rest."""
+"""Reads the intact rows of a damaged database file, and reports where rows were lost.
+
+A row is intact if its checksum is valid. `read_intact_rows` recovers as many rows as possible into
+memory, for `kvutl salvage`. `scan_table` streams one table, for a member that repairs itself.
+
+Lost records of the key table are found by their numbers (checksums.py). There are two cases:
+
+- *Recent* records have a number above `Totals.removed`. No compaction has removed any of them, so a
+  gap is a loss: if record 10 follows record 7, two records were lost between them.
+- *Old* records have a number up to `Totals.removed`. Compactions leave gaps among them, so counting
+  them shows that a record was lost, but not where.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from itertools import chain
 from typing import Final
@@ -22,10 +33,12 @@ from kvserver.storage.backend.pages import Pages, Tree, read_meta
 from kvserver.storage.backend.tables import KEY, TABLES
 
 ANYWHERE: Final[Pair] = (b"", b"")
+"""The marker that `scan_table` yields for damage at an unknown position. Even the records that were
+already yielded may be incomplete."""
 
 
 class IntactRows:
-    """The intact rows of one transaction, in memory."""
+    """The intact rows of all tables, as of one LMDB transaction. They are held in memory."""
 
     def __init__(self, pages: Pages, trees: dict[str, Tree], totals: Totals) -> None:
         self.totals = totals
@@ -34,27 +47,35 @@ class IntactRows:
         self._stored: dict[str, dict[bytes, bytes]] = {table: {} for table in TABLES}
         for table, tree in trees.items():
             for key, stored in chain.from_iterable(pages.leaves(tree)):
-                if not self._add(table, key, stored):
+                if CHECKSUMS[table].is_intact(key, stored):
+                    self._add(table, key, stored)
+                else:
                     self.unreadable.append((table, key, stored[:-TRAILER_BYTES]))
-        if incomplete := self.incomplete_tables():
-            self._add_orphans(pages, incomplete)
+        incomplete_tables = self.incomplete_tables()
+        if incomplete_tables:
+            self._add_orphans(pages, incomplete_tables)
 
-    def _add(self, table: str, key: bytes, stored: bytes) -> bool:
-        is_intact = CHECKSUMS[table].is_intact(key, stored)
-        if is_intact and number_of(stored) <= self.totals.appended:
+    def _add(self, table: str, key: bytes, stored: bytes) -> None:
+        """Keep an intact row, unless a later transaction appended it."""
+        if number_of(stored) <= self.totals.appended:
             self._stored[table].setdefault(key, stored)
-        return is_intact
 
     def _add_orphans(self, pages: Pages, tables: list[str]) -> None:
-        """Add the rows below damaged branches. Without an intact free list, such a page may be
-        outdated; only records that no compaction has reached are then certain."""
-        problems = len(pages.problems)
+        """Add the rows of orphans: leaf pages that are unreachable because a branch is damaged.
+
+        If the free list is damaged too, a freed page looks like an orphan, and its rows could bring
+        back a deleted key or an old password. Then only recent records are added, because they have
+        never been changed or removed."""
+        problems_before = len(pages.problems)
         pages.check_free_list()
-        is_current = len(pages.problems) == problems
+        is_free_list_intact = len(pages.problems) == problems_before
         for key, stored in chain.from_iterable(pages.orphans()):
-            if is_current or number_of(stored) > self.totals.removed:
+            is_recent = number_of(stored) > self.totals.removed
+            if is_free_list_intact or is_recent:
+                # A page doesn't name its table, but a checksum is valid only for the right table.
                 for table in tables:
-                    self._add(table, key, stored)
+                    if CHECKSUMS[table].is_intact(key, stored):
+                        self._add(table, key, stored)
 
     def count(self, table: str) -> int:
         return len(self._stored[table])
@@ -66,54 +87,92 @@ class IntactRows:
 
     def incomplete_tables(self) -> list[str]:
         """Return the tables that lack rows or have outdated ones."""
-        found = {table: Tally() for table in TABLES}
+        incomplete = []
         for table, rows in self._stored.items():
-            found[table].add_rows(list(rows.items()))
-        return [table for table in TABLES if found[table] != self.totals.tables[table]]
+            tally = Tally()
+            tally.add_rows(list(rows.items()))
+            if tally != self.totals.tables[table]:
+                incomplete.append(table)
+        return incomplete
 
     def gaps(self) -> Iterator[tuple[bytes, bytes, int]]:
-        """Yield the runs of lost records that no compaction has reached, as (the revision key
-        before, the one after, their number). At the ends of the table, a key is empty."""
-        before, number = b"", self.totals.removed
-        records = [(key, number_of(stored)) for key, stored in sorted(self._stored[KEY].items())]
-        for key, found in [*records, (b"", self.totals.appended + 1)]:
-            if found > number + 1:
-                yield before, key, found - number - 1
-            before, number = key, max(number, found)
+        """Yield each gap in the recent records, as (revision key before the gap, revision key after
+        it, number of lost records). At the start or end of the table, the missing key is b""."""
+        previous_key = b""
+        highest_number = self.totals.removed
+        for key, stored in sorted(self._stored[KEY].items()):
+            number = number_of(stored)
+            lost = number - highest_number - 1
+            if lost > 0:
+                yield previous_key, key, lost
+            previous_key = key
+            highest_number = max(highest_number, number)
+        lost_at_end = self.totals.appended - highest_number
+        if lost_at_end > 0:
+            yield previous_key, b"", lost_at_end
 
 
 def scan_table(path: str, table: str) -> Iterator[Pair | None]:
-    """Yield the intact rows of a table in order, and None where rows may be damaged or missing.
-    `ANYWHERE` says that this may also concern earlier rows: a compaction leaves gaps in their
-    numbers. Needs little memory. Raises `OSError` if the file may be intact, but can't be read."""
-    with suppress(DamagedDatabase, FileNotFoundError), open_pages(path, skips_damage=True) as pages:
-        trees, totals = read_catalog(pages)
-        found, number, is_located = Tally(), totals.removed, False
-        old_rows = totals.tables[table].rows - (totals.appended - totals.removed)
-        for leaf in pages.leaves(trees[table]) if trees else ():
-            found.add_rows([row for row in leaf if len(row[1]) >= TRAILER_BYTES])
-            for key, stored in leaf:
-                is_intact = CHECKSUMS[table].is_intact(key, stored)
-                if not is_intact or pages.problems or number_of(stored) > number + 1:
-                    is_located = True
-                    yield None
-                if is_intact:
-                    old_rows -= number_of(stored) <= totals.removed
-                    number = max(number, number_of(stored))
-                    yield key, stored[:-TRAILER_BYTES]
-        if found == totals.tables[table]:
-            return
-        if table == KEY and not is_located and (old_rows or number == totals.appended):
+    """Yield the intact rows of a table in order, using little memory.
+
+    Two markers report damage. None means that rows may be damaged or missing at this position.
+    `ANYWHERE` means that the key table is damaged at an unknown position.
+
+    Raises `OSError` if reading fails for another reason than damage, such as missing permission."""
+    try:
+        with open_pages(path, skips_damage=True) as pages:
+            is_complete = yield from _scan_pages(pages, table)
+    except (DamagedDatabase, FileNotFoundError):
+        is_complete = False
+    if not is_complete:
+        yield None
+
+
+def _scan_pages(pages: Pages, table: str) -> Generator[Pair | None, None, bool]:
+    """Yield rows and markers for `scan_table`. Return whether the rows match the table's totals."""
+    trees, totals = read_catalog(pages)
+    if not trees:
+        return True  # nothing was ever written to this file
+    tally = Tally()
+    highest_number = totals.removed
+    old_records = 0
+    has_marked_damage = False
+    for leaf in pages.leaves(trees[table]):
+        tally.add_rows([(key, stored) for key, stored in leaf if len(stored) >= TRAILER_BYTES])
+        for key, stored in leaf:
+            is_intact = CHECKSUMS[table].is_intact(key, stored)
+            number = number_of(stored)
+            follows_gap = number > highest_number + 1
+            if not is_intact or follows_gap or pages.problems:
+                has_marked_damage = True
+                yield None
+            if is_intact:
+                if number <= totals.removed:
+                    old_records += 1
+                highest_number = max(highest_number, number)
+                yield key, stored[:-TRAILER_BYTES]
+    if tally == totals.tables[table]:
+        return True
+    if table == KEY and not has_marked_damage:
+        recent_records = totals.appended - totals.removed
+        has_all_old_records = old_records == totals.tables[KEY].rows - recent_records
+        lacks_only_the_end = has_all_old_records and highest_number != totals.appended
+        if not lacks_only_the_end:
             yield ANYWHERE
-    yield None
+    return False
 
 
 def read_intact_rows(path: str) -> IntactRows | None:
-    """Read the newer of the file's two transactions whose totals are intact. Return None if there
-    is none. Raises `OSError` if the file can't be opened, and `FatalError` if it is in use."""
+    """Read the intact rows of a database file.
+
+    LMDB keeps its last two transactions. The older one is read if the totals of the newer one are
+    unreadable. Return None if neither can be read.
+
+    Raises `OSError` if the file can't be opened, and `FatalError` if it is in use."""
     with read_lock(path) as file:
-        metas = [meta for number in (0, 1) if (meta := read_meta(file.fileno(), number))]
-        for meta in sorted(metas, reverse=True):
+        metas = [read_meta(file.fileno(), number) for number in (0, 1)]
+        valid_metas = [meta for meta in metas if meta is not None]
+        for meta in sorted(valid_metas, reverse=True):  # the newer transaction first
             pages = Pages(file.fileno(), meta, skips_damage=True)
             with suppress(DamagedDatabase):
                 catalog = read_catalog(pages)

@@ -114,8 +114,9 @@ class LmdbBackend:
         self._active.record_bytes += len(record)
 
     def append_tombstones(self, tombstones: Sequence[Pair]) -> None:
-        if tombstones[0][0] <= self._last_key:
-            raise FatalError(f"revision {tombstones[0][0].hex()} was appended out of order")
+        first_key, _ = tombstones[0]
+        if first_key <= self._last_key:
+            raise FatalError(f"revision {first_key.hex()} was appended out of order")
         self._last_key = tombstones[-1][0]
         self._active.tombstones.append(tombstones)
 
@@ -137,36 +138,40 @@ class LmdbBackend:
 
     def get_many(self, revision_keys: Sequence[bytes]) -> list[bytes]:
         # Hot: the body of every Range. map() over bound methods saves a third of a loop of `get`.
-        active, flushing = self._records, self._flushing.records
+        active = self._records
+        flushing = self._flushing.records
         if not active and not flushing:
             return self._stored_records(revision_keys)
-        found = list(map(active.get, revision_keys))
+        records = list(map(active.get, revision_keys))
         if flushing:
-            found = list(map(flushing.get, revision_keys, found))
-        places = [at for at, record in enumerate(found) if record is None]
-        if len(places) == len(found):
+            records = list(map(flushing.get, revision_keys, records))
+        unbuffered = [at for at, record in enumerate(records) if record is None]
+        if len(unbuffered) == len(records):
             return self._stored_records(revision_keys)
-        for at, record in enumerate(self._stored_records([revision_keys[at] for at in places])):
-            found[places[at]] = record
-        return cast("list[bytes]", found)
+        stored = self._stored_records([revision_keys[at] for at in unbuffered])
+        for at, record in enumerate(stored):
+            records[unbuffered[at]] = record
+        return cast("list[bytes]", records)
 
     def _stored_records(self, keys: Sequence[bytes]) -> list[bytes]:
         records: list[bytes] = []
         try:
             for first in range(0, len(keys), CHECKED_ROWS):
-                some = keys[first : first + CHECKED_ROWS]
-                found = list(map(self._stored_get, some))
-                if not all(found):
-                    missing = some[list(map(bool, found)).index(False)]
+                batch = keys[first : first + CHECKED_ROWS]
+                stored = list(map(self._stored_get, batch))
+                if not all(stored):
+                    is_present = list(map(bool, stored))
+                    missing = batch[is_present.index(False)]
                     raise damaged(f"record {missing.hex()} is in the index but not in the backend")
-                records += RECORDS.values(some, cast("list[bytes]", found))
+                records += RECORDS.values(batch, cast("list[bytes]", stored))
             return records
         except (lmdb.Error, DamagedDatabase):
             with self._environment.reading():
                 raise
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
-        flushing, active = self._flushing.removed, self._active.removed
+        flushing = self._flushing.removed
+        active = self._active.removed
         with self._environment.reading():
             pairs: Iterator[Pair] = chain(
                 takewhile(lambda pair: pair[0] < last, self._stored_from(first, limit)),
@@ -175,9 +180,11 @@ class LmdbBackend:
             )
             if flushing or active:
                 # mypyc would turn a generator expression into a list of all records.
-                pairs = filter(lambda p: p[0] not in active and p[0] not in flushing, pairs)
+                pairs = filter(lambda row: row[0] not in active and row[0] not in flushing, pairs)
             pairs = islice(pairs, limit)
-            return next(bounded_slices(pairs, limit, bytes_max), []) if bytes_max else list(pairs)
+            if bytes_max:
+                return next(bounded_slices(pairs, limit, bytes_max), [])
+            return list(pairs)
 
     def _stored_from(self, first: bytes, limit: int) -> Iterator[Pair]:
         """Yield the records in the file from `first` on, verified. The record before them is read
@@ -205,7 +212,9 @@ class LmdbBackend:
 
     def begin_read_ahead(self, upcoming: Upcoming) -> api.ReadAheadJob | None:
         if not isinstance(upcoming, Span):
-            active, flushing, resident = self._records, self._flushing.records, self._resident
+            active = self._records
+            flushing = self._flushing.records
+            resident = self._resident
             upcoming = [
                 key
                 for key in upcoming
@@ -246,7 +255,9 @@ class LmdbBackend:
         layers = (self._flushing, self._active)
         with self._environment.reading():
             pieces = row_slices(self._stored_rows(table), layers, table, BULK_RECORDS)
-            return list(chain(*(full_names(pieces) if table in NAMED_TABLES else pieces)))
+            if table in NAMED_TABLES:
+                pieces = full_names(pieces)
+            return list(chain(*pieces))
 
     # Durability
 
@@ -278,10 +289,12 @@ class LmdbBackend:
         return self._active.record_bytes + self._flushing.record_bytes
 
     def begin_flush(self) -> Job | None:
-        self.raise_damage()  # an entry may be half applied
+        # A read that found damage may have interrupted an entry. A flush would store half of it.
+        self.raise_damage()
         if self._job is not None or self._active.is_empty:
             return None
-        self._flushing, self._active = self._active, WriteBuffer()
+        self._flushing = self._active
+        self._active = WriteBuffer()
         self._records = self._active.records
         self._job = FlushJob(
             self._environment, self._flushing, self._limits.flush_slice_tombstones, self.reads_ahead
@@ -300,7 +313,8 @@ class LmdbBackend:
         if index is not None:
             self._durable_index = int.from_bytes(index)
         self._flushing = WriteBuffer()
-        self._size_bytes, self._size_in_use_bytes = job.size_bytes, job.size_in_use_bytes
+        self._size_bytes = job.size_bytes
+        self._size_in_use_bytes = job.size_in_use_bytes
         self._job = None
         return self._durable_index
 
@@ -308,9 +322,12 @@ class LmdbBackend:
         if self._job is not None:
             return None
         if self._copy is None:
-            self._defragmentations = number = self._defragmentations + 1
+            self._defragmentations += 1
             self._copy = DefragmentJob(
-                self._environment, self._map_size_bytes, number, self._limits.defragment_step_bytes
+                self._environment,
+                self._map_size_bytes,
+                self._defragmentations,
+                self._limits.defragment_step_bytes,
             )
         self._job = self._copy
         return self._job
@@ -326,7 +343,8 @@ class LmdbBackend:
             return Defragmented(before, before, job.failure), CloseJob(None)
         old = self._environment
         self._read_from(job.replacement)
-        self._size_bytes, self._size_in_use_bytes = job.size_bytes, job.size_in_use_bytes
+        self._size_bytes = job.size_bytes
+        self._size_in_use_bytes = job.size_in_use_bytes
         old.is_retired = True
         return Defragmented(before, job.size_bytes), CloseJob(None if old.snapshots else old)
 
@@ -336,16 +354,18 @@ class LmdbBackend:
             raise FatalError(f"the received database {path} is gone. {RESTORE_HINT}")
         old = self._environment
         replacement = Environment(path, self._map_size_bytes)
-        with lmdb_errors(f"cannot put {path} in the place of the backend"):
+        with lmdb_errors(f"cannot replace the backend with {path}"):
             rename_over(path, old.path)
         replacement.path = old.path
-        self._flushing, self._active = WriteBuffer(), WriteBuffer()
+        self._flushing = WriteBuffer()
+        self._active = WriteBuffer()
         self._records = self._active.records
         self._scrub = None
         self._read_from(replacement)
         self._read_state()
         old.is_retired = True
-        copy, self._copy = self._copy, None
+        copy = self._copy
+        self._copy = None
         return CloseJob(None if old.snapshots else old, copy)
 
     def _new_getter(self) -> Callable[[bytes], bytes | None]:
@@ -389,10 +409,12 @@ class LmdbBackend:
             txn = self._environment.begin_read()
         # If a flush has committed but isn't finished, this transaction already sees its buffer,
         # which must not be added a second time.
-        job, totals = self._job, self._environment.totals
+        job = self._job
+        totals = self._environment.totals
         layers = [self._flushing, self._active.copy()]
         if isinstance(job, FlushJob) and txn.id() != self._reader.id():
-            layers, totals = layers[1:], job.totals
+            layers = layers[1:]
+            totals = job.totals
         return LmdbSnapshot(self._environment, txn, totals, layers, self._applied_position)
 
     @property

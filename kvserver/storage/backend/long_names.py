@@ -24,6 +24,7 @@ NAMED_TABLES: Final = (AUTH_USERS, AUTH_ROLES)
 
 
 def stored_key(name: bytes) -> bytes:
+    """Return the LMDB key for a name: the name itself, or its shortened form if it is too long."""
     if len(name) <= STORED_KEY_BYTES_MAX:
         return name
     return name[:PREFIX_BYTES] + hashlib.sha256(name).digest()
@@ -37,9 +38,11 @@ def full_names(pieces: Iterable[list[Pair]]) -> Iterator[list[Pair]]:
     for piece in pieces:
         rows: list[Pair] = []
         for key, record in piece:
-            if same_prefix and not key.startswith(same_prefix[0][0][:PREFIX_BYTES]):
-                rows += sorted(same_prefix)
-                same_prefix = []
+            if same_prefix:
+                first_name, _ = same_prefix[0]
+                if not key.startswith(first_name[:PREFIX_BYTES]):
+                    rows += sorted(same_prefix)
+                    same_prefix = []
             if len(key) >= PREFIX_BYTES:
                 same_prefix.append((full_name(key, record), record))
             else:

@@ -27,6 +27,7 @@ MAGIC: Final = 0xBEEFC0DE
 META_PAGES: Final = 2
 HEADER_BYTES: Final = 16
 NODE_BYTES: Final = 8
+PAGE_NUMBER_BYTES: Final = 8
 PAGE_SIZES: Final = (4096, 8192, 16384, 32768)
 UNWRITTEN_PAGES_MAX: Final = 1 << 24
 """LMDB doesn't write pages that a transaction has freed again, so a file may lack its last ones."""
@@ -76,9 +77,10 @@ def read_meta(descriptor: int, number: int) -> Meta | None:
     """Return meta page 0 or 1, or None if it is invalid."""
     for size in PAGE_SIZES:
         data = _read(descriptor, _META.size, number * size).ljust(_META.size, b"\0")
-        found, flags, magic, version, free, main, last_page, transaction = _META.unpack(data)
+        page_id, flags, magic, version, free, main, last_page, transaction = _META.unpack(data)
         meta = Meta(transaction, last_page, Tree(*TREE.unpack(free)), Tree(*TREE.unpack(main)))
-        if (found, flags, magic, version, meta.free.page_bytes) == (number, META, MAGIC, 1, size):
+        has_valid_header = page_id == number and flags == META and magic == MAGIC and version == 1
+        if has_valid_header and meta.free.page_bytes == size:
             pages_max = os.fstat(descriptor).st_size // size + UNWRITTEN_PAGES_MAX
             return meta if 0 < last_page < pages_max else None
     return None
@@ -86,11 +88,13 @@ def read_meta(descriptor: int, number: int) -> Meta | None:
 
 def newest_meta(descriptor: int) -> Meta:
     """Return the meta page that LMDB uses. Raises `DamagedDatabase` unless both are valid."""
-    even, odd = read_meta(descriptor, 0), read_meta(descriptor, 1)
+    even = read_meta(descriptor, 0)
+    odd = read_meta(descriptor, 1)
     if even is None or odd is None:
-        raise DamagedDatabase(f"the file is damaged or no database of Keydeck. {RESTORE_HINT}")
+        raise DamagedDatabase(f"the file is damaged or isn't a Keydeck database. {RESTORE_HINT}")
     are_consecutive = abs(even.transaction - odd.transaction) == 1 and not even.transaction % 2
-    if not are_consecutive and (even.transaction or odd.transaction):
+    is_new_file = even.transaction == 0 and odd.transaction == 0
+    if not are_consecutive and not is_new_file:
         raise damaged("its two meta pages don't belong together")
     return odd if odd.transaction > even.transaction else even
 
@@ -117,30 +121,39 @@ class Pages:
         self._skips_damage = skips_damage
         self._page_bytes = meta.free.page_bytes
         self._is_seen = bytearray(meta.last_page + 1)
-        self._is_seen[0] = self._is_seen[1] = 1
+        for number in range(META_PAGES):
+            self._is_seen[number] = 1
         self._seen = 0
         self._tree = meta.main
 
     def leaves(self, tree: Tree) -> Iterator[list[Pair]]:
         """Yield the rows of a tree, a page at a time."""
-        self._tree, seen, rows = tree, self._seen, 0
-        flags = tree.flags & TREE_FLAGS if tree is self.meta.free else tree.flags
-        if flags != (INTEGER_KEYS if tree is self.meta.free else 0) or tree.depth > DEPTH_MAX:
-            self._report("a tree has an invalid description")
+        self._tree = tree
+        seen_before = self._seen
+        rows = 0
+        if tree is self.meta.free:
+            has_valid_flags = (tree.flags & TREE_FLAGS) == INTEGER_KEYS
+        else:
+            has_valid_flags = tree.flags == 0
+        if not has_valid_flags or tree.depth > DEPTH_MAX:
+            self._report("a tree has invalid flags or is too deep")
         if tree.root != NO_PAGE or tree.depth:
             for leaf in self._walk(tree.root, min(tree.depth, DEPTH_MAX), b"", None):
                 rows += len(leaf)
                 yield leaf
         pages = tree.branch_pages + tree.leaf_pages + tree.overflow_pages
-        if (rows, self._seen - seen) != (tree.rows, pages):
-            self._report(f"the tree at page {tree.root} has lost or gained rows or pages")
+        if rows != tree.rows or self._seen - seen_before != pages:
+            self._report(f"the tree at page {tree.root} has the wrong number of rows or pages")
 
     def check_free_list(self) -> None:
         """Check that no page is both free and in use. Call this after reading all other trees."""
         for _, value in list(chain(*self.leaves(self.meta.free))):
+            # Each value is a count, followed by that many page numbers in descending order.
             words = unpack_from(f"={len(value) // 8}Q", value)
             pages = words[1:]
-            if len(value) % 8 or words[:1] != (len(pages),) or not all(map(lt, pages[1:], pages)):
+            has_valid_length = len(value) % 8 == 0 and words[:1] == (len(pages),)
+            is_descending = all(map(lt, pages[1:], pages))
+            if not has_valid_length or not is_descending:
                 self._report("the free list is invalid")
             for page in pages:
                 self._claim(page, 1)
@@ -148,7 +161,7 @@ class Pages:
             self._report("the last page is neither used nor free")
 
     def orphans(self) -> Iterator[list[Pair]]:
-        """Yield the rows of leaves that are neither free nor were reached, because a branch above
+        """Yield the rows of leaves that are in use, but weren't reached because a branch above
         them is damaged. Requires `skips_damage`; call this after `check_free_list`."""
         for number in range(META_PAGES, self.meta.last_page + 1):
             if not self._is_seen[number]:
@@ -173,9 +186,9 @@ class Pages:
     ) -> Iterator[list[Pair]]:
         """Yield the leaves below a page, whose keys must be in [low, high)."""
         nodes = self._nodes(number, BRANCH if depth > 1 else LEAF)
-        keys = [node[0] for node in nodes]
+        keys = [key for key, _ in nodes]
         if self._tree is self.meta.free and sys.byteorder == "little":
-            keys = [key[::-1] for key in keys]
+            keys = [key[::-1] for key in keys]  # so that integer keys sort as bytes
         if not keys:
             return
         if depth > 1:
@@ -187,24 +200,29 @@ class Pages:
             yield nodes
             return
         for at, node in enumerate(nodes):
+            _, child_page = node
             end = keys[at + 1] if at + 1 < len(keys) else high
-            yield from self._walk(int.from_bytes(node[1]), depth - 1, keys[at], end)
+            yield from self._walk(int.from_bytes(child_page), depth - 1, keys[at], end)
 
     def _nodes(self, number: int, kind: int) -> list[Pair]:
         """Return the keys and values of a leaf, or the keys and page numbers of a branch."""
         size = self._page_bytes
-        page = _read(self._descriptor, size, number * size) if number < len(self._is_seen) else b""
-        found, flags, lower, upper = _HEADER.unpack_from(page.ljust(HEADER_BYTES, b"\0"))
-        is_valid = HEADER_BYTES < lower <= upper <= size == len(page) and not lower % 2
-        if not is_valid or (found, flags) != (number, kind):
+        page = b""
+        if number < len(self._is_seen):
+            page = _read(self._descriptor, size, number * size)
+        page_id, flags, free_start, free_end = _HEADER.unpack_from(page.ljust(HEADER_BYTES, b"\0"))
+        has_valid_bounds = HEADER_BYTES < free_start <= free_end <= size and free_start % 2 == 0
+        if len(page) != size or not has_valid_bounds or page_id != number or flags != kind:
             self._report(f"page {number} is missing or invalid")
             return []
         if not self._claim(number, 1):
             return []
-        offsets = unpack_from(f"={(lower - HEADER_BYTES) // 2}H", page, HEADER_BYTES)
+        offsets = unpack_from(f"={(free_start - HEADER_BYTES) // 2}H", page, HEADER_BYTES)
         nodes: list[Pair] = []
-        used = sum([self._add_node(page, offset, kind, nodes) for offset in offsets])
-        if (len(nodes), used, min(offsets)) != (len(offsets), size - upper, upper):
+        used_bytes = 0
+        for offset in offsets:
+            used_bytes += self._add_node(page, offset, kind, nodes)
+        if len(nodes) != len(offsets) or used_bytes != size - free_end or min(offsets) != free_end:
             self._report(f"page {number} has invalid rows")
         return nodes
 
@@ -215,26 +233,38 @@ class Pages:
             return 0
         fields: tuple[int, int, int] = _NODE.unpack_from(page, offset)
         size, flags, key_bytes = fields
-        middle = start + key_bytes
-        end = middle + (0 if kind == BRANCH else 8 if flags == LARGE_VALUE else size)
+        key_end = start + key_bytes
+        if kind == BRANCH:
+            end = key_end
+        elif flags == LARGE_VALUE:
+            end = key_end + PAGE_NUMBER_BYTES
+        else:
+            end = key_end + size
         if end > len(page):
             return 0
+        key = page[start:key_end]
         if kind == BRANCH:
-            nodes.append((page[start:middle], (flags << 32 | size).to_bytes(8, "big")))
+            child_page = flags << 32 | size
+            nodes.append((key, child_page.to_bytes(PAGE_NUMBER_BYTES, "big")))
         elif flags == LARGE_VALUE:
-            nodes.append((page[start:middle], self._large_value(page[middle:end], size)))
-        elif flags == (TABLE if self._tree is self.meta.main and size == TREE.size else 0):
-            nodes.append((page[start:middle], page[middle:end]))
-        return (end - offset + 1) & ~1
+            nodes.append((key, self._large_value(page[key_end:end], size)))
+        else:
+            is_table = self._tree is self.meta.main and size == TREE.size
+            expected_flags = TABLE if is_table else 0
+            if flags == expected_flags:
+                nodes.append((key, page[key_end:end]))
+        node_bytes = end - offset
+        return node_bytes + node_bytes % 2  # nodes are padded to an even size
 
     def _large_value(self, reference: bytes, size: int) -> bytes:
-        number, page_bytes = int.from_bytes(reference, sys.byteorder), self._page_bytes
+        number = int.from_bytes(reference, sys.byteorder)
+        page_bytes = self._page_bytes
         data = b""
         if number * page_bytes + size < len(self._is_seen) * page_bytes:
             data = _read(self._descriptor, HEADER_BYTES + size, number * page_bytes)
-        found, flags, count = _OVERFLOW_HEADER.unpack_from(data.ljust(HEADER_BYTES, b"\0"))
+        page_id, flags, count = _OVERFLOW_HEADER.unpack_from(data.ljust(HEADER_BYTES, b"\0"))
         is_whole = HEADER_BYTES + size == len(data) <= count * page_bytes
-        if is_whole and (found, flags) == (number, OVERFLOW):
+        if is_whole and page_id == number and flags == OVERFLOW:
             self._claim(number, count)
         else:
             self._report(f"page {number} is missing or invalid")

@@ -71,8 +71,10 @@ class ResidentRecords:
 
     def add(self, revision_keys: Sequence[bytes]) -> None:
         if len(self._younger) + len(revision_keys) > RESIDENT_KEYS_MAX:
-            self._older, self._younger = self._younger, set()
+            self._older = self._younger
+            self._younger = set()
         self._younger.update(revision_keys[-RESIDENT_KEYS_MAX:])
 
     def clear(self) -> None:
-        self._older, self._younger = set(), set()
+        self._older = set()
+        self._younger = set()

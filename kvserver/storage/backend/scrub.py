@@ -1,4 +1,4 @@
-"""One pass over all rows of the database, in short steps, while flushes continue.
+"""Verifies all rows of the database in one pass of short steps, while flushes continue.
 
 A pass holds no transaction between its steps, because that would keep LMDB from reusing pages. So
 it starts with the totals of that moment, and adjusts them for each change to a row that it hasn't
@@ -47,7 +47,9 @@ class Scrub:
         """Verify the next rows, and return their number. Raises `DamagedDatabase`."""
         table = self.tables[0]
         cursor = txn.cursor(environment.tables[table])
-        has_rows = cursor.set_range(self._after) and (cursor.key() != self._after or cursor.next())
+        has_rows = cursor.set_range(self._after)
+        if has_rows and cursor.key() == self._after:
+            has_rows = cursor.next()
         rows = cursor.iternext() if has_rows else iter(())
         if table == KEY:
             rows = takewhile(lambda row: row[0] <= self._last_record, rows)
@@ -59,12 +61,14 @@ class Scrub:
         else:
             self._found.expect(self._expected[table], table)
             self.tables.pop(0)
-            self._found, self._after = Tally(), b""
+            self._found = Tally()
+            self._after = b""
         return len(piece)
 
     def note(self, changes: Iterable[Change]) -> None:
-        """Account for the changes of a flush, when the next step sees them."""
+        """Adjust the expected totals for a flush's changes to rows that this pass will read."""
         for table, key, rows, digest in changes:
             is_read = table == self.tables[0] and key <= self._after
-            if not is_read and (table != KEY or key <= self._last_record):
+            is_for_next_pass = table == KEY and key > self._last_record
+            if not is_read and not is_for_next_pass:
                 self._expected[table].add(rows, digest)

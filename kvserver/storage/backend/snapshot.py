@@ -63,8 +63,9 @@ class LmdbSnapshot:
         with self._environment.reading():
             stored = stored_rows(self._environment, self._txn, table, self._totals)
             if table == KEY:
-                size, bytes_max = FLUSH_SLICE_RECORDS, FLUSH_SLICE_BYTES
-                yield from record_slices(stored, self._layers, size, bytes_max)
+                yield from record_slices(
+                    stored, self._layers, FLUSH_SLICE_RECORDS, FLUSH_SLICE_BYTES
+                )
             else:
                 pieces = row_slices(stored, self._layers, table, FLUSH_SLICE_RECORDS)
                 yield from full_names(pieces) if table in NAMED_TABLES else pieces

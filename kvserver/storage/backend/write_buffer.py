@@ -14,12 +14,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, SMALL_TABLES, TERM
 
 T = TypeVar("T")
+_POSITION_KEYS: Final[tuple[bytes, ...]] = (CONSISTENT_INDEX, TERM, CONF_STATE)
 
 
 class WriteBuffer:
@@ -48,11 +49,13 @@ class WriteBuffer:
     def pending_records(self) -> int:
         """Return the number of buffered row changes, not counting the applied raft position."""
         meta = self.tables[META]
-        position_rows = (CONSISTENT_INDEX in meta) + (TERM in meta) + (CONF_STATE in meta)
         rows = sum(map(len, self.tables.values()))
+        for key in _POSITION_KEYS:
+            if key in meta:
+                rows -= 1
         for run in self.tombstones:
             rows += len(run)
-        return len(self.records) + len(self.removed) + rows - position_rows
+        return len(self.records) + len(self.removed) + rows
 
     def remove(self, revision_keys: Iterable[bytes]) -> None:
         """Remove compacted records. Records in this buffer are dropped at once, and the others are
@@ -115,7 +118,8 @@ def row_slices(
     keys = sorted(changed)
     done = 0
     for piece in slices(stored, size):
-        until = bisect_right(keys, piece[-1][0], done)
+        last_key, _ = piece[-1]
+        until = bisect_right(keys, last_key, done)
         if until > done:
             rows: dict[bytes, bytes | None] = dict(piece)
             rows.update((key, changed[key]) for key in keys[done:until])
@@ -133,11 +137,16 @@ def record_slices(
 ) -> Iterator[list[Pair]]:
     """Yield the MVCC records of `stored` and of the write buffers `layers` (oldest first), without
     compacted records. Each yielded list ends at `size` records or once it reaches `bytes_max`."""
-    removed: set[bytes] = set().union(*(layer.removed for layer in layers))
+    removed: set[bytes] = set()
+    for buffer in layers:
+        removed.update(buffer.removed)
     for source in (stored, *(layer.pairs() for layer in layers)):
         pieces = bounded_slices(source, size, bytes_max) if bytes_max else slices(source, size)
         for piece in pieces:
-            yield [pair for pair in piece if pair[0] not in removed] if removed else piece
+            if removed:
+                yield [(key, record) for key, record in piece if key not in removed]
+            else:
+                yield piece
 
 
 def slices(items: Iterable[T], size: int) -> Iterator[list[T]]:
@@ -153,9 +162,11 @@ def bounded_slices(source: Iterator[Pair], size: int, bytes_max: int) -> Iterato
     piece_bytes = 0
     for pair in source:
         piece.append(pair)
-        piece_bytes += len(pair[1])
+        _, value = pair
+        piece_bytes += len(value)
         if len(piece) >= size or piece_bytes >= bytes_max:
             yield piece
-            piece, piece_bytes = [], 0
+            piece = []
+            piece_bytes = 0
     if piece:
         yield piece

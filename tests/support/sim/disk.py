@@ -135,7 +135,7 @@ class SimBackend(MemoryBackend):
             fs.rename(path, self._path)
             fs.sync_dir(os.path.dirname(path))
         except OSError as error:
-            raise FatalError(f"cannot put {path} in the place of the backend: {error}") from error
+            raise FatalError(f"cannot replace the backend with {path}: {error}") from error
         MemoryBackend.__init__(self, contents)
         return _Nothing()
 
