@@ -13,7 +13,8 @@ A snapshot is a bbolt database (an *image*) followed by its SHA-256. Keydeck's o
     importer.py     copies an image's records into a backend
     restore.py      turns a snapshot into the data directory of a new member
 
-The writer follows more rules than a reader needs, because etcd later modifies the image without
-checking it (spec/bbolt.md F14): every branch page has at least two children, and its keys are the
-first keys of its children, byte for byte.
+The writer follows two rules that no reader needs: every branch page has at least two children, and
+its keys are the first keys of its children, byte for byte. etcd accepts an image that breaks these
+rules, and starts on it. But it crashes later, when a deletion makes it rebalance such a page
+(spec/bbolt.md F14).
 """

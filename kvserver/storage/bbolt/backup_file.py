@@ -25,8 +25,10 @@ class _MemberDatabase:
 @contextmanager
 def open_backup(path: str, *, needs_digest: bool) -> Iterator[Contents]:
     """Open a snapshot file or a member's database. Raises `ImageError` or `FatalError` if the file
-    is damaged. `needs_digest` requires the SHA-256 that ends a snapshot file. It is verified
-    meanwhile, so the contents can be trusted only once the block has ended."""
+    is damaged.
+
+    With `needs_digest`, the file must end with its SHA-256. A thread verifies the digest during the
+    `with` block, so don't trust the contents until the block has ended."""
     if not is_lmdb_file(path):
         with (
             open_snapshot_file(path) as file,
@@ -38,5 +40,5 @@ def open_backup(path: str, *, needs_digest: bool) -> Iterator[Contents]:
         raise ImageError(NO_DIGEST)
     with open_file(path) as reader:
         if tuple(reader.tables) != BUCKETS:
-            raise ImageError(f"{path!r} is no database of a member")
+            raise ImageError(f"{path!r} isn't a member's database: some tables are missing")
         yield _MemberDatabase(reader)

@@ -37,8 +37,9 @@ class SnapshotFile:
 
     @contextmanager
     def verifying_digest(self) -> Iterator[None]:
-        """Run `verify_digest` in a thread during the block, and raise its error at the end. That
-        error also replaces one of the block, because a damaged file explains it."""
+        """Verify the digest in a thread during the `with` block. Raises `ImageError` if the digest
+        is missing or wrong. If the block raises an `ImageError` too, the wrong digest is reported
+        instead, because it is the cause."""
         if not self.has_digest:
             raise ImageError(NO_DIGEST)
         with ThreadPoolExecutor(1, thread_name_prefix="digest") as thread:
@@ -56,20 +57,20 @@ class SnapshotFile:
         """Raise ImageError with etcd's message if the digest is missing or wrong."""
         if not self.has_digest:
             raise ImageError(NO_DIGEST)
-        found = hashlib.sha256()
+        actual = hashlib.sha256()
         offset = 0
         while offset < self._image_bytes and not self._is_abandoned:
             size = min(SNAPSHOT_READ_BYTES, self._image_bytes - offset)
             data = os.pread(self._descriptor, size, offset)
             if not data:
                 raise ImageError(f"corrupt image: the file ends at byte {offset}")
-            found.update(data)
+            actual.update(data)
             offset += len(data)
         expected = os.pread(self._descriptor, DIGEST_BYTES, self._image_bytes)
-        if expected != found.digest():
+        if expected != actual.digest():
             # Go prints bytes as numbers in brackets. Scripts match the text before them.
             raise ImageError(
-                f"expected sha256 {_numbers(expected)}, got {_numbers(found.digest())}"
+                f"expected sha256 {_numbers(expected)}, got {_numbers(actual.digest())}"
             )
 
 
@@ -79,7 +80,8 @@ def _numbers(data: bytes) -> str:
 
 @contextmanager
 def open_snapshot_file(path: str) -> Iterator[SnapshotFile]:
-    """Open a snapshot, or the database file of a member that is not running."""
+    """Open a snapshot, or the database file of a member that is not running. Raises `OSError`,
+    `ImageError` for an invalid file, or `FatalError` if the member is running."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if os.path.basename(path) == DATABASE_NAME:

@@ -1,7 +1,7 @@
 """The bbolt file format, version 2: definitions that the reader and the writer share
 (spec/bbolt.md §1). In this package, labels such as (F4) are rules of that page.
 
-All integers are little-endian. Page n stands at byte n x page size. A page has a header (id,
+All integers are little-endian. Page n starts at byte n x page size. A page has a header (id,
 flags, count, overflow); with overflow o it covers o + 1 page numbers. Pages 0 and 1 are metas: the
 valid one with the higher txid counts. Trees are made of branch pages (first key of the child,
 child) and leaf pages (flags, key, value); a value with the bucket flag is a bucket's header,
@@ -109,6 +109,7 @@ def decode_meta(page: bytes) -> Meta:
         raise ImageError(f"version mismatch: {version}")
     if CHECKSUM.unpack_from(page, META_END - CHECKSUM.size)[0] != fnv1a(body):
         raise ImageError("checksum error")
-    if page_bytes & (page_bytes - 1) or not PAGE_BYTES_MIN <= page_bytes <= PAGE_BYTES_MAX:
-        raise ImageError(f"invalid database: page size {page_bytes}")
+    is_power_of_two = (page_bytes & (page_bytes - 1)) == 0
+    if not is_power_of_two or not PAGE_BYTES_MIN <= page_bytes <= PAGE_BYTES_MAX:
+        raise ImageError(f"invalid database: unsupported page size {page_bytes}")
     return Meta(page_bytes, root, high_water, txid, freelist)

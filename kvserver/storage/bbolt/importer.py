@@ -8,6 +8,7 @@ stop the server are rejected here, with a message that names them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
@@ -41,8 +42,10 @@ from kvserver.storage.mvcc.revision import PUT_LENGTH, TOMBSTONE_LENGTH, main_of
 from kvserver.version import CLUSTER_VERSION
 from kvserver.wire.key_value import numbers_of
 
+_SEPARATOR_OFFSET: Final = 8
+"""The position of the `_` in a revision key."""
 FLUSH_ROWS = 50_000
-"""`Importer.run` waits for the syncs of each flush, so it flushes less often than a member."""
+"""The number of imported rows per flush. It is high because the import waits for each flush."""
 PASSED_TABLES = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, LEASE)
 ROW_MESSAGES: dict[str, type[Message]] = {
     AUTH_ROLES: auth_pb2.Role,
@@ -106,14 +109,18 @@ class Importer:
     def _records(self, rows: list[Pair]) -> None:
         append = self._backend.append
         for revision, record in rows:
-            if not PUT_LENGTH <= len(revision) <= TOMBSTONE_LENGTH or revision[8] != ord("_"):
-                raise ImageError(f"the key bucket holds {_short(revision)}: no revision")
+            has_valid_length = PUT_LENGTH <= len(revision) <= TOMBSTONE_LENGTH
+            if not has_valid_length or revision[_SEPARATOR_OFFSET] != ord("_"):
+                raise ImageError(
+                    f"the key bucket holds {_short(revision)}, which is not a revision"
+                )
             try:
                 create_revision, version, _ = numbers_of(record)
             except DecodeError:
                 raise ImageError(
-                    f"the record of revision {main_of(revision)} is no KeyValue"
+                    f"the record of revision {main_of(revision)} is not a valid KeyValue"
                 ) from None
+            # All three must fit a signed 64-bit integer, and the version needs room to grow.
             if revision[0] >> 7 or create_revision >> 63 or version >> 62:
                 raise ImageError(f"the record at {_short(revision)} has a number out of range")
             append(revision, record)
@@ -122,7 +129,7 @@ class Importer:
     def _rows(self, table: str, rows: Iterable[Pair]) -> None:
         for key, value in rows:
             if full_name(stored_key(key), value) != key:
-                raise ImageError(f"{table} holds a key of {len(key)} bytes that is no name")
+                raise ImageError(f"{table} holds a key of {len(key)} bytes, which is too long")
             _check_row(table, key, value)
             self._backend.put(table, key, value)
 
@@ -132,7 +139,7 @@ class Importer:
             if key not in PASSED_META:
                 continue
             if len(value) != PUT_LENGTH:
-                raise ImageError(f"{key.decode()} is {_short(value)}: no revision")
+                raise ImageError(f"{key.decode()} is {_short(value)}, which is not a revision")
             self._backend.put(META, key, value)
 
     def _cluster(self, rows: Iterable[Pair]) -> None:
@@ -142,6 +149,7 @@ class Importer:
             self._rows(CLUSTER, [(key, value)])
 
     def _bump(self, bump: Bump) -> None:
+        """Raise the revision with an empty record, and mark all earlier revisions as compacted."""
         revision = revision_key(bump.revision_after(main_of(self._last_revision)), 0)
         self._backend.append(revision, b"")
         self._backend.put(META, SCHEDULED_COMPACT_REVISION, revision)
@@ -175,9 +183,10 @@ def _is_valid_version(version: bytes) -> bool:
         numbers = tuple(int(part) for part in version.decode().split("."))
     except ValueError:
         return False
-    if numbers[:2] > tuple(int(part) for part in CLUSTER_VERSION.split("."))[:2]:
+    supported = tuple(int(part) for part in CLUSTER_VERSION.split("."))
+    if numbers[:2] > supported[:2]:
         raise ImageError(
-            f"the snapshot is from a cluster of version {version.decode()}; this program knows "
+            f"the snapshot is from a cluster of version {version.decode()}; this program supports "
             f"versions up to {CLUSTER_VERSION}"
         )
     return len(numbers) == 3

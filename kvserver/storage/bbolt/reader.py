@@ -20,6 +20,7 @@ from kvserver.limits import IMAGE_PAGE_RUN_BYTES_MAX
 from kvserver.storage.backend.api import Pair
 from kvserver.storage.bbolt.format import (
     BRANCH,
+    BRANCH_ELEMENT,
     BUCKET,
     ELEMENT_BYTES,
     FIRST_TREE_PAGE,
@@ -51,6 +52,7 @@ class PageMap:
         self._used = bytearray(high_water)
 
     def mark(self, number: int, span: int) -> None:
+        """Mark `span` pages as read, from `number` on. Raises ImageError if one was read before."""
         if self._used.find(1, number, number + span) >= 0:
             raise ImageError(f"corrupt image, page {number}: used twice")
         self._used[number : number + span] = b"\1" * span
@@ -61,7 +63,9 @@ class PageMap:
 
 
 class Image:
-    """A bbolt database, open for reading. The caller closes the file descriptor."""
+    """A bbolt database, open for reading. The caller closes the file descriptor.
+
+    The constructor and all methods, also those of its buckets, raise `ImageError` for damage."""
 
     def __init__(
         self,
@@ -80,11 +84,11 @@ class Image:
         self.size_bytes = self.meta.high_water * self.page_bytes
         if self.size_bytes > size_bytes:
             raise ImageError(
-                f"corrupt image: it has {self.size_bytes} bytes by its own account, "
+                f"corrupt image: its meta page gives a size of {self.size_bytes} bytes, "
                 f"but the file ends after {size_bytes}"
             )
         if not FIRST_TREE_PAGE <= self.meta.root < self.meta.high_water:
-            raise ImageError(f"corrupt image: the root is page {self.meta.root}")
+            raise ImageError(f"corrupt image: the root page {self.meta.root} is out of range")
         self.root = Bucket(self, b"", self.meta.root, None)
 
     # -- metas (F5)
@@ -133,12 +137,12 @@ class Image:
         page = self._read(number * self.page_bytes, self.page_bytes)
         page_id, flags, count, overflow = HEADER.unpack_from(page)
         if page_id != number:
-            raise ImageError(f"corrupt image, page {number}: it says it is page {page_id}")
+            raise ImageError(f"corrupt image, page {number}: its header has the ID {page_id}")
         if flags not in (BRANCH, LEAF):
-            raise ImageError(f"corrupt image, page {number}: flags {flags:#x}")
+            raise ImageError(f"corrupt image, page {number}: flags {flags:#x} are invalid")
         run_bytes = (overflow + 1) * self.page_bytes
         if number + overflow >= high_water or run_bytes > IMAGE_PAGE_RUN_BYTES_MAX:
-            raise ImageError(f"corrupt image, page {number}: overflow {overflow}")
+            raise ImageError(f"corrupt image, page {number}: overflow {overflow} is too large")
         if overflow:
             page += self._read((number + 1) * self.page_bytes, overflow * self.page_bytes)
         return page, flags, count, overflow + 1
@@ -158,11 +162,13 @@ class Image:
     def buckets(self, used: PageMap | None = None) -> list[Bucket]:
         """Return the top-level buckets, sorted by name. `used` records the pages that are read."""
         if any(self.root.items()):
-            raise ImageError("corrupt image: its root holds something that is no bucket")
-        found = self.root.buckets(used)
-        if len(found) > BUCKETS_MAX:
-            raise ImageError(f"corrupt image: it has {len(found)} buckets")
-        return found
+            raise ImageError("corrupt image: its root must contain only buckets")
+        top_level = self.root.buckets(used)
+        if len(top_level) > BUCKETS_MAX:
+            raise ImageError(
+                f"corrupt image: it has {len(top_level)} buckets; the limit is {BUCKETS_MAX}"
+            )
+        return top_level
 
 
 def _page_sizes() -> Iterator[int]:
@@ -229,7 +235,9 @@ class Bucket:
     def _leaf_of(self, key: bytes) -> Leaf:
         if self.inline is not None:
             return _inline_elements(self.name, self.inline)
-        number, low, high = self.root_page, b"", None
+        number = self.root_page
+        low = b""
+        high = None
         for _ in range(DEPTH_MAX + 1):
             page, flags, count, _span = self._image.page(number)
             where = f"page {number}"
@@ -262,7 +270,7 @@ class Bucket:
         has None as elements. `used` detects cycles by rejecting a page that is read twice."""
         image = self._image
         used = used or PageMap(image.meta.high_water)
-        # (page, least key, first key beyond or None, depth)
+        # Each item is (page number, low, high, depth). The page's keys must be in [low, high).
         waiting: list[tuple[int, bytes, bytes | None, int]] = [(self.root_page, b"", None, 0)]
         while waiting:
             number, low, high, depth = waiting.pop()
@@ -287,18 +295,19 @@ class Bucket:
 def _inline_elements(name: bytes, page: bytes) -> Leaf:
     where = f"inline bucket {name[:64]!r}"
     if len(page) < HEADER_BYTES:
-        raise ImageError(f"corrupt image, {where}: cut off")
+        raise ImageError(f"corrupt image, {where}: its header is cut off")
     _, flags, count, overflow = HEADER.unpack_from(page)
     if flags != LEAF or overflow:
-        raise ImageError(f"corrupt image, {where}: it is no leaf")
+        raise ImageError(f"corrupt image, {where}: it must be a single leaf page")
     return leaf_elements(page, count, where, b"", None)
 
 
 def leaf_elements(page: bytes, count: int, where: str, low: bytes, high: bytes | None) -> Leaf:
-    """Parse the elements of a leaf page, and check their bounds and their order."""
+    """Parse the elements of a leaf page. Raises ImageError if they are out of
+    bounds or out of order."""
     data_at = HEADER_BYTES + count * ELEMENT_BYTES
     if data_at > len(page):
-        raise ImageError(f"corrupt image, {where}: {count} elements")
+        raise ImageError(f"corrupt image, {where}: invalid element count {count}")
     # Hot: once per record; one unpack for the whole array.
     numbers: tuple[int, ...] = struct.unpack_from(f"<{4 * count}I", page, HEADER_BYTES)
     keys: list[bytes] = []
@@ -306,16 +315,22 @@ def leaf_elements(page: bytes, count: int, where: str, low: bytes, high: bytes |
     buckets: list[Pair] = []
     for number in range(count):
         at = 4 * number
-        start = HEADER_BYTES + number * ELEMENT_BYTES + numbers[at + 1]
-        key_end = start + numbers[at + 2]
-        value_end = key_end + numbers[at + 3]
+        flags = numbers[at]
+        key_offset = numbers[at + 1]
+        key_bytes = numbers[at + 2]
+        value_bytes = numbers[at + 3]
+        start = HEADER_BYTES + number * ELEMENT_BYTES + key_offset
+        key_end = start + key_bytes
+        value_end = key_end + value_bytes
         if start < data_at or value_end > len(page):
-            raise ImageError(f"corrupt image, {where}: an element lies outside")
+            raise ImageError(f"corrupt image, {where}: an element is out of bounds")
         key = page[start:key_end]
         keys.append(key)
-        elements = buckets if numbers[at] & IS_BUCKET else pairs
+        elements = buckets if flags & IS_BUCKET else pairs
         elements.append((key, page[key_end:value_end]))
-        data_at = value_end  # elements that overlap could fill the memory
+        # Elements must not overlap. Otherwise thousands of them could each return a copy of one
+        # very long value, and fill the memory.
+        data_at = value_end
     _check_order(keys, where, low, high)
     return pairs, buckets
 
@@ -323,17 +338,18 @@ def leaf_elements(page: bytes, count: int, where: str, low: bytes, high: bytes |
 def branch_elements(
     page: bytes, count: int, where: str, low: bytes, high: bytes | None
 ) -> list[tuple[bytes, int]]:
-    """Parse a branch page into (key, child page) pairs, and check their bounds and their order."""
+    """Parse a branch page into (key, child page) pairs. Raises ImageError if they are out of
+    bounds or out of order."""
     data_at = HEADER_BYTES + count * ELEMENT_BYTES
     if not count or data_at > len(page):
-        raise ImageError(f"corrupt image, {where}: {count} elements")
-    numbers = struct.unpack_from("<" + "IIQ" * count, page, HEADER_BYTES)
+        raise ImageError(f"corrupt image, {where}: invalid element count {count}")
+    elements = BRANCH_ELEMENT.iter_unpack(page[HEADER_BYTES:data_at])
     children: list[tuple[bytes, int]] = []
     at = HEADER_BYTES
-    for position, key_bytes, child in zip(*[iter(numbers)] * 3, strict=True):
+    for position, key_bytes, child in elements:
         start = at + position
         if start < data_at or start + key_bytes > len(page):
-            raise ImageError(f"corrupt image, {where}: an element lies outside")
+            raise ImageError(f"corrupt image, {where}: an element is out of bounds")
         children.append((page[start : start + key_bytes], child))
         data_at = start + key_bytes
         at += ELEMENT_BYTES

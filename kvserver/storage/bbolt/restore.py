@@ -7,8 +7,8 @@ committed, and a raft snapshot at the last of them. If all members are restored 
 their HashKV are equal.
 
 Everything is built in `<data-dir>/restoring`, and its `member` is renamed at the end, so an
-interrupted restore leaves no usable data directory. A separate WAL directory is complete before
-that; a server refuses it without the rest.
+interrupted restore leaves no usable data directory. A separate WAL directory is written before the
+rename. If the restore stops in between, a server refuses that WAL, because it has no database.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from kvserver.storage.wal.wal import Wal
 
 FIRST_TERM = 1
 OnProgress = Callable[[int, int], object]
-"""Is called with the number of the snapshot's bytes that are restored, and their total."""
+"""A callback that gets the number of restored bytes, and the size of the snapshot."""
 
 
 class RestoreRefused(KeydeckError):
@@ -63,8 +63,10 @@ class NewCluster:
     def members(self) -> list[Member]:
         """Return the new cluster's members sorted by ID. They are added to the raft log in this
         order (R4)."""
-        found = [Member(member_id(u, self.token), u, n) for n, u in self.peer_urls.items()]
-        return sorted(found, key=lambda member: member.id)
+        members = [
+            Member(member_id(urls, self.token), urls, name) for name, urls in self.peer_urls.items()
+        ]
+        return sorted(members, key=lambda member: member.id)
 
     @property
     def local_id(self) -> int:
@@ -95,7 +97,7 @@ def restore(
     refuse_used_target(fs, target)
     with _locked_staging_root(fs, target) as root, ExitStack() as on_error:
         staging = _staging(target, root)
-        _remove(fs, staging.member)  # of a restore that was killed
+        _remove(fs, staging.member)  # left by a restore that was killed
         on_error.callback(_remove, fs, staging.member)
         lock = prepare(fs, staging, log)
         try:
@@ -149,7 +151,8 @@ def _locked_staging_root(fs: FileSystem, target: DataDir) -> Iterator[str]:
     """Create and lock the directory in which a restore works, and delete it afterwards. Meanwhile,
     other restores and servers refuse the target."""
     root = os.path.join(target.root, STAGING_NAME)
-    lock, existed = os.path.join(root, LOCK_NAME), fs.exists(target.root)
+    lock = os.path.join(root, LOCK_NAME)
+    existed = fs.exists(target.root)
     make_directory(fs, root)
     with suppress(FileExistsError):
         fs.close(fs.create(lock))

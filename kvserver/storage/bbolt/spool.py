@@ -68,7 +68,7 @@ class ImageBuilder:
 
     def step(self) -> bool:
         """Build the next pages, in under a millisecond. Return whether the database is complete."""
-        for _ in self._steps:
+        for _ in self._steps:  # runs one step, if any is left
             return False
         if not self._keeps_view:
             self.close()
@@ -95,11 +95,13 @@ class ImageBuilder:
 class SpoolFile:
     """The temporary file from which a snapshot is streamed. Only one thread may use it.
 
-    A full disk stops the member, however slowly this file is read. So a thread watches the free
-    space, and frees first the part that was read and then the whole file."""
+    A slow client can keep this file for a long time. If the disk filled up meanwhile, the member's
+    next write would fail and stop it. So a background thread watches the free space. When space is
+    low, it frees the part that was already read. If that isn't enough, it deletes the file, and
+    only the snapshot fails."""
 
     def __init__(self, directory: str, expected_bytes: int = 0) -> None:
-        """Raises OSError, also if there is no room for `expected_bytes`."""
+        """Create the file. Raises OSError, e.g. if there is no room for `expected_bytes`."""
         self._directory = directory
         self._require_space(expected_bytes, expected_bytes)
         self._file = tempfile.TemporaryFile(  # noqa: SIM115  # closed by `close`
@@ -112,7 +114,8 @@ class SpoolFile:
         self._failure: tuple[object, ...] = ()
 
     def _require_space(self, new_bytes: int, file_bytes: int) -> None:
-        """A small file needs a small margin, so that a nearly full member can still be saved."""
+        """Raise OSError unless `new_bytes` and a margin fit on the disk. The margin is at most the
+        file's size, so that a small database can still be saved from a nearly full disk."""
         require_space(RealFileSystem(), self._directory, new_bytes + min(file_bytes, BURST_BYTES))
 
     def write(self, pages: bytes) -> None:
@@ -122,6 +125,7 @@ class SpoolFile:
         self._written_bytes += len(pages)
 
     def complete(self, metas: bytes) -> None:
+        """Write the meta pages, sync the file, and start to watch the space. Raises OSError."""
         self._write_at(metas, 0)
         system.sync_data(self._file.fileno())  # reports a failed write
         threading.Thread(target=self._watch_space, name="snapshot-space", daemon=True).start()
@@ -140,10 +144,11 @@ class SpoolFile:
         try:
             self._require_space(0, self._written_bytes)
         except OSError:
-            read = self._read_bytes
-            if not (read and RealFileSystem().deallocate(self._file.fileno(), 0, read)):
+            if not self._read_bytes:
                 raise
-            self._require_space(0, self._written_bytes - read)
+            if not RealFileSystem().deallocate(self._file.fileno(), 0, self._read_bytes):
+                raise
+            self._require_space(0, self._written_bytes - self._read_bytes)
 
     def _write_at(self, data: bytes, offset: int) -> None:
         descriptor = self._file.fileno()
@@ -154,7 +159,7 @@ class SpoolFile:
             system.sync_data(descriptor)
 
     def read(self, size: int) -> bytes:
-        """Read the next `size` bytes. Raises OSError if they had to make room."""
+        """Read the next `size` bytes. Raises OSError if the file was deleted to free space."""
         with self._lock:
             if self._read_bytes == self._written_bytes:
                 return b""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import chain
 
 from google.protobuf.message import DecodeError
 from google_crc32c import extend as extend_crc
@@ -31,20 +32,23 @@ class Status:
 
 
 def image_status(image: Contents) -> Status:
-    """Compute the status of a snapshot's bbolt database, validating every page (S3)."""
+    """Compute the status of a snapshot's bbolt database, validating every page (S3). Raises
+    `ImageError` or `OSError`."""
     with key_table() as keys:
         return _status(image, keys)
 
 
 def _status(image: Contents, keys: KeyTable[int]) -> Status:
-    checksum = revision = 0
+    checksum = 0
+    revision = 0
     version = b""
     for name, slices in image.tables():
         checksum = extend_crc(checksum, name)
         for pairs in slices:
-            checksum = extend_crc(checksum, b"".join([part for pair in pairs for part in pair]))
+            checksum = extend_crc(checksum, b"".join(chain.from_iterable(pairs)))
             if name == KEY.encode() and pairs:
-                revision = _revision(pairs[-1][0])
+                last_key, _ = pairs[-1]
+                revision = _revision(last_key)
                 for revision_key, record in pairs:
                     keys.set(_key(revision_key, record), None if is_tombstone(revision_key) else 1)
             if name == META.encode():
@@ -58,10 +62,12 @@ def _key(revision_key: bytes, record: bytes) -> bytes:
     try:
         return kv_pb2.KeyValue.FromString(record).key
     except DecodeError:
-        raise ImageError(f"the record at {revision_key[:32].hex()} is no key-value") from None
+        raise ImageError(
+            f"the record at {revision_key[:32].hex()} is not a valid KeyValue"
+        ) from None
 
 
 def _revision(key: bytes) -> int:
     if len(key) not in (PUT_LENGTH, TOMBSTONE_LENGTH):
-        raise ImageError(f"the key bucket holds {key[:32].hex()}, which is no revision")
+        raise ImageError(f"the key bucket holds {key[:32].hex()}, which is not a revision")
     return main_of(key)

@@ -55,9 +55,12 @@ def _storage_version(cluster_version: str) -> str:
 
 
 def bucket_slices(view: View, version: str) -> Iterator[tuple[bytes, Iterator[list[Pair]]]]:
+    """Yield each bucket's name and rows. `version` is stored as the `storageVersion`."""
     for table in BUCKETS:
         slices = view.items(table)
-        yield table.encode(), _with_version(slices, version) if table == META else slices
+        if table == META:
+            slices = _with_version(slices, version)
+        yield table.encode(), slices
 
 
 def _with_version(slices: Iterable[list[Pair]], version: str) -> Iterator[list[Pair]]:

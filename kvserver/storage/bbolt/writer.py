@@ -1,8 +1,8 @@
 """Writes a bbolt database from sorted key-value pairs in one pass (spec/bbolt.md §2.2).
 
-Call `begin` for a bucket, `add` with pairs, and `end`; after the last bucket `finish`. `take`
-returns finished pages in the order of the file. The two meta pages are the first ones but are known
-last. Memory use: one leaf, and per level of a tree the entries of one branch page.
+Call `begin` for a bucket, `add` with its pairs, and `end`. Call `finish` after the last bucket.
+`take` returns finished pages in the order of the file. The two meta pages come first in the file,
+but are known last. The writer keeps one leaf in memory, and one branch page per level of a tree.
 """
 
 from __future__ import annotations
@@ -45,6 +45,11 @@ CHILDREN_MIN = 3
 kept for the next page, so that no page has a single child (B5, F14)."""
 
 
+def _pages_for(size_bytes: int, page_bytes: int) -> int:
+    """Return the number of pages that `size_bytes` need."""
+    return (size_bytes + page_bytes - 1) // page_bytes
+
+
 class Pages:
     """Assigns page numbers, and buffers the finished pages until `take` is called."""
 
@@ -57,7 +62,7 @@ class Pages:
     def write(self, flags: int, count: int, body: list[bytes]) -> int:
         """Append a page; returns its number."""
         used = HEADER_BYTES + sum(map(len, body))
-        span = -(-used // self.page_bytes)
+        span = _pages_for(used, self.page_bytes)
         number = self.next
         self.next += span
         padding = bytes(span * self.page_bytes - used)
@@ -72,7 +77,8 @@ class Pages:
 
     def take(self) -> bytes:
         """Return the pages that were written since the last call."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         self.waiting_bytes = 0
         return b"".join(waiting)
 
@@ -88,13 +94,15 @@ class BranchLevel:
 
     def add(self, child: Child) -> Child | None:
         """Add a child. If that completes a branch page, write the page and return it."""
-        need = ELEMENT_BYTES + len(child[0])
+        key, _ = child
+        need = ELEMENT_BYTES + len(key)
         written = None
         if self._bytes + need > self._pages.page_bytes and len(self.pending) >= CHILDREN_MIN:
             last = self.pending.pop()
             written = self.write()
             self.pending = [last]
-            self._bytes = HEADER_BYTES + ELEMENT_BYTES + len(last[0])
+            last_key, _ = last
+            self._bytes = HEADER_BYTES + ELEMENT_BYTES + len(last_key)
         self.pending.append(child)
         self._bytes += need
         return written
@@ -108,8 +116,9 @@ class BranchLevel:
         for key, number in self.pending:
             head.append(BRANCH_ELEMENT.pack(position, len(key), number))
             position += len(key) - ELEMENT_BYTES
-        number = self._pages.write(BRANCH, count, [*head, *(key for key, _ in self.pending)])
-        return self.pending[0][0], number
+        keys = [key for key, _ in self.pending]
+        number = self._pages.write(BRANCH, count, head + keys)
+        return keys[0], number
 
 
 class TreeWriter:
@@ -126,7 +135,9 @@ class TreeWriter:
 
     def add(self, pairs: Iterable[Pair]) -> None:
         # Hot path: 1 us for each record of the database. Local variables save a quarter of that.
-        used, capacity, last = self._leaf_bytes, self._capacity_bytes, self._last_key
+        used = self._leaf_bytes
+        capacity = self._capacity_bytes
+        last = self._last_key
         for pair in pairs:
             key, value = pair
             if key <= last or len(key) > KEY_BYTES_MAX:
@@ -137,29 +148,36 @@ class TreeWriter:
             if used > capacity:
                 used, capacity = self._make_room(used, pair)
             self._leaf.append(pair)
-        self._leaf_bytes, self._capacity_bytes, self._last_key = used, capacity, last
+        self._leaf_bytes = used
+        self._capacity_bytes = capacity
+        self._last_key = last
 
     def _make_room(self, used: int, pair: Pair) -> tuple[int, int]:
         """Make room for `pair` by adding pages to the current leaf or by starting a new leaf.
         `used` is the leaf's size in bytes including the pair. Return (size, capacity) of the leaf
         that gets the pair."""
         page = self._pages.page_bytes
-        need = ELEMENT_BYTES + len(pair[0]) + len(pair[1])
+        key, value = pair
+        need = ELEMENT_BYTES + len(key) + len(value)
         if self._leaf and not self._may_grow(used, used - need):
             self._add_to_parent(self._write_leaf())
             used = HEADER_BYTES + need
-        return used, -(-used // page) * page
+        return used, _pages_for(used, page) * page
 
     def _may_grow(self, used: int, used_before: int) -> bool:
+        """Whether to add pages to the leaf, because ending it at `used_before` wastes space."""
         page = self._pages.page_bytes
-        has_room = -used_before % page > page // WASTE_PARTS
-        return has_room and used <= LEAF_PAGES_MAX * page
+        unused_bytes = _pages_for(used_before, page) * page - used_before
+        return unused_bytes > page // WASTE_PARTS and used <= LEAF_PAGES_MAX * page
 
     def _write_leaf(self) -> Child:
         leaf = self._leaf
         number = self._pages.write(LEAF, len(leaf), self._leaf_body())
         self._leaf = []
-        return leaf[0][0] if leaf else b"", number
+        if not leaf:
+            return b"", number
+        first_key, _ = leaf[0]
+        return first_key, number
 
     def _leaf_body(self) -> list[bytes]:
         """Encode the leaf: the element array, then keys and values in the same order (F9)."""
@@ -168,7 +186,8 @@ class TreeWriter:
         numbers: list[int] = []
         position = ELEMENT_BYTES * len(leaf)
         for key, value in leaf:
-            key_bytes, value_bytes = len(key), len(value)
+            key_bytes = len(key)
+            value_bytes = len(value)
             numbers += (flags, position, key_bytes, value_bytes)
             position += key_bytes + value_bytes - ELEMENT_BYTES
         return [pack(f"<{len(numbers)}I", *numbers), *chain.from_iterable(leaf)]
@@ -193,15 +212,17 @@ class TreeWriter:
 
     def finish(self) -> int:
         """Write the remaining pages; returns the number of the root page."""
-        root = self._write_leaf()
+        leaf = self._write_leaf()
         if not self._levels:
-            return root[1]
-        self._add_to_parent(root)
+            _, root_page = leaf
+            return root_page
+        self._add_to_parent(leaf)
         height = 0
         while True:
             level = self._levels[height]
             if len(level.pending) == 1 and not level.has_written:
-                return level.pending[0][1]
+                _, root_page = level.pending[0]
+                return root_page
             self._add_to_parent(level.write(), height + 1)
             height += 1
 
@@ -220,19 +241,20 @@ class ImageWriter:
         """The size of the bbolt database. Only valid after `finish`."""
 
     def begin(self, name: bytes) -> None:
-        assert self._tree is None, "the bucket before is not ended"
+        assert self._tree is None, "call end() for the previous bucket first"
         self._name = name
         self._tree = TreeWriter(self._pages)
 
     def add(self, pairs: Iterable[Pair]) -> None:
         """Add ascending pairs to the current bucket. Raises ValueError for a key that is out of
         order or too long."""
-        assert self._tree is not None, "no bucket is begun"
+        assert self._tree is not None, "call begin() first"
         self._tree.add(pairs)
 
     def end(self) -> None:
-        tree, self._tree = self._tree, None
-        assert tree is not None, "no bucket is begun"
+        tree = self._tree
+        self._tree = None
+        assert tree is not None, "call begin() first"
         value = tree.inline_value()
         if value is None:
             value = BUCKET.pack(tree.finish(), 0)

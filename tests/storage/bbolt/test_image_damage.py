@@ -81,23 +81,23 @@ def test_bbolt_file_with_trailing_bytes_is_accepted() -> None:
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (with_meta(TREE, 0, root=1), "the root is page 1"),
-        (with_meta(TREE, 0, root=LEAF_PAGE), "its root holds something that is no bucket"),
-        (with_header(TREE, LEAF_PAGE, id=3), "page 2: it says it is page 3"),
+        (with_meta(TREE, 0, root=1), "the root page 1 is out of range"),
+        (with_meta(TREE, 0, root=LEAF_PAGE), "its root must contain only buckets"),
+        (with_header(TREE, LEAF_PAGE, id=3), "page 2: its header has the ID 3"),
         (with_header(TREE, LEAF_PAGE, flags=0x10), "page 2: flags 0x10"),
         (with_header(TREE, LEAF_PAGE, flags=3), "page 2: flags 0x3"),
-        (with_header(TREE, LEAF_PAGE, count=300), "page 2: 300 elements"),
+        (with_header(TREE, LEAF_PAGE, count=300), "page 2: invalid element count 300"),
         (with_header(TREE, LEAF_PAGE, overflow=10**6), "page 2: overflow 1000000"),
         (with_header(TREE, LEAF_PAGE, overflow=1), "page 3: used twice"),
-        (with_header(TREE, BRANCH_PAGE, count=0), "page 126: 0 elements"),
+        (with_header(TREE, BRANCH_PAGE, count=0), "page 126: invalid element count 0"),
         (put(TREE, TOP_PAGE * 4096 + 24, struct.pack("<Q", 999)), "page 999: there is no such"),
         (put(TREE, TOP_PAGE * 4096 + 24, struct.pack("<Q", 1)), "page 1: there is no such page"),
         (put(TREE, TOP_PAGE * 4096 + 24, struct.pack("<Q", 170)), "page 170|used twice"),
         (put(TREE, TOP_PAGE * 4096 + 24, struct.pack("<Q", TOP_PAGE)), "page 171: used twice"),
-        (put(TREE, LEAF_PAGE * 4096 + 20, b"\xff\xff"), "page 2: an element lies outside"),
-        (put(TREE, LEAF_PAGE * 4096 + 20, bytes(4)), "page 2: an element lies outside"),
-        (put(TREE, BRANCH_PAGE * 4096 + 16, b"\xff\xff"), "page 126: an element lies outside"),
-        (put(TREE, LEAF_PAGE * 4096 + 4096 - 800, b"\xff" * 700), "page 2: .*order|outside"),
+        (put(TREE, LEAF_PAGE * 4096 + 20, b"\xff\xff"), "page 2: an element is out of bounds"),
+        (put(TREE, LEAF_PAGE * 4096 + 20, bytes(4)), "page 2: an element is out of bounds"),
+        (put(TREE, BRANCH_PAGE * 4096 + 16, b"\xff\xff"), "page 126: an element is out of bounds"),
+        (put(TREE, LEAF_PAGE * 4096 + 4096 - 800, b"\xff" * 700), "page 2: .*order|bounds"),
     ],
 )
 def test_each_kind_of_damage_is_reported_with_its_page_number(content: bytes, words: str) -> None:
@@ -203,7 +203,7 @@ def test_reader_rejects_a_page_that_claims_a_huge_size(monkeypatch: pytest.Monke
     content = write_image([(b"b", [(b"k", bytes(10_000))])])
     assert contents(content) == {b"b": [(b"k", bytes(10_000))]}
     monkeypatch.setattr(reader, "IMAGE_PAGE_RUN_BYTES_MAX", 8192)
-    assert refusal(content) == "corrupt image, page 2: overflow 2"
+    assert refusal(content) == "corrupt image, page 2: overflow 2 is too large"
 
 
 @pytest.mark.parametrize("child", [TOP_PAGE, BRANCH_PAGE])
@@ -219,7 +219,7 @@ def test_iteration_over_a_page_that_is_referenced_twice_fails(child: int) -> Non
 def test_bbolt_file_with_overlapping_page_elements_is_rejected() -> None:
     """Otherwise thousands of elements could each return a copy of one very long value."""
     first_value_bytes = LEAF_PAGE * 4096 + HEADER.size + 12
-    assert "lies outside" in refusal(put(TREE, first_value_bytes, struct.pack("<I", 1000)))
+    assert "is out of bounds" in refusal(put(TREE, first_value_bytes, struct.pack("<I", 1000)))
 
 
 def test_bbolt_file_with_too_many_buckets_is_rejected() -> None:

@@ -56,7 +56,7 @@ def test_record_that_overflows_the_key_index_is_refused(numbers: dict[str, int])
 def test_record_that_is_no_key_value_is_refused(record: bytes) -> None:
     with (
         opened(store_image({"key": [(revision(2), record)]})) as image,
-        pytest.raises(ImageError, match="revision 2 is no KeyValue"),
+        pytest.raises(ImageError, match="revision 2 is not a valid KeyValue"),
     ):
         Importer(MemoryBackend()).run(image.tables(), None)
 

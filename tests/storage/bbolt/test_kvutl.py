@@ -296,7 +296,7 @@ def test_restore_of_an_invalid_snapshot_leaves_no_directory(
     missing = "snapshot missing hash but --skip-hash-check=false"
     assert refused(capsys, *restore, "raw", *words) == missing
     output = refused(capsys, *restore, "record", *words)
-    assert output == "the record of revision 9 is no KeyValue"
+    assert output == "the record of revision 9 is not a valid KeyValue"
     for name in ("d", "w"):
         assert os.path.exists(name) is is_there
         assert not is_there or os.listdir(name) == []
@@ -337,11 +337,14 @@ def test_skip_hash_check_restores_a_file_without_a_digest(workdir: Path) -> None
 @pytest.mark.parametrize(
     ("tables", "words"),
     [
-        ({"key": [(b"short", b"")]}, "the key bucket holds 73686f7274: no revision"),
-        ({"key": [(bytes(8) + b"-" + bytes(8), b"")]}, "no revision"),
-        ({"meta": [(b"finishedCompactRev", b"x")]}, "finishedCompactRev is 78: no revision"),
-        ({"authUsers": [(b"A" * 512, b"")]}, "a key of 512 bytes that is no name"),
-        ({"lease": [(b"A" * 512, b"")]}, "a key of 512 bytes that is no name"),
+        ({"key": [(b"short", b"")]}, "the key bucket holds 73686f7274, which is not a revision"),
+        ({"key": [(bytes(8) + b"-" + bytes(8), b"")]}, "not a revision"),
+        (
+            {"meta": [(b"finishedCompactRev", b"x")]},
+            "finishedCompactRev is 78, which is not a revision",
+        ),
+        ({"authUsers": [(b"A" * 512, b"")]}, "a key of 512 bytes, which is too long"),
+        ({"lease": [(b"A" * 512, b"")]}, "a key of 512 bytes, which is too long"),
         ({"cluster": [(b"clusterVersion", b"99.0.0")]}, "a cluster of version 99.0.0"),
     ],
 )
