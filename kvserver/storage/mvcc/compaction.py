@@ -4,11 +4,12 @@ removed in short steps (spec/kv.md §9).
 After `Store.compact`, reads below the revision fail, and the compaction is recorded as scheduled.
 Its job computes the hash up to that revision (X5), removes superseded records, and records the
 compaction as finished. If the process is killed in between, the next start repeats the job;
-removing a record twice does nothing. A key loses its oldest records first, so a partial removal
-can't make a deleted key reappear.
+removing a record twice does nothing. A key loses its oldest records first. If its tombstone were
+removed before its last put, a restart in between would bring the deleted key back.
 
-Jobs run in the order of their compactions. Before its first removal, a job waits for reads below
-its revision.
+Jobs run in the order of their compactions. Before it removes anything, a job waits for the reads
+below its revision. A long Range runs in steps, and would otherwise miss the keys whose records were
+removed between two of its steps.
 """
 
 from __future__ import annotations
@@ -35,6 +36,9 @@ NEVER_COMPACTED: Final = -1
 HASHES_MAX: Final = 10
 """The number of recent compactions whose KV hash is kept for HashKV requests (X5)."""
 BACKEND_PAGE_BYTES: Final = 4096
+# The positions in a revision key of the second-lowest bytes of main and sub.
+_MAIN_SHARD_BYTE: Final = 6
+_SUB_SHARD_BYTE: Final = 15
 
 
 class _RevisionSet:
@@ -47,11 +51,11 @@ class _RevisionSet:
     def shard(self, revision: RevisionKey) -> set[RevisionKey]:
         """Return the shard that holds `revision`. The shards fill unevenly on purpose, so that they
         aren't all resized at the same moment."""
-        return self._shards[revision[6] ^ revision[15]]
+        return self._shards[revision[_MAIN_SHARD_BYTE] ^ revision[_SUB_SHARD_BYTE]]
 
     def excluding(self, pairs: list[Pair]) -> list[Pair]:
         """Return the records whose revisions are not in the set."""
-        return [pair for pair in pairs if pair[0] not in self.shard(pair[0])]
+        return [(key, record) for key, record in pairs if key not in self.shard(key)]
 
     def take(self, pairs: list[Pair]) -> list[RevisionKey]:
         """Remove the revision keys of `pairs` from this set, and return those that were present."""
@@ -108,10 +112,10 @@ class Compactions:
         stored = self.backend.get_from(META, key)
         return NEVER_COMPACTED if stored is None else main_of(stored)
 
-    def finish(self, job: CompactionJob, found: KVHash | None) -> None:
+    def finish(self, job: CompactionJob, kv_hash: KVHash | None) -> None:
         self.jobs.popleft()
-        if found is not None:
-            self.hashes.append(found)
+        if kv_hash is not None:
+            self.hashes.append(kv_hash)
         self.finished_revision = job.revision
         self.index.forget_changes(job.revision)
         failpoints.hit("compactBeforeSetFinishedCompact")
@@ -181,7 +185,8 @@ class CompactionJob:
         """Do the next short part of the compaction. Return True when the compaction is finished."""
         if self.is_finished:
             return True
-        compactions, index = self._compactions, self._compactions.index
+        compactions = self._compactions
+        index = self._compactions.index
         self.last_step = CompactionStep()
         if compactions.jobs[0] is not self:
             compactions.jobs[0].step()
@@ -201,24 +206,28 @@ class CompactionJob:
 
     def _next_keys(self) -> list[tuple[bytes, KeyHistory, int]]:
         """The next keys to compact, as (key, history, number of revisions to remove)."""
-        found: list[tuple[bytes, KeyHistory, int]] = []
-        keys = histories = 0
-        room = self._limits.compaction_step_records
-        while self._next_key is not None and keys < self._limits.compaction_step_keys:
+        batch: list[tuple[bytes, KeyHistory, int]] = []
+        keys_seen = 0
+        histories_seen = 0
+        records_left = self._limits.compaction_step_records
+        while self._next_key is not None and keys_seen < self._limits.compaction_step_keys:
             page, self._next_key = self._compactions.index.compactable(
                 self._next_key, self._limits.compaction_page_keys
             )
-            keys += self._limits.compaction_page_keys
+            keys_seen += self._limits.compaction_page_keys
             for key, history in page:
                 count = key_history.removable(history, self.revision, self._bound)
-                if count and room:
-                    found.append((key, history, min(count, room)))
-                room -= count
-                histories += 1
-                if room < 0 or histories >= self._limits.compaction_step_histories:
-                    self._next_key = key if room < 0 else key + b"\0"
-                    return found
-        return found
+                if count and records_left:
+                    batch.append((key, history, min(count, records_left)))
+                records_left -= count
+                histories_seen += 1
+                if records_left < 0:
+                    self._next_key = key  # this key has more revisions to remove
+                    return batch
+                if histories_seen >= self._limits.compaction_step_histories:
+                    self._next_key = key + b"\0"
+                    return batch
+        return batch
 
     def _remove_from_index(self) -> None:
         removed: list[RevisionKey] = []

@@ -57,8 +57,8 @@ class Comparer:
                 return
 
     def _evaluate_range(self, compare: rpc_pb2.Compare) -> Iterator[int]:
-        """A missing key has 0 as its version, revisions and lease, and every comparison of its
-        value is false (C3, C4)."""
+        """Set `holds` to whether `compare` is true for every key in its range. A missing key has 0
+        as its version, revisions and lease, and every comparison of its value is false (C3, C4)."""
         request = rpc_pb2.RangeRequest(key=compare.key, range_end=compare.range_end)
         query = RangeQuery(request, self._revision)
         is_empty = True
@@ -67,15 +67,19 @@ class Comparer:
             page, key = page_of(self._store, query, key, self._store.limits.page_keys_min)
             is_empty = is_empty and not page
             if compare.target == _MOD:
-                result, given = compare.result, compare.mod_revision
-                self.holds = all(_relates(result, main_of(found), given) for found in page)
+                result = compare.result
+                given = compare.mod_revision
+                self.holds = all(_relates(result, main_of(revision), given) for revision in page)
             else:
                 for records in fetch(self._store, page, self._answer):
                     self.holds = self.holds and _all_hold(compare, records)
                     cost = 2 * cost_of(records)
                     records.clear()
                     yield cost
-            yield KEY_COST + len(page) if key is None else self._store.limits.page_keys_min
+            if key is None:
+                yield KEY_COST + len(page)
+            else:
+                yield self._store.limits.page_keys_min
         if is_empty:
             self.holds = compare.target != _VALUE and _holds(compare, _MISSING)
 
@@ -103,14 +107,17 @@ def _indexed_numbers(store: Store, compare: rpc_pb2.Compare) -> tuple[int, int]:
     """Return the two numbers that a compare of one key tests, without reading its record: the key's
     current version, revision or lease ID, and the number given in `compare`. An unset number counts
     as 0 (C2). An unknown compare target gives (0, 0) (C5)."""
-    index, key = store.index, compare.key
+    index = store.index
+    key = compare.key
     target: int = compare.target
     if target == _MOD:
         return index.mod_revision(key), compare.mod_revision
     if target == _CREATE:
-        return index.generation(key)[0], compare.create_revision
+        create_revision, _ = index.generation(key)
+        return create_revision, compare.create_revision
     if target == _VERSION:
-        return index.generation(key)[1], compare.version
+        _, version = index.generation(key)
+        return version, compare.version
     if target == _LEASE:
         return store.lease_of(key), compare.lease
     return 0, 0

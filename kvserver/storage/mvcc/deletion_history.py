@@ -28,13 +28,19 @@ class DeletionHistory:
         self._open_read = store.compactions.open_reads.begin(store.revision - 1)
 
     def events_from(self, main: int, sub: int, last_revision: int, limit: int) -> list[Event]:
+        """Return up to `limit` events in order, from the sub revision `sub` on."""
         assert main == last_revision == self.revision
-        stop = sub + limit
-        found = list(self._events[bisect_left(self._subs, sub) : bisect_left(self._subs, stop)])
-        for first, keys in self._deletions:
-            for at in range(max(sub, first), min(stop, first + len(keys))):
-                found.append(event_of(*tombstone_pair(keys[at - first], main, at)))
-        return sorted(found, key=lambda event: event.sub) if self._events else found
+        end_sub = sub + limit
+        first = bisect_left(self._subs, sub)
+        end = bisect_left(self._subs, end_sub)
+        events = list(self._events[first:end])
+        for first_sub, keys in self._deletions:
+            for key_sub in range(max(sub, first_sub), min(end_sub, first_sub + len(keys))):
+                revision, record = tombstone_pair(keys[key_sub - first_sub], main, key_sub)
+                events.append(event_of(revision, record))
+        if self._events:
+            events.sort(key=lambda event: event.sub)
+        return events
 
     def kv_at(self, key: bytes, revision: int) -> bytes | None:
         return self._store.kv_at(key, revision)

@@ -26,8 +26,10 @@ class HashJob:
     __slots__ = ("_open_read", "_scan", "_store", "hash")
 
     def __init__(self, store: Store, revision: int) -> None:
+        """Raises `FutureRev` or `Compacted` if the revision can't be hashed."""
         self._store = store
-        compactions, compact_revision = store.compactions, store.compact_revision
+        compactions = store.compactions
+        compact_revision = store.compact_revision
         # The hash of a compaction is found by its exact revision only.
         self.hash = next(
             (stored for stored in compactions.hashes if stored.revision == revision), None
@@ -72,7 +74,11 @@ def _live_at(index: Index, bound: bytes) -> Kept:
     """Return a filter that keeps each key's newest put before the revision key `bound`."""
 
     def kept(pairs: list[Pair]) -> list[Pair]:
-        return [pair for pair in pairs if index.find(key_of(pair[1]), bound) == pair[0]]
+        return [
+            (revision, record)
+            for revision, record in pairs
+            if index.find(key_of(record), bound) == revision
+        ]
 
     return kept
 
@@ -95,17 +101,15 @@ class BackendHash:
                 yield table, pairs
 
     def step(self) -> bool:
-        found = next(self._slices, None)
-        if found is None:
+        next_slice = next(self._slices, None)
+        if next_slice is None:
             self._snapshot.close()
             return True
-        table, pairs = found
-        parts = [
-            part
-            for key, value in pairs
-            if table != META or key not in _BOOKKEEPING
-            for part in (key, value)
-        ]
+        table, pairs = next_slice
+        parts: list[bytes] = []
+        for key, value in pairs:
+            if table != META or key not in _BOOKKEEPING:
+                parts += (key, value)
         self._hash = extend_crc(self._hash, b"".join(parts))
         return False
 

@@ -1,8 +1,11 @@
 """HashKV: a checksum of the store as of a revision, equal to etcd's (spec/kv.md X1 to X5).
 
-CRC-32C over the word `key` and then every record that counts: key bytes, value bytes, in revision
-order. The result doesn't depend on how many of the compacted records have already been removed, so
-it is equal on all members.
+The checksum is the CRC-32C of the word `key`, followed by the key and value of each record that
+`KVHash` covers, in revision order.
+
+Members remove compacted records at different speeds. If the hash covered those records, healthy
+members would have different hashes, and would be reported as corrupt. So the scan skips them even
+if they are still stored.
 """
 
 from __future__ import annotations
@@ -86,15 +89,16 @@ class HashScan:
         """Hash the next records. Return True when the scan is complete."""
         if not self._bound:
             return True  # for a negative revision, the hash is the seed (X3)
-        pairs = self.last_read = self._backend.scan(
-            self._next, self._bound, self._limit, STEP_BYTES
-        )
+        pairs = self._backend.scan(self._next, self._bound, self._limit, STEP_BYTES)
+        self.last_read = pairs
         if not pairs:
             return True
-        self._next = pairs[-1][0] + b"\0"
+        last_key, _ = pairs[-1]
+        self._next = last_key + b"\0"
         size = sum(len(record) for _, record in pairs)
         is_last = len(pairs) < self._limit and size < STEP_BYTES
-        self._limit = max(1, min(self._step_records, len(pairs) * STEP_BYTES // (size + 1)))
+        records_that_fit = len(pairs) * STEP_BYTES // (size + 1)
+        self._limit = max(1, min(self._step_records, records_that_fit))
         self._add(self._without_tombstones_at_compact_revision(pairs))
         return is_last
 
@@ -113,11 +117,10 @@ class HashScan:
     def _add(self, pairs: list[Pair]) -> None:
         below = bisect_left(pairs, self._compact_bound, key=itemgetter(0))
         if self._hash_of_all is not None:
-            self._hash_of_all = (
-                None
-                if self._kept(pairs)
-                else _crc(self._surviving(pairs, below), self._hash_of_all)
-            )
+            if self._kept(pairs):
+                self._hash_of_all = None
+            else:
+                self._hash_of_all = _crc(self._surviving(pairs, below), self._hash_of_all)
         if below:
             pairs = self._kept(pairs[:below]) + pairs[below:]
         self._counted = _crc(pairs, self._counted)
@@ -133,10 +136,15 @@ class HashScan:
     def _without_tombstones_at_compact_revision(self, pairs: list[Pair]) -> list[Pair]:
         """Drop the tombstones whose revision is the compact revision. Other members may have
         removed them already, and all members must get the same hash."""
-        if pairs[0][0] >= self._compact_bound:
+        first_key, _ = pairs[0]
+        if first_key >= self._compact_bound:
             return pairs
-        at = self._compact_revision.to_bytes(8)
-        return [pair for pair in pairs if not (is_tombstone(pair[0]) and pair[0][:8] == at)]
+        prefix = self._compact_revision.to_bytes(8)
+        return [
+            (key, record)
+            for key, record in pairs
+            if not (is_tombstone(key) and key.startswith(prefix))
+        ]
 
 
 def _crc(pairs: list[Pair], value: int) -> int:

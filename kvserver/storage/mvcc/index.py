@@ -7,7 +7,7 @@ Invariants
 - Every revision in the index has a record in the backend.
 
 Reads of the current revision use `live` only. Reads of the past look at live and dead keys and pick
-their revision. Intervals are [key, end); an end of None means that there is none.
+their revision. Intervals are [key, end); an end of None means no upper bound.
 
 Used only on the event loop."""
 
@@ -80,7 +80,8 @@ class Index:
         self.deletions.append(deletion)
         self._deleted.append((deletion.main, deletion.keys))
         while sum([len(keys) for _, keys in self._deleted]) > self._changes_max:
-            self.changes_floor = max(self.changes_floor, self._deleted.pop(0)[0])
+            oldest_revision, _ = self._deleted.pop(0)
+            self.changes_floor = max(self.changes_floor, oldest_revision)
 
     def step_deletions(self) -> None:
         """Remove the next few keys of the oldest unfinished `LongDelete` from the index."""
@@ -142,16 +143,16 @@ class Index:
 
         The search starts at `key`, and examines up to `limit` existing and `limit` deleted keys."""
         stop = self._skip(key, None, limit)
-        found = []
-        for tree, kept in ((self.live, 1), (self.dead, 0)):
+        candidates = []
+        for tree, revisions_min in ((self.live, 1), (self.dead, 0)):
             histories = tree.histories(key, stop)
             if any(histories):
                 for position, current_key in enumerate(tree.keys(key, stop)):
                     history = histories[position]
-                    if history is not None and key_history.length(history) > kept:
-                        found.append((current_key, history))
-        found.sort()
-        return found, stop
+                    if history is not None and key_history.length(history) > revisions_min:
+                        candidates.append((current_key, history))
+        candidates.sort()
+        return candidates, stop
 
     def remove_oldest(self, key: bytes, history: KeyHistory, count: int) -> None:
         """Remove the `count` oldest revisions from the key's history."""
@@ -159,8 +160,11 @@ class Index:
         left = key_history.length(history)
         if not left:
             self._take_dead(key)
-        elif left == 1 and key_history.generation(history)[1] == 1 and self.live.seek(key):
-            self.live.replace(self.live.revision(), None)
+        elif left == 1:
+            _, version = key_history.generation(history)
+            if version == 1 and self.live.seek(key):
+                # A key that was put only once needs no history.
+                self.live.replace(self.live.revision(), None)
 
     def discard_some(self, count: int) -> bool:
         """Free about `count` keys of an index that is no longer used; True when it is empty.
@@ -219,8 +223,11 @@ class Index:
         while first is not None and first != end:
             stop = self.live.skip(first, end, self._skipped_keys)
             if self.count(first, stop):
-                found, pending = self.live.keys(first, stop), self._pending(first, stop)
-                keys += [live for live in found if live not in pending] if pending else found
+                batch = self.live.keys(first, stop)
+                pending = self._pending(first, stop)
+                if pending:
+                    batch = [live_key for live_key in batch if live_key not in pending]
+                keys += batch
             first = stop
         return keys
 
@@ -241,15 +248,20 @@ class Index:
     def newest_puts(
         self, key: bytes, end: bytes | None
     ) -> dict[RevisionKey, tuple[bytes, int, int]]:
-        """Return the key, create revision and version of the newest put of each key of `live` in
-        [key, end), by its revision key."""
-        found = {}
-        keys, histories = self.live.keys(key, end), self.live.histories(key, end)
+        """Describe the newest put of each `live` key in [key, end), as {revision key: (key, create
+        revision, version)}."""
+        puts = {}
+        keys = self.live.keys(key, end)
+        histories = self.live.histories(key, end)
         for position, revision in enumerate(self.live.revisions(key, end)):
             history = histories[position]
-            create, version = key_history.generation(history) if history else (main_of(revision), 1)
-            found[revision] = keys[position], create, version
-        return found
+            if history:
+                create_revision, version = key_history.generation(history)
+            else:
+                create_revision = main_of(revision)
+                version = 1
+            puts[revision] = keys[position], create_revision, version
+        return puts
 
     def page_at(self, key: bytes, end: bytes | None, limit: int, bound: bytes) -> Page:
         """Return the revision keys that the keys in [key, end) had just before the revision key
@@ -257,7 +269,8 @@ class Index:
         are examined."""
         stop = self._skip(key, end, limit)
         following = None if stop == end else stop
-        live, dead = self.live.revisions(key, stop), self.dead.revisions(key, stop)
+        live = self.live.revisions(key, stop)
+        dead = self.dead.revisions(key, stop)
         pending = self._pending(key, stop, bound)
         if not pending and max(live + dead, default=b"") < bound:  # no key has changed since
             return live, following
@@ -266,8 +279,9 @@ class Index:
             histories = tree.histories(key, stop)
             for position, current_key in enumerate(tree.keys(key, stop)):
                 if revisions[position] >= bound:
-                    if found := _find(histories[position], bound):
-                        rows.append((current_key, found))
+                    earlier_put = _find(histories[position], bound)
+                    if earlier_put:
+                        rows.append((current_key, earlier_put))
                 elif tree is self.live and not (pending and current_key in pending):
                     rows.append((current_key, revisions[position]))
         rows.sort()
@@ -276,11 +290,11 @@ class Index:
     def _pending(self, key: bytes, end: bytes | None, before: bytes | None = None) -> set[bytes]:
         """Return the keys in [key, end) that a `LongDelete` has yet to remove from the index. With
         `before`, only deletions below that revision key count."""
-        found: set[bytes] = set()
+        pending_keys: set[bytes] = set()
         for deletion in self.deletions:
             if before is None or revision_key(deletion.main, deletion.sub) < before:
-                found.update(deletion.pending(key, end))
-        return found
+                pending_keys.update(deletion.pending(key, end))
+        return pending_keys
 
     def _skip(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
         """Return a range end that shortens [key, end) to at most `count` existing keys and at most
@@ -295,28 +309,33 @@ class Index:
         if revision < self.changes_floor:
             return None
         if end == key + b"\0":  # one key needs no scan of the changes
-            return int(self.find(key, revision_key(revision + 1, 0)) is not None)
+            put = self.find(key, revision_key(revision + 1, 0))
+            return 0 if put is None else 1
         count = self.count(key, end)
-        for _, changed, growth in self.changes[bisect_left(self.changes, (revision + 1,)) :]:
+        # Start with the current count, and undo the later creations and deletions.
+        first_later = bisect_left(self.changes, (revision + 1,))
+        for _, changed, growth in self.changes[first_later:]:
             if key <= changed and (end is None or changed < end):
                 count -= growth
         for main, keys in self._deleted:
             if main > revision:
                 first = bisect_left(keys, key)
-                count += (len(keys) if end is None else bisect_left(keys, end, first)) - first
+                last = len(keys) if end is None else bisect_left(keys, end, first)
+                count += last - first
         return count
 
     def _note_change(self, main: int, key: bytes, growth: int) -> None:
         changes = self.changes
         changes.append((main, key, growth))
         if len(changes) >= self._changes_max:
-            self.forget_changes(changes[len(changes) // 2][0])
+            middle_revision, _key, _growth = changes[len(changes) // 2]
+            self.forget_changes(middle_revision)
 
     def forget_changes(self, revision: int) -> None:
         """Free the key creations and deletions up to `revision`."""
         self.changes_floor = max(self.changes_floor, revision)
         del self.changes[: bisect_left(self.changes, (revision + 1,))]
-        self._deleted = [deleted for deleted in self._deleted if deleted[0] > revision]
+        self._deleted = [(main, keys) for main, keys in self._deleted if main > revision]
 
 
 def _find(history: KeyHistory | None, bound: bytes) -> RevisionKey | None:

@@ -25,9 +25,11 @@ class IndexBuilder:
         """The revision of the last record."""
 
     def add(self, pairs: list[Pair]) -> None:
-        index, leases = self.index, self.leases
+        index = self.index
+        leases = self.leases
         for revision, record in pairs:
-            key, lease = key_of(record), 0
+            key = key_of(record)
+            lease = 0
             if is_tombstone(revision):
                 index.add_tombstone(key, revision)
             else:
@@ -52,11 +54,13 @@ class ReceivedIndex:
         self._builder: IndexBuilder | None = None
 
     def put(self, snapshot_index: int, builder: IndexBuilder) -> None:
-        self._snapshot_index, self._builder = snapshot_index, builder
+        self._snapshot_index = snapshot_index
+        self._builder = builder
 
     def take(self, snapshot_index: int) -> IndexBuilder | None:
         """Remove and return the key index built for the snapshot at this raft index, if any."""
-        builder, self._builder = self._builder, None
+        builder = self._builder
+        self._builder = None
         return builder if snapshot_index == self._snapshot_index else None
 
     def discard(self, builder: IndexBuilder) -> None:

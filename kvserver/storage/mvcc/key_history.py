@@ -51,8 +51,8 @@ def length(history: KeyHistory) -> int:
 
 def generation(history: KeyHistory) -> tuple[int, int]:
     """The create revision and the version of a live key."""
-    found: tuple[int, int] = _read_header(history)
-    return found
+    header: tuple[int, int] = _read_header(history)
+    return header
 
 
 def add_put(history: KeyHistory, put: RevisionKey, create_revision: int, version: int) -> None:
@@ -70,20 +70,23 @@ def find(history: KeyHistory, bound: bytes) -> RevisionKey | None:
     count = _count_below(history, bound)
     if not count:
         return None
-    found = _revision_at(history, count - 1)
-    return None if is_tombstone(found) else found
+    newest = _revision_at(history, count - 1)
+    return None if is_tombstone(newest) else newest
 
 
 def removable(history: KeyHistory, revision: int, bound: bytes) -> int:
     """Return how many of a key's oldest revisions a compaction at `revision` removes (Z3).
 
     `bound` is `bound_after(revision)`. The put that was current at `revision` is kept. A tombstone
-    at exactly `revision` is kept too, for watchers that start there."""
+    at exactly `revision` is kept too. A watch may still start at that revision, and would otherwise
+    miss the deletion."""
     count = _count_below(history, bound)
     if not count:
         return 0
     newest = _revision_at(history, count - 1)
-    return count if is_tombstone(newest) and main_of(newest) != revision else count - 1
+    if is_tombstone(newest) and main_of(newest) != revision:
+        return count
+    return count - 1
 
 
 def revisions(history: KeyHistory, first: int, last: int) -> list[RevisionKey]:
@@ -98,11 +101,13 @@ def remove_oldest(history: KeyHistory, count: int) -> None:
 
 def _revision_at(history: KeyHistory, position: int) -> RevisionKey:
     item: bytes = _read_item(history, _HEADER_BYTES + position * _ITEM_BYTES)[0]
-    return item if item[PUT_LENGTH] else item[:PUT_LENGTH]
+    is_padded_put = item[PUT_LENGTH] == 0
+    return item[:PUT_LENGTH] if is_padded_put else item
 
 
 def _count_below(history: KeyHistory, bound: bytes) -> int:
-    low, high = 0, length(history)
+    low = 0
+    high = length(history)
     while low < high:
         middle = (low + high) // 2
         if _revision_at(history, middle) < bound:

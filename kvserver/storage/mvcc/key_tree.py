@@ -95,7 +95,8 @@ class KeyTree:
     def insert(self, key: bytes, revision: RevisionKey, history: KeyHistory | None) -> None:
         """Insert a key at the cursor, after `seek` didn't find it. `revision` must have the length
         of a put's revision key."""
-        leaf, position = self._leaf, self._position
+        leaf = self._leaf
+        position = self._position
         leaf.keys.insert(position, key)
         leaf.histories.insert(position, history)
         leaf.revisions[position * PUT_LENGTH : position * PUT_LENGTH] = revision
@@ -105,7 +106,9 @@ class KeyTree:
             self._rebalance(self._number, 1, leaf)
 
     def remove(self) -> None:
-        leaf, position = self._leaf, self._position
+        """Remove the key at the cursor. A leaf that becomes small is merged with a neighbor."""
+        leaf = self._leaf
+        position = self._position
         del leaf.keys[position]
         del leaf.histories[position]
         del leaf.revisions[position * PUT_LENGTH : (position + 1) * PUT_LENGTH]
@@ -124,7 +127,8 @@ class KeyTree:
         return self._position < len(keys) and keys[self._position] == key
 
     def _is_just_before(self, key: bytes) -> bool:
-        keys, position = self._leaf.keys, self._position
+        keys = self._leaf.keys
+        position = self._position
         if position >= len(keys) or key < keys[position]:
             return False
         if position + 1 < len(keys):
@@ -147,17 +151,18 @@ class KeyTree:
         self._separators[number : number + count - 1] = [
             new_leaf.keys[0] for new_leaf in leaves[1:]
         ]
-        self._number, self._leaf = number, leaves[0]
+        self._number = number
+        self._leaf = leaves[0]
 
     # Intervals
 
     def count(self, key: bytes, end: bytes | None) -> int:
         """Return the number of keys in [key, end). Counting a million keys takes about 50 µs."""
-        first, before = self._locate(key)
+        first_leaf, start_position = self._locate(key)
         if end is None:
-            return sum(self._sizes[first:]) - before
-        last, within = self._locate(max(key, end))
-        return sum(self._sizes[first:last]) - before + within
+            return sum(self._sizes[first_leaf:]) - start_position
+        last_leaf, end_position = self._locate(max(key, end))
+        return sum(self._sizes[first_leaf:last_leaf]) - start_position + end_position
 
     def skip(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
         """Return the key that follows the first `count` keys in [key, end), or `end` if there is no
@@ -166,29 +171,31 @@ class KeyTree:
         position += count
         for number in range(first, len(self._sizes)):
             if position < self._sizes[number]:
-                found = self._leaves[number].keys[position]
-                return found if end is None or found < end else end
+                next_key = self._leaves[number].keys[position]
+                return next_key if end is None or next_key < end else end
             position -= self._sizes[number]
         return end
 
     def keys(self, key: bytes, end: bytes | None) -> list[bytes]:
-        found: list[bytes] = []
+        keys: list[bytes] = []
         for leaf, first, last in self._spans(key, end):
-            found += leaf.keys[first:last]
-        return found
+            keys += leaf.keys[first:last]
+        return keys
 
     def revisions(self, key: bytes, end: bytes | None) -> list[RevisionKey]:
-        found: list[RevisionKey] = []
+        revisions: list[RevisionKey] = []
         for leaf, first, last in self._spans(key, end):
             joined = bytes(leaf.revisions[first * PUT_LENGTH : last * PUT_LENGTH])
-            found += [joined[n * PUT_LENGTH : (n + 1) * PUT_LENGTH] for n in range(last - first)]
-        return found
+            revisions += [
+                joined[n * PUT_LENGTH : (n + 1) * PUT_LENGTH] for n in range(last - first)
+            ]
+        return revisions
 
     def histories(self, key: bytes, end: bytes | None) -> list[KeyHistory | None]:
-        found: list[KeyHistory | None] = []
+        histories: list[KeyHistory | None] = []
         for leaf, first, last in self._spans(key, end):
-            found += leaf.histories[first:last]
-        return found
+            histories += leaf.histories[first:last]
+        return histories
 
     def _spans(self, key: bytes, end: bytes | None) -> list[tuple[_Leaf, int, int]]:
         """Return (leaf, start position, end position) for each leaf with keys in [key, end)."""
@@ -199,7 +206,8 @@ class KeyTree:
             last = min(self._sizes[number], first + left)
             spans.append((self._leaves[number], first, last))
             left -= last - first
-            number, first = number + 1, 0
+            number += 1
+            first = 0
         return spans
 
     def discard_some(self, count: int) -> None:

@@ -18,7 +18,8 @@ from kvserver.storage.mvcc.revision import RevisionKey, tombstone_key
 from kvserver.wire.key_value import encode_tombstone
 
 LONG_BYTES = 32 * 1024
-"""A deletion is also long if its keys together exceed this size, because it doesn't copy them."""
+"""A deletion of few keys also becomes a `LongDelete` if the keys together exceed this size. An
+ordinary deletion would copy them all at once."""
 
 
 def tombstone_pair(key: bytes, main: int, sub: int) -> tuple[RevisionKey, bytes]:
@@ -107,7 +108,8 @@ class LongDelete:
         removed from the key index."""
         if not keys or not self.pending_count(keys[0], keys[-1] + b"\0"):
             return keys
-        deleted, position = self.keys, self._first
+        deleted = self.keys
+        position = self._first
         kept = []
         for key in keys:
             if position < len(deleted) and deleted[position] < key:
@@ -121,4 +123,5 @@ class LongDelete:
 
     def _span(self, key: bytes, end: bytes | None) -> slice:
         first = bisect_left(self.keys, key, self._first)
-        return slice(first, None if end is None else bisect_left(self.keys, end, first))
+        last = None if end is None else bisect_left(self.keys, end, first)
+        return slice(first, last)

@@ -40,14 +40,14 @@ class Cursor:
         self._slices = work(self.answer)
 
     def restart(self) -> None:
-        """Free what the read has collected. Its steps will give the same result. If the read is
-        complete, call this right after its last step."""
+        """Free the collected records, and start the read again. It will give the same result. To
+        restart a complete read, call this right after its last step, before a compaction runs."""
         self.hold()
         self.answer = Answer()
         self._slices = self._work(self.answer)
 
     def suspend(self) -> None:
-        """Like `restart`, before a wait of unknown length."""
+        """Free the collected records before a wait of unknown length. The read starts again."""
         self.restart()
 
     def step(self) -> bool:
@@ -93,15 +93,17 @@ class RangeCursor(Cursor):
         super().__init__(store, query.revision, partial(slices, store, query))
 
     def suspend(self) -> None:
-        """Free the records, and let compactions pass: the wait may last for as long as a slow
-        client reads, and the database would fill up meanwhile."""
+        """Free the records, and stop blocking compactions. The Range may have to wait for a slow
+        client, and without compactions the database would fill up meanwhile."""
         self.restart()
         self._open_read = None
         self._is_suspended = True
 
     def step(self) -> bool:
-        """If the revision was compacted after `suspend`, the Range runs as if it had arrived only
-        now. That raises `Compacted` if the request names the revision."""
+        """Read the next part. Return True when the Range is complete.
+
+        If its revision was compacted after `suspend`, the Range starts again at the current
+        revision. Raises `Compacted` instead if the request names the old revision."""
         store = self._store
         if self._is_suspended and self._query.revision < store.compact_revision:
             self._oldest_revision = store.readable_revision(self._request.revision)
@@ -144,12 +146,13 @@ class RangeCursor(Cursor):
 
 
 def open_range(store: Store, request: rpc_pb2.RangeRequest) -> RangeCursor:
-    """Start a Range at the request's revision, or at the current revision if it names none."""
+    """Start a Range at the request's revision, or at the current revision if it names none. Raises
+    `Compacted` or `FutureRev`."""
     return RangeCursor(store, request)
 
 
 def read_range(store: Store, request: rpc_pb2.RangeRequest) -> Result:
-    """Answer a Range in one call, without yielding to the event loop."""
+    """Answer a Range without yielding to the event loop. Raises `Compacted` or `FutureRev`."""
     if (
         request.range_end
         or request.revision > 0

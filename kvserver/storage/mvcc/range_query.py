@@ -62,11 +62,10 @@ class RangeQuery:
         self.target = request.sort_target
         self.descends = request.sort_order == _DESCEND
         self.filters = Filters(request) if has_filters(request) else None
-        # R10: without order and filters only the first limit + 1 keys are looked at, even if they
-        # are sorted afterwards. Ascending keys are in their order already.
-        is_cut_first = self.filters is None and (
-            request.sort_order == _NONE or (self.target == _KEY and not self.descends)
-        )
+        # Without a sort order and filters, etcd takes the first limit + 1 keys, and only then sorts
+        # them by the target. Sorting all keys would return other keys than etcd does (R10).
+        is_in_key_order = self.target == _KEY and not self.descends
+        is_cut_first = self.filters is None and (request.sort_order == _NONE or is_in_key_order)
         self.keys_needed: int | None = self.limit + 1 if self.limit and is_cut_first else None
         """The number of keys after which the query can stop, or None if it needs all keys."""
         self.wants_last = bool(
@@ -79,9 +78,9 @@ class RangeQuery:
         return self.revision == store_revision
 
     def overlaps(self, other: RangeQuery) -> bool:
-        return (self.end is None or other.key < self.end) and (
-            other.end is None or self.key < other.end
-        )
+        if self.end is not None and self.end <= other.key:
+            return False
+        return other.end is None or self.key < other.end
 
 
 class Filters:
@@ -97,9 +96,9 @@ class Filters:
 
     def pass_revision(self, revision: RevisionKey) -> bool:
         main = main_of(revision)
-        return (not self.min_mod or main >= self.min_mod) and (
-            not self.max_mod or main <= self.max_mod
-        )
+        if self.min_mod and main < self.min_mod:
+            return False
+        return not self.max_mod or main <= self.max_mod
 
     @property
     def need_record(self) -> bool:
@@ -107,6 +106,6 @@ class Filters:
 
     def pass_record(self, record: bytes) -> bool:
         created = create_revision_of(record)
-        return (not self.min_create or created >= self.min_create) and (
-            not self.max_create or created <= self.max_create
-        )
+        if self.min_create and created < self.min_create:
+            return False
+        return not self.max_create or created <= self.max_create

@@ -104,24 +104,25 @@ def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]
     """Answer with `keys_only` from the key index. Only the records of keys that have changed since
     the query's revision are read."""
     yield from count(store, query, answer)
-    left = min(answer.count, query.limit) if query.limit else answer.count
-    answer.more = left < answer.count
+    keys_left = min(answer.count, query.limit) if query.limit else answer.count
+    answer.more = keys_left < answer.count
     key: bytes | None = query.key
-    while left and key is not None:
-        page_keys = min(max(left, store.limits.page_keys_min), store.limits.page_keys_max)
-        page, following = page_of(store, query, key, page_keys)
-        del page[left:]
-        left -= len(page)
-        known = store.index.newest_puts(key, following or query.end)
-        key = following
-        answer.held_bytes += ROW_BYTES * len(known)
-        replaced = [revision for revision in page if revision not in known]
+    while keys_left and key is not None:
+        page_keys = min(max(keys_left, store.limits.page_keys_min), store.limits.page_keys_max)
+        page, next_key = page_of(store, query, key, page_keys)
+        del page[keys_left:]
+        keys_left -= len(page)
+        puts = store.index.newest_puts(key, next_key or query.end)
+        key = next_key
+        answer.held_bytes += ROW_BYTES * len(puts)
+        replaced = [revision for revision in page if revision not in puts]
+        # The index describes only a key's newest put. Read the records of the replaced puts.
         at = 0
         for records in fetch(store, replaced, answer):
             cost = 2 * cost_of(records)
             for record in without_values(records, query):
                 kv = decode_kv(record)
-                known[replaced[at]] = kv.key, kv.create_revision, kv.version
+                puts[replaced[at]] = kv.key, kv.create_revision, kv.version
                 answer.held_bytes += len(record)
                 at += 1
             records.clear()
@@ -129,7 +130,7 @@ def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]
         encoded = []
         size = 0
         for revision in page:
-            name, create_revision, version = known[revision]
+            name, create_revision, version = puts[revision]
             encoded.append(encode_kv(name, create_revision, main_of(revision), version, b"", 0))
             size += len(encoded[-1])
             if size >= FETCH_BYTES or revision is page[-1]:
@@ -138,12 +139,14 @@ def _list_keys(store: Store, query: RangeQuery, answer: Answer) -> Iterator[int]
                 yield cost_of(encoded)
                 encoded = []
                 size = 0
-        answer.held_bytes -= ROW_BYTES * (len(known) - len(replaced))
+        answer.held_bytes -= ROW_BYTES * (len(puts) - len(replaced))
         yield store.limits.page_keys_min
 
 
 def without_values(records: list[bytes], query: RangeQuery) -> list[bytes]:
-    keeps_lease = query.target == _VALUE  # R11
+    """Strip records for `keys_only`. As in etcd 3.7, the lease is removed too, unless the query
+    sorts by value (R11)."""
+    keeps_lease = query.target == _VALUE
     return [without_value(record, keeps_lease) for record in records]
 
 
@@ -251,23 +254,25 @@ def fetch(
     The caller must clear each list before its own next `yield`. These records don't count against
     the memory budget, and any number of reads can be suspended at once."""
     backend = store.backend
-    at = 0
+    position = 0
     size = size or store.limits.first_fetch_records
     total = len(revisions)
-    while at < total:
+    while position < total:
         if backend.reads_ahead:
-            answer.upcoming = revisions[at : at + size]
+            answer.upcoming = revisions[position : position + size]
             yield []
         records: list[bytes] = []
-        stop = min(at + size, total)
+        stop = min(position + size, total)
         size_bytes = 0
-        while at < stop and size_bytes < 2 * FETCH_BYTES:
-            some = backend.get_many(revisions[at : min(at + store.limits.records_at_once, stop)])
-            records += some
-            at += len(some)
-            if at < total:  # the size matters only if more records follow
-                size_bytes += sum(map(len, some))
-            some.clear()
+        while position < stop and size_bytes < 2 * FETCH_BYTES:
+            batch = backend.get_many(
+                revisions[position : min(position + store.limits.records_at_once, stop)]
+            )
+            records += batch
+            position += len(batch)
+            if position < total:  # the size matters only if more records follow
+                size_bytes += sum(map(len, batch))
+            batch.clear()
         average_bytes = size_bytes // len(records) + 1
         size = max(1, min(size * 4, FETCH_BYTES // average_bytes))
         yield records
@@ -278,6 +283,7 @@ def _filter_and_sort(
 ) -> Iterator[int]:
     """Filter and sort `revisions` in place. Ties keep their order, also when descending (R8). With
     a limit, only the rows that can still be in the response are kept."""
+    # One large sort would block the event loop, so short runs are sorted and then merged.
     runs: list[list[Row]] = [[]]
     kept = query.limit + 1 if query.limit else None
     for rows, cost in _rows(store, query, revisions, answer):
@@ -286,7 +292,8 @@ def _filter_and_sort(
         run = runs[-1]
         run += rows
         answer.held_bytes += ROW_BYTES * len(rows)
-        if len(run) >= store.limits.sorted_at_once or (kept is not None and len(run) > 2 * kept):
+        is_far_over_limit = kept is not None and len(run) > 2 * kept
+        if len(run) >= store.limits.sorted_at_once or is_far_over_limit:
             run.sort(key=_field_of, reverse=query.descends)
             cost += len(run) // 4
             runs[-1] = run[:kept]
@@ -351,7 +358,7 @@ def _encode(store: Store, records: list[bytes], answer: Answer) -> None:
         parts += range_kvs_parts(records)
     # Slice by slice: joining a whole response of 100 MB would block the event loop.
     if len(parts) - answer.final_parts > UNJOINED_PARTS_MAX:
-        # Long records are fetched in smaller numbers.
+        # A short list means that the records are large, and those aren't worth copying.
         if len(records) >= store.limits.first_fetch_records:
             parts[answer.final_parts :] = [b"".join(parts[answer.final_parts :])]
         answer.final_parts = len(parts)

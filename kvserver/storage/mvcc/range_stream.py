@@ -37,7 +37,7 @@ from kvserver.wire.responses import range_kvs_parts, range_stream_response, rang
 
 FIRST_CHUNK_KEYS: Final = 10
 CHUNK_BYTES_MAX: Final = 4 * REQUEST_BYTES_MAX
-"""The size of a response's records, apart from the last one."""
+"""The maximum size of the records in one response, not counting its last record."""
 
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 
@@ -75,7 +75,9 @@ class RangeStream:
 
         Two other values may be yielded: b"" lets other requests run, and a list of revision keys
         names records to preload from disk. Only the last response has `more`, `count` and the
-        header (S3). The header has the store's revision at the start of the stream."""
+        header (S3). The header has the store's revision at the start of the stream.
+
+        Raises `Compacted` if the stream's revision is compacted meanwhile."""
         return _chunks(self._store, self._query, self._header, self.sorted_keys, bytes_max)
 
 
@@ -87,45 +89,51 @@ def _chunks(
     bytes_max: Callable[[], int],
 ) -> Iterator[bytes | list[RevisionKey]]:
     _check_revision(store, query)
-    answer = Answer() if sorted_keys is None else sorted_keys.answer
-    found = [] if sorted_keys is None else sorted_keys.revisions
-    if sorted_keys is None:
+    key: bytes | None = None  # the key at which to continue in the index
+    if sorted_keys is not None:
+        answer = sorted_keys.answer
+        revisions = sorted_keys.revisions
+    else:
+        answer = Answer()
+        revisions = []
+        key = query.key
         for _ in count(store, query, answer):
             yield b""
             _check_revision(store, query)
     total = answer.count
-    left = min(total, query.limit) if query.limit else total
+    keys_left = min(total, query.limit) if query.limit else total
     if query.count_only:
-        left = 0
-    key: bytes | None = query.key if sorted_keys is None else None
-    size = FIRST_CHUNK_KEYS
+        keys_left = 0
+    chunk_keys = FIRST_CHUNK_KEYS
     records: list[bytes] = []
-    while left:
-        size = min(size, left)
-        while len(found) < size and key is not None:
+    while keys_left:
+        chunk_keys = min(chunk_keys, keys_left)
+        while len(revisions) < chunk_keys and key is not None:
             page, key = page_of(
-                store, query, key, max(size - len(found), store.limits.page_keys_min)
+                store, query, key, max(chunk_keys - len(revisions), store.limits.page_keys_min)
             )
-            found += page
-            if len(found) < size and key is not None:
+            revisions += page
+            if len(revisions) < chunk_keys and key is not None:
                 yield b""  # very many deleted keys may lie in between
         if store.backend.reads_ahead:
-            yield found[:size]
+            yield revisions[:chunk_keys]
         _check_revision(store, query)
-        records = next(filter(None, fetch(store, found[:size], answer, size)))
+        # Skip the empty list with which `fetch` asks for preloading: that was done above.
+        records = next(filter(None, fetch(store, revisions[:chunk_keys], answer, chunk_keys)))
         if query.keys_only:
             records = without_values(records, query)
         chunk_bytes_max = min(bytes_max(), CHUNK_BYTES_MAX)
-        del records[bisect(list(accumulate(map(len, records))), chunk_bytes_max) + 1 :]
-        size = len(records)  # fewer if they are large
-        del found[:size]
-        left -= size
+        fitting_records = bisect(list(accumulate(map(len, records))), chunk_bytes_max)
+        del records[fitting_records + 1 :]
+        chunk_keys = len(records)  # fewer if they are large
+        del revisions[:chunk_keys]
+        keys_left -= chunk_keys
         chunk_bytes = sum(map(len, range_kvs_parts(records)))
         if chunk_bytes < min(REQUEST_BYTES_MAX // 2, chunk_bytes_max):
-            size = min(size * 2, store.limits.chunk_keys_max)
+            chunk_keys = min(chunk_keys * 2, store.limits.chunk_keys_max)
         elif chunk_bytes > REQUEST_BYTES_MAX * 2:
-            size = max(size // 2, 1)
-        if left:
+            chunk_keys = max(chunk_keys // 2, 1)
+        if keys_left:
             yield _take_response(b"", records, b"")
     more = not query.count_only and 0 < query.limit < total
     yield _take_response(header, records, range_summary(more, total))

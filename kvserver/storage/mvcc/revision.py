@@ -22,7 +22,8 @@ SUB_ZERO: Final = _SHORT_SUBS[0]
 
 
 def revision_key(main: int, sub: int) -> RevisionKey:
-    return main.to_bytes(8) + (_SHORT_SUBS[sub] if sub < 256 else b"_" + sub.to_bytes(8))
+    suffix = _SHORT_SUBS[sub] if sub < 256 else b"_" + sub.to_bytes(8)
+    return main.to_bytes(8) + suffix
 
 
 def tombstone_key(main: int, sub: int) -> RevisionKey:

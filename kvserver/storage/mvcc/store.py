@@ -4,8 +4,8 @@ The store is used only on the event loop. A write only changes memory; the flush
 changes later. A write either succeeds, or raises a `RequestError` before it changes anything
 (spec/kv.md §4 step 9).
 
-Results are `(revision for the header, response body without its header)`. Those of writes lack the
-previous values, which txn_response.py reads for a client that waits for them."""
+Results are `(revision for the header, response body without its header)`. The result of a write has
+no previous values. If a client waits for them, txn_response.py reads them afterwards."""
 
 from __future__ import annotations
 
@@ -102,13 +102,15 @@ class Store:
             built = IndexBuilder(self.limits)
             for pairs in self.backend.scan_all():
                 built.add(pairs)
-        self.index, self.leases = built.index, built.leases
+        self.index = built.index
+        self.leases = built.leases
         for key, lease in self.leases.items():  # spec/lease.md M2
             if self.lessor.exists(lease):
                 self.lessor.attach(lease, key)
         job = self.compactions.restore(self.index)
         self.compact_revision = self.compactions.finished_revision if job is None else job.revision
-        # The revision never goes back (Z5), although the newest records may be compacted.
+        # A compaction may have removed the newest records, e.g. after all keys were deleted. The
+        # records alone would then give a lower revision than clients have already seen (Z5).
         self.revision = max(main_of(built.newest_revision), self.compact_revision, FIRST_REVISION)
         self.index.changes_floor = self.revision
         return job
@@ -119,7 +121,7 @@ class Store:
 
     def take_events(self) -> Sequence[Event]:
         """Return the watch events since the last call, and forget them. Call this after each
-        applied request. Those of large deletions are missing: see `take_long_deletes`."""
+        applied request. For the events of large deletions, see `take_long_deletes`."""
         events = self._events
         if events:
             self._events = []
@@ -137,13 +139,14 @@ class Store:
         """Return a lease's `keys` without those that an unfinished large deletion has already
         deleted."""
         for deletion in self.index.deletions:
-            if not deletion.is_revoke:  # or its keys belong to no existing lease
+            if not deletion.is_revoke:  # the keys of a revoked lease can't be in `keys`
                 keys = deletion.without_pending(keys)
         return keys
 
     # Writes
 
     def put(self, request: rpc_pb2.PutRequest | PlainPut) -> Result:
+        """Apply a Put at a new revision. Raises `LeaseNotFound` or `KeyNotFound`."""
         main = self.revision + 1
         if isinstance(request, PlainPut):  # hot
             if request.lease and not self.lessor.exists(request.lease):
@@ -179,19 +182,20 @@ class Store:
 
     def compact(self, revision: int) -> CompactionJob:
         """Compact to `revision`, so that reads below it fail (Z1, Z2). Return the job that removes
-        the records which are no longer needed."""
+        the records which are no longer needed. Raises `Compacted` or `FutureRev`."""
         if revision <= self.compact_revision:
             raise Compacted
         if revision > self.revision:
             raise FutureRev
-        previous, self.compact_revision = self.compact_revision, revision
+        previous = self.compact_revision
+        self.compact_revision = revision
         return self.compactions.schedule(revision, previous)
 
     # Shared by requests and the operations of transactions
 
     def check_put_against_state(self, request: rpc_pb2.PutRequest) -> None:
-        """Raise an error if the put names a lease that doesn't exist, or if it sets `ignore_value`
-        or `ignore_lease` for a key that doesn't exist (P2 to P4). The lease is checked first."""
+        """Raise `LeaseNotFound` if the put names an unknown lease. Otherwise raise `KeyNotFound` if
+        it sets `ignore_value` or `ignore_lease` for a key that doesn't exist (P2 to P4)."""
         lease = request.lease
         if lease and not self.lessor.exists(lease):
             raise LeaseNotFound
@@ -200,10 +204,13 @@ class Store:
 
     def put_op(self, request: rpc_pb2.PutRequest, main: int, sub: int) -> None:
         """Execute a validated put at revision (main, sub)."""
-        key, value = request.key, request.value
-        if request.ignore_value and (revision := self.index.revision(key)):
-            value = decode_kv(self.record(revision)).value
-            self.copied_bytes += len(value)
+        key = request.key
+        value = request.value
+        if request.ignore_value:
+            revision = self.index.revision(key)
+            if revision:
+                value = decode_kv(self.record(revision)).value
+                self.copied_bytes += len(value)
         lease = self.lease_of(key) if request.ignore_lease else request.lease
         self.write_put(key, value, lease, main, sub)
 
@@ -298,8 +305,8 @@ class Store:
         return self.revision, get_response(self.record(revision))
 
     def readable_revision(self, revision: int) -> int:
-        """Return `revision`, or the current revision if it is 0. Raises an error for a compacted or
-        a future revision (spec/kv.md R2)."""
+        """Return `revision`, or the current revision if it is 0. Raises `Compacted` or `FutureRev`
+        if the revision can't be read (spec/kv.md R2)."""
         if revision <= 0:
             return self.revision
         if revision > self.revision:
@@ -315,11 +322,12 @@ class Store:
     def kv_at(self, key: bytes, revision: int) -> bytes | None:
         """Return the encoded KeyValue that `key` had at `revision`, or None if the key didn't
         exist. The revision must not be compacted."""
-        found = self.index.find(key, bound_after(revision))
-        return None if found is None else self.record(found)
+        put = self.index.find(key, bound_after(revision))
+        return None if put is None else self.record(put)
 
     def record(self, revision: RevisionKey) -> bytes:
-        """Return the stored record for a revision key that was taken from the key index."""
+        """Return the stored record for a revision key that was taken from the key index. Raises
+        `DamagedDatabase` if the record is damaged or missing."""
         record = self.backend.get(revision)
         # `get_many` reports a missing record as damage.
         return self.backend.get_many([revision])[0] if record is None else record
@@ -328,7 +336,8 @@ class Store:
         """Return up to `limit` past watch events, oldest first (spec/watch.md V3). They start at
         revision `main` and sub revision `sub`, and end with `last_revision` or at
         `EVENTS_BYTES_MAX`."""
-        first, last = revision_key(main, sub), bound_after(last_revision)
+        first = revision_key(main, sub)
+        last = bound_after(last_revision)
         pairs = self.backend.scan(first, last, limit, EVENTS_BYTES_MAX)
         return [event_of(revision, record) for revision, record in pairs]
 

@@ -34,7 +34,8 @@ Python's recursion limit."""
 
 
 def run_plain_txn(store: Store, request: PlainTxn, *, is_awaited: bool = True) -> Result:
-    """Run Kubernetes' compare-and-swap, whose response has at most one record. Hot path."""
+    """Run Kubernetes' compare-and-swap, whose response has at most one record. Hot path. Raises
+    `LeaseNotFound` if the put names an unknown lease."""
     store.counters.txns += 1
     if store.index.mod_revision(request.compared) == request.mod_revision:
         if request.put is not None:
@@ -44,8 +45,8 @@ def run_plain_txn(store: Store, request: PlainTxn, *, is_awaited: bool = True) -
         return store.revision, TXN_SUCCEEDED + op_response(DELETE_OP, store.revision, deleted)
     if not request.otherwise_get or not is_awaited:
         return store.revision, b""
-    revision, found = store.get(request.otherwise_get)
-    return revision, op_response(RANGE_OP, revision, found)
+    revision, range_body = store.get(request.otherwise_get)
+    return revision, op_response(RANGE_OP, revision, range_body)
 
 
 class Choice(Cursor):
@@ -66,17 +67,18 @@ def _choose(
     store: Store, revision: int, request: rpc_pb2.TxnRequest, path: Path, answer: Answer
 ) -> Iterator[int]:
     comparer = Comparer(store, revision, answer)
-    pending: Path = [(TXN, request)]  # the next one is the last
+    pending: Path = [(TXN, request)]  # a stack
     while pending:
         kind, operation = pending.pop()
         if kind != TXN:
             path.append((kind, operation))
             continue
-        # Copied: the end of a repeated field is a slow exception.
+        # `[:]` makes a list. Iterating over a protobuf field itself ends with a slow exception.
         yield from comparer.evaluate(operation.compare[:])
         path.append((TXN, comparer.holds))
         pending.append((END, None))
-        for op in operation.success[::-1] if comparer.holds else operation.failure[::-1]:
+        branch = operation.success if comparer.holds else operation.failure
+        for op in branch[::-1]:
             name = op.WhichOneof("request")
             if name is not None:
                 pending.append((name, getattr(op, name)))
@@ -92,7 +94,8 @@ def execute(store: Store, choice: Choice) -> None:
             store.check_put_against_state(request)
         elif kind == RANGE:
             check_revision(request.revision, choice.revision, choice.compact_revision)
-    main, sub = choice.revision + 1, 0  # of the next change
+    main = choice.revision + 1
+    sub = 0  # the sub revision of the next change
     for kind, request in choice.path:
         choice.changes.append(sub)
         if kind == PUT:
@@ -106,7 +109,7 @@ def execute(store: Store, choice: Choice) -> None:
 
 
 def check_revision(revision: int, newest: int, compact_revision: int) -> None:
-    """Raise an error if a Range in a transaction can't read `revision` (T10)."""
+    """Raise `FutureRev` or `Compacted` if a Range in a Txn can't read `revision` (T10)."""
     if revision > newest:
         raise FutureRev
     if revision and revision < compact_revision:

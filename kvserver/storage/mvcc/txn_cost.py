@@ -16,12 +16,13 @@ from kvserver.storage.mvcc.store import Store
 
 REPEATED_KEYS_MAX: Final = 5_000_000
 STORE_PASSES_MAX: Final = 4
-"""The ranges of a transaction's compares and deletes may contain as many keys as the store has,
-this many times, and `REPEATED_KEYS_MAX` more."""
+"""Together, the ranges of a transaction's compares and deletes may cover at most
+`STORE_PASSES_MAX * (keys in the store) + REPEATED_KEYS_MAX` keys."""
 RANGE_DELETES_FACTOR: Final = 8
 COPIES_FACTOR: Final = 2
-"""A transaction may have these multiples of `--max-txn-ops` of deletes of ranges, and of puts with
-`ignore_value`. Their cost depends on data that can change before the transaction is applied."""
+"""Multiplied by `--max-txn-ops`, these factors limit a transaction's range deletes and its puts
+with `ignore_value`. Their number is limited because their cost isn't known in advance: the data can
+change before the transaction is applied."""
 
 
 def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> None:
@@ -31,7 +32,9 @@ def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> N
     copied: set[bytes] = set()
     txns = [request]
     for txn in txns:  # the list grows
-        compared += [(one.key, one.range_end) for one in txn.compare[:] if one.range_end]
+        compared += [
+            (compare.key, compare.range_end) for compare in txn.compare[:] if compare.range_end
+        ]
         for op in txn.success[:] + txn.failure[:]:
             kind = op.WhichOneof("request")
             if kind == "request_txn":
@@ -69,7 +72,8 @@ def _check_ranges(store: Store, ranges: list[tuple[bytes, bytes]]) -> None:
 def _check_copies(store: Store, keys: set[bytes]) -> None:
     size = 0
     for key in keys:
-        if current := store.index.revision(key):
+        current = store.index.revision(key)
+        if current:
             size += len(store.record(current))
         if size > COPIED_BYTES_MAX:
             raise TxnTooCostly(

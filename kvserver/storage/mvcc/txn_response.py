@@ -75,6 +75,10 @@ def conflict_response(store: Store, key: bytes) -> TxnResponse:
 def _respond(
     store: Store, path: Path, changes: list[int], before: int, answer: Answer
 ) -> Iterator[int]:
+    """Encode the response into `answer.parts`. Yield the estimated microseconds of each piece.
+
+    `changes[n]` is the number of changes that were made before the operation `path[n]`. `before` is
+    the store's revision before the first operation."""
     parts: list[bytes] = []
     repeats = _Repeats(store.limits.repeated_response_bytes_max)
     size = 0
@@ -93,19 +97,19 @@ def _respond(
                 parts[first] = prefix + parts[first]
                 size += len(prefix)
             continue
-        earlier = changes[position]
-        own = changes[position + 1] - changes[position]
+        earlier_changes = changes[position]
+        own_changes = changes[position + 1] - changes[position]
         answer.reset(is_deleted=kind == DELETE)
-        answer.held_bytes = size  # what earlier operations needed for sorting is free again
-        read = _read_of(kind, request) if kind == RANGE or own else None
+        answer.held_bytes = size  # earlier operations have freed their memory for sorting
+        read = _read_of(kind, request) if kind == RANGE or own_changes else None
         read_bytes = 0
         if read is not None:
             if read.revision > 0:
                 query = RangeQuery(read, read.revision)
-            elif earlier and earlier == changes[-1]:
+            elif earlier_changes and earlier_changes == changes[-1]:  # after the last change
                 query = RangeQuery(read, before + 1)
             else:
-                query = RangeQuery(read, before, earlier)
+                query = RangeQuery(read, before, earlier_changes)
             yield READ_COST
             yield from slices(store, query, answer)
             read_bytes = answer.size_bytes()
@@ -117,14 +121,14 @@ def _respond(
             tail = range_summary(answer.more, answer.count)
         elif kind == DELETE:
             tag = DELETE_OP
-            head = delete_response(own)
+            head = delete_response(own_changes)
             tail = b""
         else:  # `prev_kv` has the field number of a Range's `kvs`
             tag = PUT_OP
             head = b""
             tail = b""
         if open_txns:
-            revision = before + 1 if earlier or own else before
+            revision = before + 1 if earlier_changes or own_changes else before
             op_bytes = len(head) + read_bytes + len(tail)
             head = op_response_prefix(tag, revision, op_bytes) + head
         parts.append(head)

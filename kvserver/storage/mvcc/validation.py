@@ -38,7 +38,7 @@ multiple of `--max-txn-ops`. A transaction's changes are applied without a pause
 
 
 def check_range(request: rpc_pb2.RangeRequest) -> None:
-    """Reject an empty key and unknown sort options (spec/kv.md R1)."""
+    """Validate a Range. Raises `EmptyKey` or `InvalidSortOption` (spec/kv.md R1)."""
     if not request.key:
         raise EmptyKey
     if not 0 <= request.sort_order <= _DESCEND or not 0 <= request.sort_target <= _VALUE:
@@ -46,7 +46,7 @@ def check_range(request: rpc_pb2.RangeRequest) -> None:
 
 
 def check_range_stream(request: rpc_pb2.RangeRequest) -> None:
-    """Reject options that RangeStream doesn't support (spec/kv.md S1)."""
+    """Raise `RequestError` for options that RangeStream doesn't support (spec/kv.md S1)."""
     check_range(request)
     if request.sort_order and (request.sort_order, request.sort_target) != _IN_KEY_ORDER:
         raise RequestError("RangeStream does not support custom sort orders", Code.UNIMPLEMENTED)
@@ -55,6 +55,7 @@ def check_range_stream(request: rpc_pb2.RangeRequest) -> None:
 
 
 def check_put(request: rpc_pb2.PutRequest) -> None:
+    """Validate a Put. Raises `EmptyKey`, `ValueProvided` or `LeaseProvided`."""
     if not request.key:
         raise EmptyKey
     if request.ignore_value and request.value:
@@ -64,16 +65,17 @@ def check_put(request: rpc_pb2.PutRequest) -> None:
 
 
 def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
+    """Validate a DeleteRange. Raises `EmptyKey`."""
     if not request.key:
         raise EmptyKey
 
 
 def check_txn(request: rpc_pb2.TxnRequest, ops_max: int) -> bool:
-    """Validate a transaction, and return whether it has no writes (T6). Raises an error for
+    """Validate a transaction, and return whether it has no writes (T6). Raises `RequestError` for
     too many operations, an invalid operation or a duplicate key (T1 to T4)."""
     check = _LevelCheck(ops_max * NESTED_OPS_FACTOR)
     check.level(request, ops_max)
-    if check.changes > 1:
+    if check.changes > 1:  # look for duplicate keys
         _changes(request.success)
         _changes(request.failure)
     return not check.changes
@@ -84,7 +86,10 @@ def txn_parsed_bytes(request: rpc_pb2.TxnRequest) -> int:
     and values."""
     ops = request.success[:] + request.failure[:]
     size = _PARSED_OP_BYTES * (len(request.compare) + len(ops))
-    return size + sum([txn_parsed_bytes(o.request_txn) for o in ops if o.HasField("request_txn")])
+    for op in ops:
+        if op.HasField("request_txn"):
+            size += txn_parsed_bytes(op.request_txn)
+    return size
 
 
 def txn_is_serializable(request: rpc_pb2.TxnRequest) -> bool:
@@ -102,13 +107,18 @@ class _LevelCheck:
     def __init__(self, ops_max: int) -> None:
         self.changes = 0
         self._ops_max = ops_max
-        self._ops_left = self._compares_left = ops_max
+        self._ops_left = ops_max
+        self._compares_left = ops_max
         self._deleted_from: list[bytes] = []
         """The start keys of the Txn's open-ended deletes that could run before the operation being
         checked."""
 
     def level(self, request: rpc_pb2.TxnRequest, budget: int) -> None:
-        compares, success, failure = request.compare, request.success, request.failure
+        """Validate a Txn that may have `budget` compares, and `budget` operations in each branch.
+        Its nested Txns get the rest of the budget. Raises `RequestError`."""
+        compares = request.compare
+        success = request.success
+        failure = request.failure
         count = max(len(compares), len(success), len(failure))
         self._ops_left -= len(success) + len(failure)
         self._compares_left -= len(compares)
@@ -119,12 +129,13 @@ class _LevelCheck:
                 f"keydeck: the transaction has more than {self._ops_max} nested operations or "
                 "compares; split it, or raise --max-txn-ops"
             )
-        for compare in compares[:]:  # copied: the end of a repeated field is a slow exception
+        for compare in compares[:]:  # iterating over a list is faster than over a protobuf field
             if not compare.key:
                 raise EmptyKey
         earlier = len(self._deleted_from)
         for op in success[:]:
             self._op(op, budget - count)
+        # Only one branch runs, so the deletes of `success` don't affect the puts of `failure`.
         on_success = self._deleted_from[earlier:]
         del self._deleted_from[earlier:]
         for op in failure[:]:
@@ -158,7 +169,7 @@ class _LevelCheck:
             self.level(op.request_txn, budget)
             return
         else:
-            raise KeyNotFound  # T3
+            raise KeyNotFound  # etcd's error for an empty operation (T3)
         self.changes += 1
 
 
@@ -175,7 +186,7 @@ class KeyRanges:
     def add(self, first: bytes, end: bytes) -> None:
         if first >= end:
             return
-        low = bisect_left(self._ends, first)  # the first one that touches it, or comes after
+        low = bisect_left(self._ends, first)  # the first interval that doesn't end before `first`
         high = bisect_right(self._firsts, end)
         if low < high:
             first = min(first, self._firsts[low])
