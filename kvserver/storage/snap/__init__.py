@@ -5,7 +5,8 @@ marshalled raftpb.Snapshot. It has raft's metadata and the membership as JSON, b
 
 A file is written as `tmp-<name>`, synced and renamed, and its directory synced, so a `.snap` file
 is complete. If it can't be decoded, it is renamed to `.broken`. A member starts from the log's
-newest snapshot record with a committed index, and needs no file for it. etcd up to 3.6 does.
+newest snapshot record with a committed index. Keydeck can start without that record's `.snap` file,
+but etcd up to 3.6 needs the file.
 
 `<index %016x>.snap.db` is a database received from the leader that hasn't been installed.
 """

@@ -18,8 +18,8 @@ from kvserver.raft.codec import snapshot_message, snapshot_value
 from kvserver.raft.types import Snapshot
 from kvserver.storage.filesystem import FileSystem, write_file
 
-_SNAP = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
-_SNAP_DB = re.compile(r"([0-9a-f]{16})\.snap\.db")
+_SNAP = re.compile(r"(?P<term>[0-9a-f]{16})-(?P<index>[0-9a-f]{16})\.snap")
+_SNAP_DB = re.compile(r"(?P<index>[0-9a-f]{16})\.snap\.db")
 PARTIAL_PREFIX = "tmp"
 """Prefix of files that are still being written; storage/datadir.py removes them at start."""
 
@@ -87,12 +87,16 @@ class Snapshotter:
 
     def files(self) -> list[SnapshotFile]:
         """Return the snapshot files, newest first by term and then by index."""
-        found = [_SNAP.fullmatch(name) for name in self._fs.listdir(self._directory)]
-        files = [SnapshotFile(int(match[1], 16), int(match[2], 16)) for match in found if match]
+        files = []
+        for name in self._fs.listdir(self._directory):
+            match = _SNAP.fullmatch(name)
+            if match:
+                files.append(SnapshotFile(int(match["term"], 16), int(match["index"], 16)))
         return sorted(files, key=lambda file: (file.term, file.index), reverse=True)
 
     def newest_first(self) -> Iterator[Snapshot]:
-        """Every intact snapshot, newest first."""
+        """Yield the intact snapshots, newest first, and add the other files to `damaged`. Raises
+        `OSError` if reading fails for another reason than damage."""
         for file in self.files():
             path = os.path.join(self._directory, str(file))
             if path in self.damaged:
@@ -126,7 +130,7 @@ class Snapshotter:
         obsolete = []
         for name in self._fs.listdir(self._directory):
             match = _SNAP_DB.fullmatch(name)
-            if match and int(match[1], 16) < index:
+            if match and int(match["index"], 16) < index:
                 obsolete.append(name)
         return self._delete(obsolete)
 

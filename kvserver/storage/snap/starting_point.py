@@ -19,6 +19,8 @@ from kvserver.storage.wal.reader import LogReader, WalContents
 from kvserver.storage.wal.segment import is_locked, list_segments
 from kvserver.storage.wal.wal import Wal
 
+_ABOVE_ALL_INDEXES = 2**64
+
 
 @dataclass(slots=True)
 class StoredLog:
@@ -31,13 +33,22 @@ class StoredLog:
     def commit_index(self) -> int:
         """The last index that is known to be committed.
 
-        A torn write can keep entries without the commit index that came with them, which would
-        leave the member with voters that are several changes old. But a leader appends a conf
-        change only after it has applied the previous one, so all but the last are committed.
-        The founding entries, which have term 1, come from no leader and prove nothing."""
+        This can be higher than the stored commit index, because a torn write can keep entries but
+        lose the commit index that followed them. The member would then start with a list of voters
+        that is several changes old. If it was the only voter in that list, it could elect itself
+        while the cluster has another leader.
+
+        A leader appends a conf change only after it has applied the previous one. So all conf
+        changes but the last are committed. This doesn't hold for the entries that found a cluster
+        (term 1), because no leader wrote them."""
         commit = self.contents.hard_state.commit
         changes = [entry for entry in self.contents.entries if entry.type != EntryType.NORMAL]
-        return max(commit, changes[-2].index) if changes[1:] and changes[-1].term > 1 else commit
+        if len(changes) < 2:
+            return commit
+        previous_change, last_change = changes[-2:]
+        if last_change.term > 1:
+            return max(commit, previous_change.index)
+        return commit
 
     @property
     def committed_term(self) -> int:
@@ -65,7 +76,7 @@ class StartingPoint(StoredLog):
 def read_stored_log(
     fs: FileSystem, wal_directory: str, snapshotter: Snapshotter, synced: WalEnd | None
 ) -> StoredLog:
-    """Return or raise what `open_starting_point` would, without changing or locking a file."""
+    """Read the log like `open_starting_point`, but change and lock no file. Raises `WalError`."""
     reader, snapshot = _read(fs, wal_directory, snapshotter, synced, NULL_LOGGER)
     return StoredLog(reader.contents, snapshot)
 
@@ -106,33 +117,39 @@ def _read(
     with suppress(WalDamaged):
         reader = LogReader(_position(snapshot))
         contents = reader.read_files(fs, directory, synced)
-        if _position(_newest(contents.snapshots, contents.hard_state.commit)) == _position(
-            snapshot
-        ):
+        newest_record = _newest(contents.snapshots, contents.hard_state.commit)
+        if _position(newest_record) == _position(snapshot):
             return reader, snapshot
     record = _find_record(fs, directory)
-    at = _position(record)
-    reader = LogReader(at)
+    index, term = _position(record)
+    reader = LogReader((index, term))
     reader.read_files(fs, directory, synced)
-    if snapshot and snapshot.index > at[0]:
+    if snapshot and snapshot.index > index:
         log.warn("snapshot is not used", index=snapshot.index, error="it is not yet committed")
     if record is None:
         return reader, None
-    files = (found for found in snapshotter.newest_first() if _position(found) == at)
-    return reader, next(files, Snapshot(*at, record.conf_state or ConfState()))
+    for saved in snapshotter.newest_first():
+        if _position(saved) == (index, term):
+            return reader, saved
+    return reader, Snapshot(index, term, record.conf_state or ConfState())
 
 
 def _find_record(fs: FileSystem, directory: str) -> SnapshotRecord | None:
-    """Return the newest committed snapshot record. Reads the segments from the last to its own.
+    """Return the newest committed snapshot record. The segments are searched newest first.
 
     A record is skipped if a later segment begins at or below its index: a crash has interrupted
-    the installation of that snapshot, and the member has received the entries instead."""
-    commit, later_index, names = 0, 2**64, list_segments(fs, directory)[0]
+    the installation of that snapshot, and the member has received the entries instead. Reading from
+    that index would begin in the later segment, miss the record, and report an intact WAL as
+    damaged."""
+    commit = 0
+    later_index = _ABOVE_ALL_INDEXES
+    names, _ = list_segments(fs, directory)
     for name in reversed(names):
-        reader = LogReader((2**64, None))  # collects no entries
+        reader = LogReader((_ABOVE_ALL_INDEXES, None))  # collects no entries
         reader.read_file(fs, os.path.join(directory, str(name)), is_last=name is names[-1])
         commit = max(commit, reader.contents.hard_state.commit)
-        if record := _newest(reader.contents.snapshots, min(commit, later_index - 1)):
+        record = _newest(reader.contents.snapshots, min(commit, later_index - 1))
+        if record is not None:
             return record
         later_index = min(later_index, name.first_index)
     return None
