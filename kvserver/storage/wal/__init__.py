@@ -3,7 +3,7 @@
 Directory
     `<sequence %016x>-<first index %016x>.wal`   segments; sequences are contiguous, the first
                                                  index is that of the first entry that may be in it
-    `0.tmp`, `1.tmp`                             the next segment, preallocated, names in turn;
+    `0.tmp`, `1.tmp`                             the next segment, preallocated (names alternate);
                                                  missing while there is no space for it
     `*.wal.broken`                               copies kept by the repair of a torn tail
     `*.damaged`                                  files that the member's last repair has set aside
@@ -12,11 +12,15 @@ Directory
 
 Segment
     Preallocated to 64,000,000 zero bytes. Frames follow one another from offset 0; a frame whose
-    length is 0 ends the written part. Each segment begins with a crc record that has the previous
-    segment's last CRC (0 in the first), then metadata; from the second on, then the hard state; in
-    the first, then a snapshot record {0, 0}. After a write that reaches the segment's size comes
-    the cut: truncate to the used length, sync; write the head of the prepared file, sync; rename
-    it, sync the directory. So every segment but the last ends exactly at its last record.
+    length is 0 ends the written part. Each segment begins with a head of three records:
+    1. a crc record with the previous segment's last CRC (0 in the first segment);
+    2. the metadata;
+    3. the hard state, or the snapshot record {0, 0} in the first segment.
+    When a write reaches the segment's size, the writer *cuts* the segment:
+    1. it truncates the segment to the used length, and syncs it;
+    2. it writes the head into the preallocated file, and syncs that file;
+    3. it renames that file, and syncs the directory.
+    So every segment but the last ends exactly at its last record.
 
 Frame
     8-byte little-endian length · record · 0-7 zero bytes to a multiple of 8. The low 56 bits of
@@ -34,16 +38,15 @@ Meaning
 State after a crash, and how it is repaired
     - an incomplete log in `<directory>.tmp`: deleted when a log is created again;
     - `0.tmp` or `1.tmp` in any state, with or without a head: removed;
-    - a segment truncated to its used length with no successor: it goes on past its size and is
+    - a segment truncated to its used length with no successor: it grows beyond its size, and is
       cut after the next write;
     - zeroes where a frame's length would be, and anything after them: the end of the log; what
       follows is zeroed before anything is appended;
     - a torn record at the end of the last segment: the file ends inside it, or its protobuf or CRC
-      is bad and one of the 512-byte sectors it covers is all zero. Cut off, once, and the file as
-      it was kept next to it;
-    - after a write that was not synced (a hard state in which only the commit moved): any of its
-      sectors old or new, which is one of the above. The next synced write contains those bytes
-      again, because syncing a range only covers that range;
+      is bad and one of the 512-byte sectors it covers is all zero. The record is cut off, and a
+      copy of the original file is kept;
+    - a write that was not synced (a hard state in which only the commit index changed): each of its
+      sectors may be old or new, which gives one of the two previous cases;
     - a `.snap` file without its snapshot record: ignored (storage/snap).
     Anything else is corruption and refused: a wrong CRC without a lost sector, damage in an
     earlier segment, a gap in the sequence or the entries, differing metadata, a length that is

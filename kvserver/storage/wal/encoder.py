@@ -70,7 +70,7 @@ class WalEncoder:
         out: list[bytes] = []
         if entries:
             self._crc = encode_entries(entries, self._crc, out)
-            self._last_index = entries[-1][0]
+            self._last_index = entries[-1].index
         if hard_state is not None and hard_state != _NO_STATE:
             self._hard_state = hard_state
             frame, self._crc = encode_record(
@@ -82,7 +82,9 @@ class WalEncoder:
         self._offset = offset + len(data)
         if self._offset < self._segment_bytes:
             return AppendBatch(data, offset, must_sync, None, False, self._hard_state)
-        return AppendBatch(data, offset, True, self._cut(), False, self._hard_state)
+        return AppendBatch(
+            data, offset, must_sync=True, cut=self._cut(), hard_state=self._hard_state
+        )
 
     def encode_snapshot(self, index: int, term: int, conf_state: ConfState | None) -> AppendBatch:
         """Encode the WAL record for a raft snapshot whose file is already on disk. The returned
@@ -90,7 +92,9 @@ class WalEncoder:
         record = encode_snapshot_record(SnapshotRecord(index, term, conf_state))
         frame, self._crc = encode_record(RecordType.SNAPSHOT, record, self._crc)
         self._last_index = max(self._last_index, index)
-        batch = AppendBatch(frame, self._offset, True, None, True, self._hard_state)
+        batch = AppendBatch(
+            frame, self._offset, must_sync=True, is_snapshot=True, hard_state=self._hard_state
+        )
         self._offset += len(frame)
         return batch
 

@@ -1,5 +1,10 @@
 """Records where the WAL ends, outside the WAL, so that a lost end isn't taken for a torn write.
 
+If a disk loses the last synced records, the WAL looks as if a crash had happened before they were
+written. The member would start without entries that it has acknowledged, and could help to elect a
+leader that lacks committed writes. It could also forget its vote, and vote twice in one term. With
+this file, the member detects the loss, and treats its WAL as damaged.
+
 `member/keydeck.wal-end` holds four 8-byte numbers (`WalEnd`) and their CRC-32C, little-endian. That
 is less than a sector, so a write replaces it completely or not at all.
 
@@ -66,7 +71,8 @@ class EndFile:
         end = WalEnd(sequence, offset, hard_state.term, self._lost_term)
         synced = sequence, hard_state.term, hard_state.vote
         if self._handle is None:
-            if read_end(self._fs, self._directory) is None:  # a full disk has no room for a new one
+            # Reuse an intact file, so that the member can start on a full disk.
+            if read_end(self._fs, self._directory) is None:
                 write_end(self._fs, self._directory, end)
             self._handle = self._fs.open(os.path.join(self._directory, END_NAME))
         self._fs.write(self._handle, end.encode(), 0, sync=synced != self._synced)
@@ -74,7 +80,8 @@ class EndFile:
 
     def close(self) -> None:
         if self._handle is not None:
-            handle, self._handle = self._handle, None
+            handle = self._handle
+            self._handle = None
             try:
                 self._fs.sync(handle)
             finally:

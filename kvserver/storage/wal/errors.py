@@ -12,7 +12,8 @@ RECOVERY_ADVICE = (
     "of this member's database, which may lack the latest writes."
 )
 RESTORE_ADVICE = (
-    f"The log is damaged beyond what a crash can do; don't delete files from it. {RECOVERY_ADVICE}"
+    "The log is damaged in a way that a crash can't cause; don't delete files from it. "
+    f"{RECOVERY_ADVICE}"
 )
 
 

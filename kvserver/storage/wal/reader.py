@@ -57,9 +57,12 @@ class SegmentReader:
         self._is_last = is_last
 
     def __iter__(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (type, data) for each record and check its CRC. Stops at the unwritten part."""
-        image, size = self._image, len(self._image)
-        while (start := self.offset + FRAME_LENGTH_BYTES) <= size:
+        """Yield (type, data) for each record and check its CRC. Stops at the unwritten part. Raises
+        `WalTorn` or `WalCorrupt`."""
+        image = self._image
+        size = len(self._image)
+        while self.offset + FRAME_LENGTH_BYTES <= size:
+            start = self.offset + FRAME_LENGTH_BYTES
             (length,) = _LENGTH.unpack_from(image, self.offset)
             if length == 0:
                 break
@@ -74,7 +77,7 @@ class SegmentReader:
             kind = record.type
             data = record.data
             if not self.offset and kind != RecordType.CRC:
-                raise WalCorrupt("wal: a segment does not begin with its crc", self.path, 0)
+                raise WalCorrupt("wal: a segment does not begin with its crc record", self.path, 0)
             if kind == RecordType.CRC:
                 self._check_crc_record(record.crc)
             else:
@@ -85,9 +88,9 @@ class SegmentReader:
             self.offset = end + padding
             yield kind, data
         if not self.offset:
-            raise WalCorrupt("wal: a segment has no head", self.path, 0)
-        if size - self.offset < FRAME_LENGTH_BYTES and self.offset < size:
-            raise self._damage_error("wal: unexpected EOF", self.offset, size, True)
+            raise WalCorrupt("wal: a segment has no header records", self.path, 0)
+        if 0 < size - self.offset < FRAME_LENGTH_BYTES:
+            raise self._damage_error("wal: unexpected EOF", self.offset, size, cut_off=True)
 
     def _check_crc_record(self, crc: int) -> None:
         """Check that a segment's CRC record matches the last CRC of the previous segment. In the
@@ -99,13 +102,14 @@ class SegmentReader:
     def _length_error(self, start: int) -> WalError:
         """Return the error for a record whose length field points past the end of the file. Usually
         a crash cut the file short. But if the record is intact and more data follows it, the length
-        field is corrupt."""
+        field is corrupt. Truncating the file there, as etcd 3.7.1 does, would delete intact records
+        that may have been acknowledged (spec/storage.md §2.5)."""
         reason = "wal: max entry size limit exceeded"
         end = intact_frame_end(self._image, start, self.crc)
         following = self._image[end : end + FRAME_LENGTH_BYTES] if end is not None else b""
         if following.strip(b"\0"):
             return WalCorrupt(reason, self.path, self.offset)
-        return self._damage_error(reason, start, len(self._image), True)
+        return self._damage_error(reason, start, len(self._image), cut_off=True)
 
     def _damage_error(self, reason: str, start: int, end: int, cut_off: bool = False) -> WalError:
         if self._is_last and (cut_off or self._has_lost_sector(start, end)):
@@ -154,9 +158,10 @@ class LogReader:
     def read_files(self, fs: FileSystem, directory: str, synced: WalEnd | None) -> WalContents:
         """Read the WAL in `directory`. `synced` is a position that is known to have been durable.
 
-        Raises `WalDamaged`; `contents` then has the records before the damage. An `OSError` says
-        nothing about the WAL."""
-        segments = select_from(list_segments(fs, directory)[0], self._at_index, directory)
+        Raises `WalDamaged`; `contents` then has the records before the damage. Raises `OSError` if
+        reading fails for another reason than damage."""
+        all_segments, _ = list_segments(fs, directory)
+        segments = select_from(all_segments, self._at_index, directory)
         for name in segments:
             path = os.path.join(directory, str(name))
             self.read_file(fs, path, is_last=name is segments[-1])
@@ -169,7 +174,7 @@ class LogReader:
         return contents
 
     def read_file(self, fs: FileSystem, path: str, *, is_last: bool) -> None:
-        """Read one segment. Raises what `read_files` does."""
+        """Read one segment. Raises `WalDamaged` or `OSError`."""
         try:
             self.read(path, fs.read_file(path), is_last=is_last)
         except OSError as error:
@@ -179,10 +184,11 @@ class LogReader:
             raise WalDamaged(f"{reason}. {RESTORE_ADVICE}") from error
         except WalTorn as torn:
             if not torn.offset:
-                raise WalCorrupt("wal: a segment has no head", path, 0) from None
+                raise WalCorrupt("wal: a segment has no header records", path, 0) from None
             self.torn = torn.with_traceback(None)
 
     def read(self, path: str, image: bytes, *, is_last: bool) -> None:
+        """Collect the records in `image`, a segment's content. Raises `WalTorn` or `WalDamaged`."""
         self.image = image
         segment = SegmentReader(path, image, self.crc, is_last=is_last)
         try:
@@ -192,9 +198,11 @@ class LogReader:
                 else:
                     self._other(kind, data, segment)
         finally:
-            self.crc, self.offset = segment.crc, segment.offset
+            self.crc = segment.crc
+            self.offset = segment.offset
 
     def finish(self) -> WalContents:
+        """Return the contents. Raises `SnapshotNotFound` if the snapshot's record wasn't read."""
         if not self._is_matched:
             raise SnapshotNotFound(
                 f"wal: snapshot not found: no record of index {self._at_index} "
@@ -205,11 +213,16 @@ class LogReader:
     def _entry(self, data: bytes, segment: SegmentReader) -> None:
         try:
             message = _decode_entry(data)
-            index = self.last_index = message.Index
+            index = message.Index
+            self.last_index = index
             position = index - self._at_index - 1
             if position < 0:
                 # The entry is covered by the snapshot, like most entries after a restart. Not
-                # creating an `Entry` halves the time to read it. It still replaces later entries.
+                # creating an `Entry` halves the time to read it.
+                #
+                # Unlike in etcd, it still replaces all later entries. Otherwise a restart could
+                # bring back the uncommitted entries of an old leader. The member would then vote
+                # with their old term, and acknowledged writes could be lost (spec/storage.md §2.4).
                 self.contents.entries.clear()
                 return
             entry = entry_value(message, data)
@@ -247,7 +260,8 @@ class LogReader:
                 if self._has_metadata and data != contents.metadata:
                     reason = "wal: conflicting metadata found"
                     raise WalCorrupt(reason, segment.path, segment.offset)
-                contents.metadata, self._has_metadata = data, True
+                contents.metadata = data
+                self._has_metadata = True
             elif kind != RecordType.CRC:
                 reason = f"wal: unexpected record type {kind}"
                 raise WalCorrupt(reason, segment.path, segment.offset)
@@ -265,6 +279,8 @@ class LogReader:
             self._is_matched = True
             entries = self.contents.entries
             if entries and entries[0].term < record.term:
-                entries.clear()  # a new leader's snapshot has replaced them
+                # A new leader's snapshot has replaced these entries. `_entry` explains why they
+                # must not come back.
+                entries.clear()
         self.last_index = max(self.last_index, record.index)
         self.contents.snapshots.append(record)

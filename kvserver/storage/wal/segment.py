@@ -19,7 +19,7 @@ from kvserver.storage.filesystem import (
 )
 from kvserver.storage.wal.errors import WalFileNotFound, WalLocked
 
-_NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
+_NAME = re.compile(r"(?P<sequence>[0-9a-f]{16})-(?P<first_index>[0-9a-f]{16})\.wal")
 NEXT_NAMES = ("0.tmp", "1.tmp")
 """The two file names that are used in turn for the preallocated next segment."""
 DAMAGED_SUFFIX = ".damaged"
@@ -43,21 +43,23 @@ class SegmentName(NamedTuple):
 
 def parse_name(name: str) -> SegmentName | None:
     match = _NAME.fullmatch(name)
-    return SegmentName(int(match[1], 16), int(match[2], 16)) if match else None
+    if match is None:
+        return None
+    return SegmentName(int(match["sequence"], 16), int(match["first_index"], 16))
 
 
 def list_segments(fs: FileSystem, directory: str) -> tuple[list[SegmentName], list[str]]:
     """Return the segments of a directory in order, and the names of unknown files in it."""
-    found: list[SegmentName] = []
+    segments: list[SegmentName] = []
     foreign: list[str] = []
     for name in fs.listdir(directory):
         segment = parse_name(name)
         if segment is not None:
-            found.append(segment)
+            segments.append(segment)
         elif name not in (*NEXT_NAMES, LOST_AND_FOUND) and not name.endswith(KEPT_SUFFIXES):
             foreign.append(name)
-    found.sort(key=lambda segment: segment.sequence)
-    return found, foreign
+    segments.sort(key=lambda segment: segment.sequence)
+    return segments, foreign
 
 
 def create_segment(fs: FileSystem, path: str, segment_bytes: int) -> int:
@@ -80,14 +82,18 @@ def create_segment(fs: FileSystem, path: str, segment_bytes: int) -> int:
 
 def has_segments(fs: FileSystem, directory: str) -> bool:
     """Whether a directory contains WAL segments."""
-    return fs.is_dir(directory) and bool(list_segments(fs, directory)[0])
+    if not fs.is_dir(directory):
+        return False
+    segments, _ = list_segments(fs, directory)
+    return bool(segments)
 
 
 def is_locked(fs: FileSystem, directory: str) -> bool:
     """Whether a server has the WAL in `directory` open. False if its last segment is damaged."""
     if not has_segments(fs, directory):
         return False
-    path = os.path.join(directory, str(list_segments(fs, directory)[0][-1]))
+    segments, _ = list_segments(fs, directory)
+    path = os.path.join(directory, str(segments[-1]))
     try:
         with closing_handle(fs, fs.open(path)) as handle:
             return not fs.lock(handle)
@@ -99,7 +105,7 @@ def is_locked(fs: FileSystem, directory: str) -> bool:
 
 def select_from(segments: Sequence[SegmentName], index: int, directory: str) -> list[SegmentName]:
     """Return the segments to read for the entries after `index`: the last segment that may contain
-    `index`, and all later ones."""
+    `index`, and all later ones. Raises `WalFileNotFound` if a segment is missing."""
     start = _last_at_or_below(segments, index)
     if start is None:
         raise WalFileNotFound(f"no segment in {directory!r} begins at or below index {index}")
@@ -156,7 +162,11 @@ def repair_tail(fs: FileSystem, path: str, handle: int, good_bytes: int) -> None
 def clear_tail(
     fs: FileSystem, handle: int, image: bytes, good_bytes: int, segment_bytes: int
 ) -> None:
-    """Zero everything after the last good record, so that stale bytes never look like records."""
+    """Zero everything after the last good record.
+
+    A crash can lose the first sector of a write but keep later ones. If those bytes stayed, they
+    would follow the next appended records, and the next start would try to read them as records
+    (spec/storage.md §2.4)."""
     if len(image) >= segment_bytes and is_zero_from(image, good_bytes):
         return
     fs.truncate(handle, good_bytes)

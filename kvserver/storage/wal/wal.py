@@ -71,11 +71,12 @@ class Wal:
     ) -> Wal:
         """Create a WAL in `directory`. The first segment is written under a temporary name and then
         renamed (spec/storage.md §1). The directory isn't renamed, because it may be a mount
-        point."""
+        point. Raises `WalExists` if the directory is in use, or `OSError`."""
         if has_segments(fs, directory):
             raise WalExists(f"wal: {directory!r} already holds a log")
         _make_empty_directory(fs, directory, allows_other_files)
-        name, building = SegmentName(0, 0), os.path.join(directory, NEXT_NAMES[0])
+        name = SegmentName(0, 0)
+        building = os.path.join(directory, NEXT_NAMES[0])
         handle = create_segment(fs, building, segment_bytes)
         head, crc = segment_head(0, metadata)
         frame, crc = encode_record(
@@ -101,13 +102,15 @@ class Wal:
         log: Logger = NULL_LOGGER,
     ) -> Wal:
         """Open and lock the segments that hold the entries after the snapshot `at` (index,
-        term). `read_all` or `resume` must follow before anything is appended."""
+        term). `read_all` or `resume` must follow before anything is appended. Raises
+        `WalFileNotFound` or `WalLocked`."""
+        snapshot_index, _term = at
         segments, foreign = list_segments(fs, directory)
         for name in foreign:
             log.warn("ignored file in WAL directory", path=os.path.join(directory, name))
         locked: list[tuple[SegmentName, int]] = []
         try:
-            for segment in select_from(segments, at[0], directory):
+            for segment in select_from(segments, snapshot_index, directory):
                 handle = fs.open(os.path.join(directory, str(segment)))
                 locked.append((segment, handle))
                 if not fs.lock(handle):
@@ -129,9 +132,13 @@ class Wal:
         return reader.contents
 
     def resume(self, reader: LogReader) -> None:
-        """Prepare to append after the records that `reader` has read from the same snapshot on."""
+        """Repair the end of the WAL, and prepare to append to it. `reader` must have read the WAL
+        from the snapshot that was passed to `open`. Raises `OSError`."""
+        snapshot_index, _term = self._at
         name, handle = self._segments[-1]
-        contents, image, torn = reader.contents, reader.image, reader.torn
+        contents = reader.contents
+        image = reader.image
+        torn = reader.torn
         if torn is not None:
             self._log.warn("repairing WAL", path=torn.path, position=torn.offset, error=str(torn))
             repair_tail(self._fs, torn.path, handle, torn.offset)
@@ -147,7 +154,7 @@ class Wal:
                 name.sequence,
                 reader.offset,
                 reader.crc,
-                max(reader.last_index, self._at[0]),
+                max(reader.last_index, snapshot_index),
                 contents.metadata,
                 contents.hard_state,
             )
@@ -183,14 +190,14 @@ class Wal:
 
     def _ready_encoder(self) -> WalEncoder:
         if self._encoder is None:
-            raise WalError("wal: not read yet, so it cannot be appended to")
+            raise WalError("wal: the log must be read before records are appended")
         return self._encoder
 
     # -- appending: the WAL thread
 
     def write(self, batch: AppendBatch) -> None:
-        """Write one batch, and sync it if `must_sync` is set. After `WalWriteFailed`, all further
-        writes fail."""
+        """Write one batch, and sync it if `must_sync` is set. Raises `WalWriteFailed`; all later
+        writes then fail too."""
         self._writer.write(batch)
 
     def save(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
@@ -217,7 +224,11 @@ class Wal:
 def _make_empty_directory(fs: FileSystem, directory: str, allows_other_files: bool) -> None:
     if not fs.exists(directory):
         fs.make_dir(directory)
-    if not allows_other_files and (names := list_segments(fs, directory)[1]):
-        raise WalExists(f"wal: {directory!r} holds no log but other files, e.g. {names[0]!r}")
+    if not allows_other_files:
+        _, names = list_segments(fs, directory)
+        if names:
+            raise WalExists(
+                f"wal: {directory!r} must be empty for a new log, but contains {names[0]!r}"
+            )
     for name in set(NEXT_NAMES) & set(fs.listdir(directory)):
         fs.unlink(os.path.join(directory, name))

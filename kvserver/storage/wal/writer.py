@@ -3,11 +3,14 @@
 Invariants:
 - Batches are written in the order they were encoded, each at its own offset.
 - When `write` returns from a batch with `must_sync`, that batch *and everything before it* is
-  durable. One call writes and syncs, but it syncs only the bytes it is given; so bytes written
-  without a sync are remembered and written again, in front of the next batch that syncs.
-- The end file, if there is one, is written after the sync that it records.
-- After any error nothing is written any more: a sync that failed once proves nothing when it
-  succeeds later. Preparing the next segment is no such write: it is repeated at the cut.
+  durable. The system call that writes and syncs covers only the bytes that it is given. A power
+  failure could therefore leave a hole where an earlier, unsynced batch was, and the log would end
+  at that hole. So unsynced bytes are written again, in front of the next batch that syncs.
+- The end file, if there is one, is written after the sync that it records. In the other order, a
+  crash in between would make an intact WAL look truncated.
+- After an error, nothing more is written. The kernel may drop the data of a failed sync, so a retry
+  could succeed although the data is lost. Only a failed preallocation of the next segment is tried
+  again, when that segment is needed.
 """
 
 from __future__ import annotations
@@ -43,7 +46,8 @@ class SegmentWriter:
         self._fs = fs
         self._directory = directory
         self._segments = locked
-        self._handle = locked[-1][1]
+        _, last_handle = locked[-1]
+        self._handle = last_handle
         self._segment_bytes = segment_bytes
         self._log = log
         self._unsynced = b""
@@ -60,16 +64,17 @@ class SegmentWriter:
 
     def write(self, batch: AppendBatch) -> None:
         """Write one batch and sync it if required. Start the next segment if the batch has a
-        `Cut`."""
+        `Cut`. Raises `WalWriteFailed`."""
         if self._has_failed:
-            raise WalWriteFailed("wal: not written, because an earlier write or sync failed")
+            raise WalWriteFailed("wal: cannot write, because an earlier write or sync failed")
         try:
             data = batch.data
             if batch.must_sync:
                 offset = batch.offset
                 if self._unsynced:
                     offset -= len(self._unsynced)
-                    data, self._unsynced = self._unsynced + data, b""
+                    data = self._unsynced + data
+                    self._unsynced = b""
                 if data:
                     failpoints.hit("walBeforeSync")
                     self._fs.write(self._handle, data, offset, sync=True)
@@ -80,12 +85,13 @@ class SegmentWriter:
                 self._begin_segment(batch.cut, batch.offset + len(batch.data))
             if batch.must_sync and self._end_file is not None:
                 end = batch.offset + len(batch.data) if batch.cut is None else len(batch.cut.head)
-                self._end_file.record(self._segments[-1][0].sequence, end, batch.hard_state)
+                segment, _ = self._segments[-1]
+                self._end_file.record(segment.sequence, end, batch.hard_state)
         except OSError as error:
             self._has_failed = True
             raise WalWriteFailed(
-                f"wal: writing to {self._directory!r} failed: {error}. Nothing was acknowledged "
-                "that is not on disk. Check the disk and its free space, then start again."
+                f"wal: writing to {self._directory!r} failed: {error}. All acknowledged writes "
+                "are on disk. Check the disk and its free space, then start again."
             ) from error
         if not batch.is_snapshot:
             failpoints.hit("raftAfterSave")
@@ -155,7 +161,7 @@ class SegmentWriter:
                 self._fs.close(handle)
             self._segments.clear()
             if self._end_file is not None:
-                with contextlib.suppress(OSError):  # an earlier end is true as well
+                with contextlib.suppress(OSError):  # the file may safely be behind the WAL
                     self._end_file.close()
             if self._next is not None:
                 path, handle = self._next

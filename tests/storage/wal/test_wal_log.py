@@ -273,7 +273,7 @@ def test_log_can_be_created_in_an_empty_directory() -> None:
 
 def test_appending_to_a_reopened_wal_before_reading_it_is_refused() -> None:
     fs, _ = written(3)
-    with pytest.raises(WalError, match="not read yet"):
+    with pytest.raises(WalError, match="must be read before"):
         open_at(fs).encode(None, entries(4, 4), True)
 
 
@@ -291,7 +291,7 @@ def test_wal_refuses_all_writes_after_a_failed_write(number: int) -> None:
     wal = create(fs)
     wal.save(None, entries(1, 1))
     fs.fail_at, fs.fail_errno = fs.calls + 1, number
-    with pytest.raises(WalWriteFailed, match="Nothing was acknowledged"):
+    with pytest.raises(WalWriteFailed, match="All acknowledged writes"):
         wal.save(None, entries(2, 2))
     calls = fs.calls
     with pytest.raises(WalWriteFailed, match="earlier"):
