@@ -36,14 +36,15 @@ FILES: Final = 8
 FILES_MAX: Final = 256
 """The maximum number of log files. Each start of the member begins one."""
 CACHED_AUTHORS_MAX: Final = 10_000
-"""The number of authors at which their cache is emptied. They are then listed in the file again."""
+"""The cache of authors is emptied at this size. An author may then appear twice in a file."""
 AUTHOR_BITS: Final = 32
 LATE: Final = 1 << (AUTHOR_BITS - 1)
 """A flag in an author record: this member may have applied the write long after the client sent it,
 so the record's time is unreliable."""
 AUTHOR_MASK: Final = LATE - 1
 LATE_SECONDS: Final = 1.0
-"""The age of a proposal from which its record is late: other members may have served it since."""
+"""A write that is applied this long after its proposal is marked as late, because other members may
+have applied it much earlier."""
 FILE_NAME: Final = re.compile(r"([0-9]{20})\.log")
 
 
@@ -72,6 +73,8 @@ class KnownAuthor:
 
 
 class AuthorLog:
+    """Buffers author records, writes them to the log files, and finds them by revision."""
+
     def __init__(
         self,
         directory: str = "",
@@ -120,8 +123,8 @@ class AuthorLog:
         names = [FILE_NAME.fullmatch(name) for name in os.listdir(self._directory)]
         self._starts = {int(name[1]) for name in names if name}
         if self._starts:
-            entries = self._read(max(self._starts))
-            self._last = entries[-2] if entries else 0
+            revisions = self._read(max(self._starts))[::2]
+            self._last = revisions[-1] if revisions else 0
         # Start a new file with the next entry: the author numbers of the last file aren't loaded.
         self._size = self._file_bytes_max
 
@@ -147,7 +150,7 @@ class AuthorLog:
             or known.kind != kind
             or known.user != user
         ):
-            known = self._known(remote, user, kind)
+            known = self._cache_author(remote, user, kind)
         self._entries.append(known.entry | LATE if is_late else known.entry)
 
     def _begin_batch(self, now: float) -> None:
@@ -159,7 +162,7 @@ class AuthorLog:
         self._batch_end = now + self._seconds + 1 - wall
         self._call_later(self._batch_end - now, self.flush)
 
-    def _known(self, remote: Any, user: str, kind: int) -> KnownAuthor:
+    def _cache_author(self, remote: Any, user: str, kind: int) -> KnownAuthor:
         author = ("" if remote is None else remote.address, user, self._requests[kind])
         number = self._numbers.get(author)
         if number is None:
@@ -176,7 +179,8 @@ class AuthorLog:
 
     def flush(self) -> None:
         """Write the buffered author records. A disk error only loses these records."""
-        authors, self._entries = self._entries, []
+        authors = self._entries
+        self._entries = []
         if not authors:
             return
         self._batch = object()
@@ -201,21 +205,21 @@ class AuthorLog:
     def _begin_file(self, entries: array[int]) -> None:
         """Start a new log file, and delete the oldest files if necessary. The records in `entries`
         are changed to refer to the new file's own list of authors."""
-        known = {number: author for author, number in self._numbers.items()}
+        authors_by_number = {number: author for author, number in self._numbers.items()}
         used = sorted({number & AUTHOR_MASK for number in entries[1::2]})
         renumbered = {number: position for position, number in enumerate(used)}
         for position in range(1, len(entries), 2):
             seconds = entries[position] & ~AUTHOR_MASK
             entries[position] = seconds | renumbered[entries[position] & AUTHOR_MASK]
-        self._new_authors = [known[number] for number in used]
+        self._new_authors = [authors_by_number[number] for number in used]
         self._numbers = {author: position for position, author in enumerate(self._new_authors)}
         self._next_number = len(used)
         self._starts.add(entries[0])
         self._size = 0
-        room = (FILES - 1) * self._file_bytes_max
+        bytes_left = (FILES - 1) * self._file_bytes_max
         for age, start in enumerate(sorted(self._starts, reverse=True)):
-            room -= self._file_bytes(start)
-            if (age > 1 and room < 0) or age >= FILES_MAX:
+            bytes_left -= self._file_bytes(start)
+            if (age > 1 and bytes_left < 0) or age >= FILES_MAX:
                 self._delete(start)
         while self._is_expired():
             self._delete(min(self._starts))
@@ -260,30 +264,33 @@ class AuthorLog:
             position = bisect_right(starts, revision) - 1
             if position >= 0:
                 by_file.setdefault(starts[position], []).append(revision)
-        return [
-            author for start, in_file in by_file.items() for author in self._find_in(start, in_file)
-        ]
+        authors: list[Author] = []
+        for start, revisions_in_file in by_file.items():
+            authors += self._find_in(start, revisions_in_file)
+        return authors
 
     def _find_in(self, start: int, revisions: list[int]) -> list[Author]:
         entries = self._read(start)
-        known = entries[::2]
+        recorded_revisions = entries[::2]
         try:
             with open(self._path(start, "json"), encoding="utf-8") as file:
                 authors = [_parse_author(line) for line in file]
         except (OSError, ValueError):
             return []
-        found = []
+        result = []
         for revision in revisions:
-            position = bisect_left(known, revision)
-            if position < len(known) and known[position] == revision:
-                number = entries[2 * position + 1]
-                if number & AUTHOR_MASK < len(authors):
-                    address, user, request = authors[number & AUTHOR_MASK]
-                    seconds = 0 if number & LATE else number >> AUTHOR_BITS
-                    found.append(Author(revision, seconds, address, user, request))
-        return found
+            position = bisect_left(recorded_revisions, revision)
+            if position < len(recorded_revisions) and recorded_revisions[position] == revision:
+                entry = entries[2 * position + 1]
+                if entry & AUTHOR_MASK < len(authors):
+                    address, user, request = authors[entry & AUTHOR_MASK]
+                    seconds = 0 if entry & LATE else entry >> AUTHOR_BITS
+                    result.append(Author(revision, seconds, address, user, request))
+        return result
 
     def _read(self, start: int) -> array[int]:
+        """Return the numbers in a log file. Each even position has a revision, and the next
+        position has its time and author."""
         entries = array("q")
         try:
             with open(self._path(start, "log"), "rb") as file:

@@ -26,9 +26,10 @@ tables as in spec/storage.md §4.1 with checksums (backend/checksums.py). Format
 released and are refused. So are a higher number, which a newer Keydeck wrote, and a directory with
 data but no number.
 
-At start, paths that all users of the machine have access to get these modes. That can fail: a
-volume may belong to another user (Kubernetes' `fsGroup`) or reject chmod, and the server starts
-nevertheless. A mode that gives access to the group only, such as to a backup agent, stays.
+If all users of the machine have access to a path, the server sets its mode to 0700 (0600 for a
+file) at the start. The server starts even if that fails, because a volume may belong to another
+user (Kubernetes' `fsGroup`) or reject chmod. Access for the group only, such as for a backup agent,
+is left unchanged.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ LOCK_NAME = "keydeck.lock"
 FORMAT_NAME = "keydeck.format"
 OWN_NAMES = frozenset({LOCK_NAME, FORMAT_NAME, *RECORD_NAMES, END_NAME})
 STAGING_NAME = "restoring"
-"""The directory in which a restore works. It moves `member` out of it at its end."""
+"""The directory in which a restore builds `member`, before moving it into the data directory."""
 SET_ASIDE_NAME = "set-aside"
 KNOWN_NAMES = frozenset({"member", "fixtures", SET_ASIDE_NAME, LOST_AND_FOUND})
 DATA_FILE = re.compile(
@@ -130,7 +131,8 @@ class DataDirLock:
 
         If the directory still has etcd's database, the files `keydeck.*` are deleted.
         Files that were created as root are given to the directory's owner."""
-        fs, layout = self._fs, self._layout
+        fs = self._fs
+        layout = self._layout
         with suppress(OSError):
             if holds_etcd_database(fs, layout):
                 for name in OWN_NAMES & set(fs.listdir(layout.member)):
@@ -184,7 +186,10 @@ def reject_wrong_level(fs: FileSystem, layout: DataDir) -> None:
     if fs.exists(layout.snap):
         return
     parent, name = os.path.split(os.path.normpath(layout.root))
-    for other in [layout.member, parent or "."] if name == "member" else [layout.member]:
+    candidates = [layout.member]
+    if name == "member":
+        candidates.append(parent or ".")
+    for other in candidates:
         if fs.exists(DataDir.at(other).database):
             raise DataDirError(
                 f"{layout.root!r} isn't a member's data directory, but {other!r} is one. "
@@ -225,7 +230,7 @@ def reject_old_database(fs: FileSystem, path: str) -> None:
 
 
 def _format_text(fs: FileSystem, layout: DataDir) -> str:
-    """Return the content of the format file, or nothing if it is missing."""
+    """Return the content of the format file, or "" if it is missing."""
     path = os.path.join(layout.member, FORMAT_NAME)
     return read_or_empty(fs, path, FORMAT_FILE_BYTES_MAX).decode("ascii", "replace").strip()
 
@@ -290,9 +295,10 @@ def _lock(fs: FileSystem, layout: DataDir) -> DataDirLock:
     if not fs.lock(handle):
         fs.close(handle)
         pid = fs.read_file(path, FORMAT_FILE_BYTES_MAX).decode("ascii", "replace").strip()
+        holder = f"another server (pid {pid})" if pid else "another server"
         raise DataDirLocked(
-            f"the data directory {layout.root!r} is in use by another server"
-            f"{f' (pid {pid})' if pid else ''}: stop it first, or choose another --data-dir"
+            f"the data directory {layout.root!r} is in use by {holder}: stop it first, or choose "
+            "another --data-dir"
         )
     fs.truncate(handle, 0)
     fs.write(handle, f"{os.getpid()}\n".encode(), 0, sync=False)
@@ -309,8 +315,8 @@ def _check_file_names(fs: FileSystem, layout: DataDir, log: Logger) -> None:
 
 
 def has_format(fs: FileSystem, layout: DataDir) -> bool:
-    """Whether the format file is intact. If not, it may be written. Raises `DataDirError` if this
-    Keydeck must not use the directory."""
+    """Whether the format file is intact. If it isn't, the caller may write a new one. Raises
+    `DataDirError` if this version of Keydeck must not use the directory."""
     path = os.path.join(layout.member, FORMAT_NAME)
     text = _format_text(fs, layout)
     if not text.isdigit() and read_record(fs, layout.member):
@@ -322,8 +328,8 @@ def has_format(fs: FileSystem, layout: DataDir) -> bool:
         raise DataDirError(f"{path!r} should hold a format number, not {text!r}")
     if int(text) > FORMAT:
         raise DataDirError(
-            f"the data directory {layout.root!r} has format {text}; this Keydeck knows up to "
-            f"{FORMAT}. Start it with the newer Keydeck that wrote it"
+            f"the data directory {layout.root!r} has format {text}; this Keydeck only reads "
+            f"formats up to {FORMAT}. Start it with the newer Keydeck that wrote it"
         )
     return True
 
@@ -334,12 +340,12 @@ def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
     if not fs.exists(layout.database):
         if has_segments(fs, layout.wal):
             raise DataDirError(
-                f"the log in {layout.wal!r} belongs to no Keydeck data directory: give the "
-                "--data-dir it was used with, or an empty --wal-dir"
+                f"the log in {layout.wal!r} doesn't belong to this data directory: set "
+                "--data-dir to the directory that the log was used with, or use an empty --wal-dir"
             )
         return
     raise DataDirError(
-        f"{layout.database!r} exists, but {FORMAT_NAME!r} is missing beside it: part of this data "
+        f"{layout.database!r} exists, but {FORMAT_NAME!r} is missing: part of this data "
         "directory was removed. Restore it, or start with an empty directory"
     )
 
@@ -374,23 +380,23 @@ def write_format(fs: FileSystem, layout: DataDir) -> None:
 def _restrict_permissions(fs: FileSystem, layout: DataDir, log: Logger) -> None:
     refused: dict[str, str] = {}
     for path, mode in _paths_with_modes(fs, layout):
-        found = fs.mode(path)
-        if not found & OTHERS:
+        old_mode = fs.mode(path)
+        if not old_mode & OTHERS:
             continue
         try:
             fs.set_mode(path, mode)
         except OSError as error:
-            refused[path] = f"{found:04o}: {(error.strerror or str(error)).lower()}"
+            refused[path] = f"{old_mode:04o}: {(error.strerror or str(error)).lower()}"
         else:
             log.warn(
                 "removed other users' access to the data",
                 path=path,
-                mode=f"{found:04o}",
+                mode=f"{old_mode:04o}",
                 now=f"{mode:04o}",
             )
     if refused:
         log.warn(
-            "other users have access to the data directory, and the server may not change that",
+            "other users have access to the data directory, and the server can't change its mode",
             paths=refused,
         )
 
@@ -426,7 +432,7 @@ def remove_leftovers(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER)
 
 
 def data_files(fs: FileSystem, layout: DataDir) -> list[str]:
-    """Return the paths of a member's log and database, and of those that were set aside."""
+    """Return the paths of a member's log and database, including files that were set aside."""
     return [
         os.path.join(directory, name)
         for directory in data_directories(fs, layout)
@@ -440,11 +446,13 @@ def data_directories(fs: FileSystem, layout: DataDir) -> list[str]:
 
 
 def make_room(fs: FileSystem, layout: DataDir, error: Exception, log: Logger) -> bool:
-    """If `error` reports a full disk, delete the files that a repair has set aside. Only for a
-    member to which a leader is sending the data. Return whether any were deleted."""
+    """If `error` reports a full disk, delete the files that a repair has set aside. Return whether
+    any were deleted. Call this only while a leader is sending the data to this member."""
+    if not DISK_FULL.search(str(error)):
+        return False
     deleted = []
     with suppress(OSError):
-        for path in data_files(fs, layout) if DISK_FULL.search(str(error)) else ():
+        for path in data_files(fs, layout):
             if path.endswith(DAMAGED_SUFFIX):
                 fs.unlink(path)
                 deleted.append(path)

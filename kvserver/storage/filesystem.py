@@ -248,7 +248,8 @@ def closing_handle(fs: FileSystem, handle: int) -> Iterator[int]:
 
 
 def read_or_empty(fs: FileSystem, path: str, size_max: int = -1) -> bytes:
-    """Return a file's content, or nothing if the file is missing or has a bad sector."""
+    """Return a file's content, or b"" if the file is missing or has a bad sector. Raises `OSError`
+    for any other failure."""
     try:
         return fs.read_file(path, size_max)
     except OSError as error:
@@ -260,7 +261,8 @@ def read_or_empty(fs: FileSystem, path: str, size_max: int = -1) -> bytes:
 def require_space(fs: FileSystem, directory: str, size_bytes: int) -> None:
     """Raise ENOSPC unless `size_bytes` fit into `directory` and leave a reserve, so that a copy of
     the database never takes the space that the member's own writes need."""
-    needed, free = size_bytes + SNAPSHOT_DISK_RESERVE_BYTES, fs.free_bytes(directory)
+    needed = size_bytes + SNAPSHOT_DISK_RESERVE_BYTES
+    free = fs.free_bytes(directory)
     if free < needed:
         reason = f"too little space left in {directory}: {free} bytes are free, {needed} are needed"
         raise OSError(errno.ENOSPC, reason)

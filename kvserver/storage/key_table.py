@@ -52,9 +52,11 @@ def key_table() -> Iterator[KeyTable[Any]]:
     temporary directory is writable. Raises OSError."""
     try:
         tempfile.gettempdir()
-        name, store = "", "DEFAULT"
+        name = ""  # SQLite creates a temporary file
+        store = "DEFAULT"
     except FileNotFoundError:
-        name, store = ":memory:", "MEMORY"
+        name = ":memory:"
+        store = "MEMORY"
     try:
         with closing(sqlite3.connect(name, check_same_thread=False)) as connection:
             connection.execute(f"PRAGMA temp_store = {store}")

@@ -1,4 +1,4 @@
-"""What a member needs to repair itself: its IDs, its peers and its earlier repairs.
+"""Stores the facts that a member needs to repair itself: its IDs, peers and earlier repairs.
 
 `member/keydeck.member` holds the CRC-32C of a JSON object as 8 hexadecimal digits, then that
 object. It is replaced atomically. `keydeck.member.copy` has the same content, because during a
@@ -42,8 +42,8 @@ class MemberRecord(NamedTuple):
     wal_dir: str = "wal"
     """The WAL's directory at the last start, relative to the directory of this file."""
     volumes: tuple[str, ...] = ()
-    """The directories, relative like `wal_dir`, that may be on a separate volume. If one of them is
-    empty, it may only be unmounted."""
+    """The directories, relative like `wal_dir`, that may be on a separate volume. If such a
+    directory is empty, its data isn't necessarily lost: the volume might not be mounted."""
     history_id: int = 0
     """Differs between clusters that were founded with the same IDs; 0 if it is unknown."""
     lost_index: int = 0
@@ -62,11 +62,12 @@ def read_record(fs: FileSystem, directory: str) -> MemberRecord | None:
     """Return the record in `directory`, or None if both files are missing or damaged."""
     for name in RECORD_NAMES:
         content = read_or_empty(fs, os.path.join(directory, name))
-        if content[_CRC_DIGITS:] and content == _with_crc(content[_CRC_DIGITS:]):
+        data = content[_CRC_DIGITS:]
+        if data and content == _with_crc(data):
             break
     else:
         return None
-    record = MemberRecord(**json.loads(content[_CRC_DIGITS:]))
+    record = MemberRecord(**json.loads(data))
     return record._replace(
         peers=tuple(Peer(id_, tuple(urls), is_learner) for id_, urls, is_learner in record.peers),
         volumes=tuple(record.volumes),
@@ -78,7 +79,8 @@ def write_record(fs: FileSystem, directory: str, record: MemberRecord) -> None:
     """Replace each file in `directory` that differs from `record`, atomically and durably."""
     content = _with_crc(json.dumps(record._asdict()).encode())
     for name in RECORD_NAMES:
-        if read_or_empty(fs, path := os.path.join(directory, name)) != content:
+        path = os.path.join(directory, name)
+        if read_or_empty(fs, path) != content:
             replace_file(fs, path, content)
 
 

@@ -183,12 +183,12 @@ def test_data_directory_without_a_format_version_is_refused(layout: DataDir) -> 
     prepare_and_release(layout)
     os.unlink(os.path.join(layout.member, "keydeck.format"))
     Path(layout.database).write_bytes(bytes(100))
-    with pytest.raises(DataDirError, match="is missing beside it"):
+    with pytest.raises(DataDirError, match="is missing: part of this data directory"):
         prepare_and_release(layout)
     os.unlink(layout.database)
     os.mkdir(layout.wal)
     Path(layout.wal, "0000000000000000-0000000000000000.wal").touch()
-    with pytest.raises(DataDirError, match="belongs to no Keydeck data directory"):
+    with pytest.raises(DataDirError, match="doesn't belong to this data directory"):
         prepare_and_release(layout)
 
 
