@@ -45,7 +45,8 @@ GATEWAY_REFUSAL: Final = (
 WATCH_REVOKED: Final = "keydeck: permissions have changed; open the stream again"
 
 Restrict = Callable[[Callable[[bytes, bytes], bool]], bool]
-"""Limits a stream to the ranges that pass the given test. Returns False if the stream must end."""
+"""A function that limits a stream to the key ranges that its user may read. Its argument is
+`may_read(key, range_end)`. It returns False if the stream must end."""
 
 
 class Access:
@@ -98,8 +99,8 @@ class Access:
             return certificate_name
         try:
             text = str(token).removeprefix(BEARER)
-            revision, applied = self.store.revision, self._apply_loop.applied_index
-            return self.store.tokens.resolve(text, revision, applied).username
+            applied_index = self._apply_loop.applied_index
+            return self.store.tokens.resolve(text, self.store.revision, applied_index).username
         except errors.InvalidAuthToken:
             return ""
 
@@ -121,19 +122,19 @@ class Access:
     # -- the rules of methods
 
     def require_rules(self, methods: Iterable[Method]) -> None:
-        """Check that every RPC method has an access rule in `METHOD_ACCESS`."""
+        """Raise `FatalError` if an RPC method has no access rule in `METHOD_ACCESS`."""
         missing = [method.path for method in methods if method.path not in METHOD_ACCESS]
         if missing:
             raise errors.FatalError(f"methods without an auth rule: {', '.join(missing)}")
 
     def admit(self, call: AnyCall | AnyStream) -> None:
-        """Reject the call if its RPC method requires a login or role that the caller lacks. An
+        """Raise `RequestError` if the RPC method requires a login or role that the caller lacks. An
         in-process call without a method is checked by its handler instead."""
         method = call.method
         if method is None:
             return
         rule = METHOD_ACCESS.get(method.path)
-        if rule in CHECKED_BY_HANDLER:  # hot
+        if rule in CHECKED_BY_HANDLER:  # the most frequent case
             return
         if rule is MethodAccess.USER:
             self.checker.permit_user(self.identity(call))
@@ -167,7 +168,8 @@ class Access:
     ) -> Any:
         try:
             await self._reads.readable()
-        except errors.Timeout:  # only this one: clients repeat a call with an invalid token
+        except errors.Timeout:
+            # Other errors stay unchanged, because `InvalidAuthToken` makes clients retry.
             raise errors.InvalidAuthToken from None
         call.on_cancel = None
         reply = self._run_now(handler, call, body)
@@ -188,7 +190,8 @@ class Access:
             return
 
     async def admit_size(self, call: AnyCall | AnyStream, size: int) -> None:
-        """Reject a large message of an anonymous caller. Call this before the message is parsed."""
+        """Raise `UserEmpty` if an anonymous caller sends a large message while authentication is
+        enabled. Call this before the message is parsed."""
         if size > UNKNOWN_CALLER_BYTES_MAX and self.store.is_enabled:
             await self.wait_for_token(call)
             if self.store.is_enabled and self.identity(call) is NOBODY:
@@ -207,7 +210,8 @@ class Access:
         self._watching[task] = stream, username, restrict
 
     def _end_revoked_streams(self) -> None:
-        """After UNAVAILABLE, clients create their watches again and keep the permitted ones."""
+        """End the streams whose user has lost a required permission. The status UNAVAILABLE makes
+        clients create their watches again, so the permitted watches continue."""
         for task, (stream, username, restrict) in self._watching.items():
             if not restrict(partial(self.checker.may_read, username)):
                 stream.fail(errors.Code.UNAVAILABLE, WATCH_REVOKED)
@@ -216,22 +220,24 @@ class Access:
     # -- checks for handlers
 
     def permit(self, call: AnyCall | AnyStream, request: Any) -> None:
+        """Raise `RequestError` unless the caller may make `request`."""
         if self.store.is_enabled:
             self.checker.permit(self.identity(call), request)
 
     def permit_admin(self, call: AnyCall | AnyStream) -> None:
+        """Raise `RequestError` if authentication is enabled and the caller lacks the root role."""
         if self.store.is_enabled:
             self.checker.permit_admin(self.identity(call))
 
     def permit_watch(self, call: AnyCall | AnyStream, key: bytes, range_end: bytes) -> None:
-        """Check that the caller may watch this range (spec/watch.md A1)."""
+        """Raise `RequestError` unless the caller may watch this range (spec/watch.md A1)."""
         self.permit(call, rpc_pb2.WatchCreateRequest(key=key, range_end=range_end))
 
     def permit_lease_keys(
         self, call: AnyCall | AnyStream, access: str, keys: Sequence[bytes]
     ) -> None:
-        """Check that the caller may read or write (`access`) all `keys` that are attached to a
-        lease. `keys` must be sorted."""
+        """Raise `RequestError` unless the caller may access all `keys` of a lease. `access` is
+        "read" or "write". `keys` must be sorted."""
         if self.store.is_enabled:
             self.checker.permit_keys(self.identity(call), access == "write", keys)
 

@@ -81,7 +81,8 @@ class Interceptor:
         return intercepted
 
     def open_stream(self, stream: AnyStream, *, learner_ok: bool = False) -> None:
-        """Check the metadata of a new stream, and whether this member can serve it."""
+        """Check a new stream's metadata and caller. Raises `RequestError`, for example `NoLeader`,
+        if this member can't serve the stream."""
         metadata = self._parse_metadata("stream", stream.metadata)
         metadata.requests += 1
         if self._leadership.is_learner and not learner_ok:
@@ -92,7 +93,8 @@ class Interceptor:
             self._access.admit(stream)
 
     async def parse_message(self, stream: AnyStream, message: type[M], body: bytes) -> M:
-        """Decode a stream's message as `parse` does, if its caller may send so many bytes."""
+        """Decode a stream's message. Raises `RequestError` if the message is invalid, or if it is
+        large and the caller is anonymous."""
         if self._access is not None:
             await self._access.admit_size(stream, len(body))
         return parse(message, body)
@@ -107,16 +109,19 @@ class Interceptor:
         if version not in API_VERSIONS:
             version = UNKNOWN
         needs_leader = metadata.get("hasleader") == "true"
-        found = self._parsed.get((kind, version, needs_leader))
-        if found is None:
-            found = self._parsed[kind, version, needs_leader] = RequestMetadata(needs_leader)
-        return found
+        parsed = self._parsed.get((kind, version, needs_leader))
+        if parsed is None:
+            parsed = RequestMetadata(needs_leader)
+            self._parsed[kind, version, needs_leader] = parsed
+        return parsed
 
     def client_requests(self) -> Iterator[tuple[str, str, int]]:
         """Yield (kind, client API version, request count) for the metrics."""
-        for kind, version in sorted({key[:2] for key in self._parsed}):
-            both = (self._parsed.get((kind, version, needs)) for needs in (False, True))
-            yield kind, version, sum(found.requests for found in both if found is not None)
+        totals: dict[tuple[str, str], int] = {}
+        for (kind, version, _), metadata in self._parsed.items():
+            totals[kind, version] = totals.get((kind, version), 0) + metadata.requests
+        for kind, version in sorted(totals):
+            yield kind, version, totals[kind, version]
 
     @property
     def is_auth_disabled(self) -> bool:
@@ -147,7 +152,7 @@ def error_status(error: BaseException) -> tuple[int, str] | None:
 
 
 def parse(message: type[M], body: bytes) -> M:
-    """Decode `body` as the protobuf type `message`. Invalid bytes raise a gRPC error."""
+    """Decode `body` as the protobuf type `message`. Raises `RequestError` if it is invalid."""
     try:
         return decode_request(message, body)
     except DecodeError as error:

@@ -28,17 +28,17 @@ class LeaderGuard:
     ) -> None:
         self._leadership = leadership
         self._loop = loop
-        self._seconds = election_timeout_seconds
+        self._interval_seconds = election_timeout_seconds
         self._streams: dict[AnyStream, Callable[[], object]] = {}
-        self._leaderless = 0
+        self._leaderless_checks = 0
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, stream: AnyStream, ended: Callable[[], object] = lambda: None) -> None:
         """Register a stream to be ended if the leader is lost; `ended` is called in that case."""
         self._streams[stream] = ended
         if self._timer is None:
-            self._leaderless = 0
-            self._timer = self._loop.call_later(self._seconds, self._run)
+            self._leaderless_checks = 0
+            self._timer = self._loop.call_later(self._interval_seconds, self._run)
 
     def discard(self, stream: AnyStream) -> None:
         self._streams.pop(stream, None)
@@ -49,8 +49,11 @@ class LeaderGuard:
     def check(self) -> None:
         """Check whether this member has a Raft leader. After three failed checks in a row, end all
         streams that require a leader."""
-        self._leaderless = 0 if self._leadership.has_leader else self._leaderless + 1
-        if self._leaderless < LEADERLESS_CHECKS_MAX:
+        if self._leadership.has_leader:
+            self._leaderless_checks = 0
+        else:
+            self._leaderless_checks += 1
+        if self._leaderless_checks < LEADERLESS_CHECKS_MAX:
             return
         for stream, ended in list(self._streams.items()):
             self.discard(stream)
@@ -58,5 +61,5 @@ class LeaderGuard:
             ended()
 
     def _run(self) -> None:
-        self._timer = self._loop.call_later(self._seconds, self._run)
+        self._timer = self._loop.call_later(self._interval_seconds, self._run)
         self.check()

@@ -26,7 +26,8 @@ HIGH_WATER_BYTES = 256 * 1024
 """An in-process stream's handler must stop sending when this many response bytes are unread."""
 DEADLINE_TEXT = "context deadline exceeded"
 RESPONSE_COPIES = 5
-"""The gateway holds a response encoded, parsed, and twice as JSON text, which is larger."""
+"""The memory that a response needs, as a multiple of its encoded size. The gateway holds the
+encoded response, the parsed response, and two copies of the larger JSON text."""
 
 
 class FutureWaiter:
@@ -86,7 +87,8 @@ class LocalCall(FutureWaiter):
         """Cancel the call, because the caller no longer waits for the response."""
         self.cancelled = True
         self.future.cancel()
-        on_cancel, self.on_cancel = self.on_cancel, None
+        on_cancel = self.on_cancel
+        self.on_cancel = None
         if on_cancel is not None:
             on_cancel()
 
@@ -94,7 +96,8 @@ class LocalCall(FutureWaiter):
         """Call the RPC method with the encoded request `body`, and return the encoded reply.
         Enforces the deadline, updates the metrics and raises the handler's errors."""
         assert self.method is not None
-        counters, on_handled = self.method.counters, self.method.on_handled
+        counters = self.method.counters
+        on_handled = self.method.on_handled
         counters.started += 1
         counters.received(1, len(body))
         loop = asyncio.get_running_loop()
@@ -159,7 +162,8 @@ class LocalStream:
         self._replies: deque[list[bytes]] = deque()
         self._is_full = False
         self._room_request = object()
-        """Identifies the stream in the memory budget's queue, apart from its unread responses."""
+        """Identifies the stream while it waits for room in the memory budget. `self` can't be used
+        for this, because it identifies the stream's unread responses."""
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._drained = asyncio.Event()
@@ -188,6 +192,8 @@ class LocalStream:
         return self.remote.streams.batch_bytes_max
 
     def admit(self, size: int) -> bool:
+        """Whether the memory budget has room for a response of `size` bytes. If not, `on_writable`
+        is called when there is room."""
         account = self.remote.streams
         if size <= SMALL_BYTES or self.done or account.fits(size, RESPONSE_COPIES):
             return True
@@ -209,7 +215,8 @@ class LocalStream:
         self._replies.append(parts)  # not joined: many streams may share them
         self.queued_bytes += size
         self.remote.streams.hold(self, self.queued_bytes * RESPONSE_COPIES)
-        self._is_full = self._is_full or self.queued_bytes >= self._high_water_bytes()
+        if not self._is_full and self.queued_bytes >= self._high_water_bytes():
+            self._is_full = True
         self._changed.set()
 
     def send_many(self, bodies: list[bytes]) -> None:
@@ -244,7 +251,8 @@ class LocalStream:
     async def take(self) -> list[bytes] | None:
         """Wait for the next response and return its parts, or None if the stream has ended
         normally. If the stream has failed, raise its error, once."""
-        # Only now has the client taken the previous response. A frozen one gets no further one.
+        # This call shows that the client has taken the previous response. The handler resumes only
+        # now, so that it builds no more responses for a client that has stopped reading.
         if self._is_full and self.queued_bytes <= self._high_water_bytes() // 2:
             self._is_full = False
             self._drained.set()
@@ -253,7 +261,7 @@ class LocalStream:
         while not self._replies:
             if self.done:
                 if self._failures:
-                    raise self._failures.pop()  # its traceback will refer to this object
+                    raise self._failures.pop()  # keeping the error would form a reference cycle
                 return None
             self._changed.clear()
             await self._changed.wait()
@@ -302,7 +310,8 @@ class LocalStream:
             self._timer.cancel()
         if self.method is not None:
             self.method.counters.ended(Code.OK if failure is None else code_of(failure))
-        self.on_cancel = self.on_writable = None
+        self.on_cancel = None
+        self.on_writable = None
         self.remote.streams.release(self._room_request)
         self._changed.set()
         self._drained.set()

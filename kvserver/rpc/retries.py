@@ -20,9 +20,23 @@ REPEATED_TEXTS: Final = frozenset(
 
 READS: Final = frozenset(
     {
-        *("Range", "LeaseTimeToLive", "LeaseLeases", "MemberList", "Status", "Hash", "HashKV"),
-        *("AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList", "Leader"),
-        *("Authors", "List", "BusyKeys", "Check"),
+        "Range",
+        "LeaseTimeToLive",
+        "LeaseLeases",
+        "MemberList",
+        "Status",
+        "Hash",
+        "HashKV",
+        "AuthStatus",
+        "UserGet",
+        "UserList",
+        "RoleGet",
+        "RoleList",
+        "Leader",
+        "Authors",
+        "List",
+        "BusyKeys",
+        "Check",
     }
 )
 """The unary RPC methods that change nothing. All others count as writes."""
@@ -33,5 +47,6 @@ def mark_writes(methods: Iterable[Method]) -> None:
 
     After DEADLINE_EXCEEDED, a client whose own timer hasn't fired yet would repeat the write."""
     for method in methods:
-        if method.is_unary and method.path.rpartition("/")[2] not in READS:
+        _, _, name = method.path.rpartition("/")
+        if method.is_unary and name not in READS:
             method.write_timeout_text = errors.Timeout.message

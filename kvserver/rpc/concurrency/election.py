@@ -60,11 +60,13 @@ class ElectionService:
     async def campaign(
         self, call: AnyCall, request: election_pb2.CampaignRequest
     ) -> election_pb2.CampaignResponse:
-        """Join the election and wait until the caller is its leader (spec/concurrency.md E1)."""
+        """Join the election and wait until the caller is its leader (spec/concurrency.md E1).
+
+        Raises `RequestError`, for example if the lease has expired during the wait."""
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
-        participant = Participant(prefix, key, 0, has_own_lease=bool(request.lease))
+        participant = Participant(prefix, key, revision=0, has_own_lease=bool(request.lease))
         txn_response = await self._queues.enter(
             call,
             participant,
@@ -75,14 +77,16 @@ class ElectionService:
             ),
         )
         response = election_pb2.CampaignResponse(header=txn_response.header)
-        revision, is_changed = response.header.revision, False
+        revision = response.header.revision
+        has_new_value = False
         if not txn_response.succeeded:
             existing = txn_response.responses[0].response_range.kvs[0]
-            revision, is_changed = existing.create_revision, existing.value != request.value
+            revision = existing.create_revision
+            has_new_value = existing.value != request.value
             del existing
-        del txn_response  # not counted while the call waits
+        del txn_response  # free this memory before the wait: no limit counts it
         leader = election_pb2.LeaderKey(name=request.name, key=key, rev=revision, lease=lease_id)
-        if is_changed:
+        if has_new_value:
             await self._proclaim(call, leader, request.value)
         participant = participant._replace(revision=revision)
         async with self._queues.queued(call, participant):
@@ -94,6 +98,7 @@ class ElectionService:
     async def proclaim(
         self, call: AnyCall, request: election_pb2.ProclaimRequest
     ) -> election_pb2.ProclaimResponse:
+        """Change a participant's value. Raises `RequestError` if it has left the election."""
         leader = await self._leader_of(call, request)
         header = await self._proclaim(call, leader, request.value)
         return election_pb2.ProclaimResponse(header=header)
@@ -115,6 +120,7 @@ class ElectionService:
     async def leader(
         self, call: AnyCall, request: election_pb2.LeaderRequest
     ) -> election_pb2.LeaderResponse:
+        """Return the leader's key and value. Raises `RequestError` if there is no leader."""
         response = await self._client.range_(call, oldest_participant(queue_prefix(request.name)))
         if not response.kvs:
             raise errors.RequestError(NO_LEADER)
@@ -141,15 +147,16 @@ class ElectionService:
         return leader
 
     # -- observing (E5)
-    # A caller without read permission gets an error; etcd ends the stream without one.
 
     async def observe(self, stream: AnyStream) -> None:
+        """Stream the election's leaders and their values. Raises `RequestError` if the caller lacks
+        read permission; etcd ends the stream without an error in that case."""
         self._interceptor.open_stream(stream)
         if stream.metadata.get("hasleader") == "true":
             task = asyncio.current_task()
             assert task is not None
             self._guard.add(stream, task.cancel)
-            del task  # its traceback will refer to this frame
+            del task  # avoids a reference cycle through the task's traceback
         try:
             async for body in stream:
                 request = await self._interceptor.parse_message(
@@ -174,20 +181,24 @@ class ElectionService:
             else:
                 await stream.remote.streams.wait_for_room(REQUEST_BYTES_MAX, stream.response_copies)
 
-    # No memory limit counts a parsed response, so each is dropped before the stream waits again.
+    # No memory limit counts parsed responses, so the methods below free each response before the
+    # stream waits again.
 
     async def _send_first(self, stream: AnyStream, prefix: bytes) -> tuple[bytes, int]:
-        """Wait for a leader and send it. Return its key and the revision; no key after a
-        compaction, or if the memory budget has no room."""
+        """Wait until the election has a leader, and send the leader's key and value. Return the key
+        and the revision of the response.
+
+        If a compaction ends the wait or the memory budget has no room, send nothing and return an
+        empty key."""
         response = await self._client.range_(stream, oldest_participant(prefix))
         header = response.header
         if response.kvs:
             kv = response.kvs[0]
         else:
-            found = await self._first_put(prefix, header.revision)
-            if found is None:
+            first_put = await self._first_put(prefix, header.revision)
+            if first_put is None:
                 return b"", 0
-            kv = found
+            kv = first_put
             header.revision = kv.mod_revision
         key = awaited_key(prefix, kv.key)
         if not stream.admit(len(kv.value)):
@@ -208,8 +219,8 @@ class ElectionService:
         return None
 
     async def _follow(self, stream: AnyStream, key: bytes, revision: int) -> None:
-        """Stream each new value of the election leader's `key`, until the key is deleted. There is
-        no watch while the client doesn't read, because it would collect events."""
+        """Stream each new value of the election leader's `key`, until the key is deleted. While the
+        client doesn't read, the watch is closed, so that events don't pile up."""
         while revision:
             await stream.drain()
             request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
@@ -221,9 +232,11 @@ class ElectionService:
 
 
 def _send_values(stream: AnyStream, response: rpc_pb2.WatchResponse | None) -> tuple[int, int]:
-    """Send the new values in a watch response. Return the revision up to which all are sent, or 0
-    if the key or its watch has ended. Also return the size in bytes of the next value if the memory
-    budget has no room for it, else 0."""
+    """Send the new values in a watch response, and return (revision, refused_bytes).
+
+    All values up to `revision` have been sent. It is 0 if the key was deleted or the watch has
+    ended. `refused_bytes` is the size of the next value if the memory budget has no room for that
+    value, and otherwise 0."""
     if response is None:
         return 0, 0
     for event in response.events:

@@ -33,7 +33,9 @@ Caller = AnyCall | AnyStream
 
 
 class LocalClient:
-    """Calls the KV and Lease services in-process, on behalf of the user of a gRPC call."""
+    """Calls the KV and Lease services in-process, on behalf of the user of a gRPC call.
+
+    A failed request raises `RequestError`, except in `renew`."""
 
     def __init__(
         self, hub: WatchHub, watch_catch_up: Job, kv: KVService, lease: LeaseService, access: Access
@@ -63,15 +65,15 @@ class LocalClient:
         return rpc_pb2.LeaseGrantResponse.FromString(reply).ID
 
     async def renew(self, caller: Caller, lease_id: int) -> None:
-        """Send one keep-alive for a lease. A missing lease is not an error."""
+        """Send one keep-alive for a lease. A missing lease and any `RequestError` are ignored."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
         stream = LocalStream(caller.metadata, caller.remote, _once(request.SerializeToString()))
         with closing(stream), suppress(RequestError):
             await self._lease.keep_alive(stream)
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> LocalWatch:
-        """Start a watch, without a permission check: the caller must have read its keys with
-        `range_`. Like a client's watch, it then outlasts the token."""
+        """Start a watch without a permission check. The caller must already have read the watched
+        keys with `range_`. Like a client's watch, this watch continues after the token expires."""
         return LocalWatch(self._hub, self._watch_catch_up, request)
 
     async def _request(self, caller: Caller, handler: Handler, request: Any) -> bytes:
@@ -96,7 +98,7 @@ class LocalWatch:
         self._hub = hub
         self._watch_catch_up = watch_catch_up
         self._responses: deque[list[bytes]] = deque()
-        """The parts of each response. Large ones are shared with other watches."""
+        """The parts of each response. Large parts are shared with other watches."""
         self._arrived = asyncio.Event()
         self._is_full = False
         self._bytes = 0
@@ -104,7 +106,7 @@ class LocalWatch:
         self._watches.request(rpc_pb2.WatchRequest(create_request=request))
         self._run_hub()
 
-    # -- the hub's sink
+    # -- for the watch hub
 
     @property
     def writable(self) -> bool:
@@ -120,7 +122,8 @@ class LocalWatch:
     def send_parts(self, parts: list[bytes]) -> None:
         self._responses.append(list(parts))
         self._bytes += sum(map(len, parts))
-        self._is_full |= not self.writable
+        if not self.writable:
+            self._is_full = True
         self._arrived.set()
 
     def send_many(self, bodies: list[bytes]) -> None:
@@ -155,7 +158,7 @@ class LocalWatch:
 
     def close(self) -> None:
         self._watches.close()
-        del self._watches  # it refers to this object
+        del self._watches  # breaks a reference cycle
 
     def _run_hub(self) -> None:
         if self._hub.has_work:

@@ -32,32 +32,35 @@ class LockService:
         self._interceptor = interceptor
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
-        interceptor, size = self._interceptor, request_bytes_max
+        interceptor = self._interceptor
+        size = request_bytes_max
         yield task_method(PREFIX + "Lock", interceptor, lock_pb2.LockRequest, self.lock, size)
         yield task_method(PREFIX + "Unlock", interceptor, lock_pb2.UnlockRequest, self.unlock, size)
 
     async def lock(self, call: AnyCall, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
-        """Wait until the caller holds the lock. Locking again with the lease that holds it changes
-        nothing (spec/concurrency.md L3)."""
+        """Wait until the caller holds the lock. If the caller's lease already holds the lock,
+        nothing changes (spec/concurrency.md L3).
+
+        Raises `RequestError`, for example if the lease has expired during the wait."""
         lease_id = await self._queues.session(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
-        first = read(oldest_participant(prefix, keys_only=True))
-        participant = Participant(prefix, key, 0, has_own_lease=bool(request.lease))
+        read_holder = read(oldest_participant(prefix, keys_only=True))
+        participant = Participant(prefix, key, revision=0, has_own_lease=bool(request.lease))
         txn_response = await self._queues.enter(
             call,
             participant,
             rpc_pb2.TxnRequest(
                 compare=[created_at(key, 0)],
-                success=[put(key, b"", lease_id), first],
-                failure=[read(rpc_pb2.RangeRequest(key=key, keys_only=True)), first],
+                success=[put(key, b"", lease_id), read_holder],
+                failure=[read(rpc_pb2.RangeRequest(key=key, keys_only=True)), read_holder],
             ),
         )
         participant = participant._replace(revision=_create_revision(txn_response))
-        holders = txn_response.responses[1].response_range.kvs
+        holders = txn_response.responses[1].response_range.kvs  # the result of `read_holder`
         if not holders or holders[0].create_revision == participant.revision:
             return lock_pb2.LockResponse(header=txn_response.header, key=key)
-        del txn_response, holders  # not counted while the call waits
+        del txn_response, holders  # free this memory before the wait: no limit counts it
         async with self._queues.queued(call, participant):
             header = await self._queues.wait(call, participant)
         if header is None:

@@ -3,7 +3,7 @@
 Each participant is a key under a common prefix, attached to a lease. The key with the lowest
 create_revision holds the lock or is the leader. Keys are written with ordinary requests, as the
 calling user. A participant's key is deleted when its call is cancelled or its wait fails, unless
-another call may have won with it (`_withdrawal`).
+another call may have acquired the lock with the same key (`_withdrawal`).
 
 Unlike in etcd, a call that is cancelled while its key is being created is cleaned up too, the
 clean-up works with authentication, and a compaction doesn't end a wait."""
@@ -30,8 +30,8 @@ SESSION_TTL_SECONDS = 60
 (spec/concurrency.md B4)."""
 
 KEY_SUFFIX_BYTES_MAX = 1024
-"""A key that others wait for may be so much longer than its queue's prefix. Each of them holds a
-copy, which no memory limit counts."""
+"""The maximum length of a participant's key, without the queue's prefix. Each call that waits for a
+key holds a copy of the key, and no memory limit counts these copies."""
 
 _Compare = rpc_pb2.Compare
 _Range = rpc_pb2.RangeRequest
@@ -64,6 +64,7 @@ def oldest_participant(prefix: bytes, **bounds: Any) -> rpc_pb2.RangeRequest:
 
 
 def _ranked(prefix: bytes, order: Any, **bounds: Any) -> rpc_pb2.RangeRequest:
+    """Build a request for the first key under `prefix`, sorted by create_revision in `order`."""
     end = prefix[:-1] + bytes((prefix[-1] + 1,))  # a queue's prefix ends in a slash
     return _Range(
         key=prefix,
@@ -78,7 +79,10 @@ def _ranked(prefix: bytes, order: Any, **bounds: Any) -> rpc_pb2.RangeRequest:
 def awaited_key(prefix: bytes, key: bytes) -> bytes:
     """Return `key`, or raise `RequestError` if it is too long to wait for."""
     if len(key) > len(prefix) + KEY_SUFFIX_BYTES_MAX:
-        raise errors.RequestError("keydeck: a key under this name is too long for a participant")
+        raise errors.RequestError(
+            "keydeck: a key of this lock or election is too long; "
+            f"expected at most {KEY_SUFFIX_BYTES_MAX} bytes after the name"
+        )
     return key
 
 
@@ -111,8 +115,9 @@ def deletion(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
 def _withdrawal(participant: Participant) -> rpc_pb2.TxnRequest:
     """Build the transaction that cleans up after a failed call (spec/concurrency.md B5).
 
-    It can be applied arbitrarily late. A shared key that is first in the queue therefore stays: a
-    retry may have won with it, and deleting it would let a second client win."""
+    The transaction can be applied at any later time. By then, the client may have retried with the
+    same lease, and so acquired the lock with the same key. Deleting that key would give the lock to
+    a second client. So if the client named the lease, a key that is first in the queue is kept."""
     delete = deletion(participant.key, participant.revision)
     if not participant.has_own_lease:
         return delete
@@ -153,7 +158,7 @@ class LockQueue:
             txn_task.add_done_callback(lambda done: self._undo(call, participant, done))
             raise
         finally:
-            del txn_task  # its traceback may refer to this frame
+            del txn_task  # avoids a reference cycle through the task's traceback
 
     def _undo(self, call: AnyCall, participant: Participant, txn_task: asyncio.Task[Any]) -> None:
         if txn_task.cancelled() or txn_task.exception() is not None:
@@ -193,15 +198,20 @@ class LockQueue:
 
         Only that last read is linearizable. That is safe because this member already has the
         participant's key, and therefore all older keys."""
-        prefix, bound = participant.prefix, participant.revision - 1
+        prefix = participant.prefix
+        bound = participant.revision - 1
         request = _ranked(prefix, _Range.DESCEND, max_create_revision=bound, keys_only=True)
         request.serializable = True
-        while (response := await self.client.range_(call, request)).kvs:
+        while True:
+            response = await self.client.range_(call, request)
+            if not response.kvs:  # no older key is left
+                break
             key = awaited_key(prefix, response.kvs[0].key)
             await self._wait_for_deletion(key, response.header.revision)
-        own = await self.client.range_(call, _Range(key=participant.key, keys_only=True))
-        is_queued = own.kvs and own.kvs[0].create_revision == participant.revision
-        return own.header if is_queued else None
+        own_key = await self.client.range_(call, _Range(key=participant.key, keys_only=True))
+        if own_key.kvs and own_key.kvs[0].create_revision == participant.revision:
+            return own_key.header
+        return None
 
     async def _wait_for_deletion(self, key: bytes, revision: int) -> None:
         """Wait until `key` is deleted after `revision`, or until that revision is compacted."""

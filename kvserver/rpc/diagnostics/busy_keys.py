@@ -58,7 +58,7 @@ class BusyKeys:
         self._counts.append(counts)
 
         def finish() -> None:
-            self._counts = [item for item in self._counts if item is not counts]
+            self._counts = [other for other in self._counts if other is not counts]
             if not self._counts:
                 for method, handler in zip(self._methods, self._handlers, strict=True):
                     method.handler = handler
@@ -84,17 +84,19 @@ class BusyKeys:
 def _uses(request: Any) -> Iterator[KeyUse]:
     """Yield the keys that a request reads or writes. A transaction's failure branch is ignored."""
     is_txn = isinstance(request, rpc_pb2.TxnRequest)
-    for item in _operations(request.success) if is_txn else (request,):
-        end = b"" if isinstance(item, rpc_pb2.PutRequest) else item.range_end
-        if item.key and len(item.key) + len(end) <= KEY_BYTES_MAX:
-            yield KeyUse(item.key, end, not isinstance(item, rpc_pb2.RangeRequest))
+    operations: Iterable[Any] = _operations(request.success) if is_txn else (request,)
+    for operation in operations:
+        end = b"" if isinstance(operation, rpc_pb2.PutRequest) else operation.range_end
+        if operation.key and len(operation.key) + len(end) <= KEY_BYTES_MAX:
+            is_write = not isinstance(operation, rpc_pb2.RangeRequest)
+            yield KeyUse(operation.key, end, is_write)
 
 
 def _operations(branch: Iterable[rpc_pb2.RequestOp]) -> Iterator[Any]:
     """Yield the operations in a branch of a transaction, including those in nested transactions."""
-    for item in branch:
-        kind = item.WhichOneof("request")
+    for operation in branch:
+        kind = operation.WhichOneof("request")
         if kind == "request_txn":
-            yield from _operations([*item.request_txn.success, *item.request_txn.failure])
+            yield from _operations([*operation.request_txn.success, *operation.request_txn.failure])
         elif kind is not None:
-            yield getattr(item, kind)
+            yield getattr(operation, kind)

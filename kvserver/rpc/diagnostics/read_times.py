@@ -50,7 +50,8 @@ class ReadTimes:
         self._range_requests.observe(now - arrived)
         if now - arrived > self._warning_seconds:
             if isinstance(reply, bytes):
-                kv_count, size = len(rpc_pb2.RangeResponse.FromString(reply).kvs), len(reply)
+                kv_count = len(rpc_pb2.RangeResponse.FromString(reply).kvs)
+                size = len(reply)
             else:
                 size = sum(map(len, reply))
             response = f"range_response_count:{kv_count} size:{size}"

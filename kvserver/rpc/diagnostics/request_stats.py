@@ -41,6 +41,7 @@ def _txn(request: Any, response: Any) -> tuple[int, int]:
 
 
 Count = Callable[[Any, Any], tuple[int, int]]
+"""A function that returns the log fields "request count" and "response count" of a call."""
 KV = "/etcdserverpb.KV/"
 COUNTED: dict[str, tuple[type[Message], type[Message], Count]] = {
     KV + "Range": (rpc_pb2.RangeRequest, rpc_pb2.RangeResponse, _range),
@@ -67,7 +68,8 @@ class LogRateLimiter:
         """Whether another line may be written in this second."""
         second = int(self._clock.monotonic())
         if second != self._second:
-            self._second, self._lines = second, 0
+            self._second = second
+            self._lines = 0
         self._lines += 1
         if self._lines <= LINES_PER_SECOND_MAX:
             return True
@@ -76,7 +78,8 @@ class LogRateLimiter:
 
     def take_dropped(self) -> dict[str, int]:
         """Return a log field with the number of suppressed log lines, and reset that number."""
-        dropped, self._dropped = self._dropped, 0
+        dropped = self._dropped
+        self._dropped = 0
         return {"requests left out": dropped} if dropped else {}
 
 
@@ -104,9 +107,11 @@ class RequestStats:
 
     def report(self, call: CompletedCall) -> None:
         is_slow = 0 < self._warning_seconds <= call.took_seconds and call.path != BUSY_KEYS
-        if not (self._limiter.allows() if is_slow else self._logs_all):
+        should_log = self._limiter.allows() if is_slow else self._logs_all
+        if not should_log:
             return
-        request_count = response_count = UNKNOWN
+        request_count = UNKNOWN
+        response_count = UNKNOWN
         content = ""
         types = COUNTED.get(call.path)
         if types is not None:
@@ -138,9 +143,10 @@ class RequestStats:
 
 
 def parsed_request(message: type[M], call: CompletedCall) -> M:
-    """Decode a call's request, except a long Txn that failed: it may have a million operations."""
-    is_suspect = message is rpc_pb2.TxnRequest and not call.response_parts
-    is_skipped = is_suspect and len(call.request) > FAILED_TXN_BYTES_MAX
+    """Decode a call's request. For a large Txn that failed, return an empty message instead,
+    because the Txn may have a million operations."""
+    is_failed_txn = message is rpc_pb2.TxnRequest and not call.response_parts
+    is_skipped = is_failed_txn and len(call.request) > FAILED_TXN_BYTES_MAX
     return parsed(message, b"" if is_skipped else call.request)
 
 

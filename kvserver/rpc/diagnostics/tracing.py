@@ -1,10 +1,10 @@
 """OpenTelemetry traces: a span for each sampled unary call and watch creation
 (spec/observability.md §7).
 
-The libraries are optional (the extra `tracing`); without the flag nothing of this is imported and
-no handler is wrapped. A client can request a trace with `traceparent`; of the other calls,
-`--distributed-tracing-sampling-rate` per million are traced. Spans contain sizes, codes and times,
-but no keys or values.
+The libraries are optional (the extra `tracing`). Without `--enable-distributed-tracing`, they are
+not imported and no handler is wrapped. A client can request a trace with the metadata
+`traceparent`. `--distributed-tracing-sampling-rate` sets how many of a million other calls are
+traced. Spans contain sizes, codes and times, but no keys or values.
 
 Used only on the event loop; the library sends spans from its own thread.
 """
@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kvserver.config import Config
-from kvserver.errors import FatalError
+from kvserver.errors import Code, FatalError
 from kvserver.observability.logs import Logger
 from kvserver.proto import rpc_pb2
 from kvserver.rpc.local_call import AnyStream
@@ -28,7 +28,16 @@ PER_MILLION = 1_000_000
 EXPORT_SECONDS_MAX = 2.0
 FLUSH_SECONDS_MAX = 0.5
 """Time limit for sending spans at shutdown, while a supervisor waits for the process."""
-SERVER_FAULTS = frozenset({2, 4, 12, 13, 14, 15})
+SERVER_FAULTS: frozenset[int] = frozenset(
+    {
+        Code.UNKNOWN,
+        Code.DEADLINE_EXCEEDED,
+        Code.UNIMPLEMENTED,
+        Code.INTERNAL,
+        Code.UNAVAILABLE,
+        Code.DATA_LOSS,
+    }
+)
 """The gRPC status codes that mark a tracing span as failed. Other errors are the client's fault."""
 
 
@@ -47,7 +56,8 @@ class Tracing:
             from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
         except ImportError as error:
             raise FatalError(
-                f"--enable-distributed-tracing needs an extra (pip install '.[tracing]'): {error}"
+                "--enable-distributed-tracing needs the OpenTelemetry packages "
+                f"(pip install '.[tracing]'): {error}"
             ) from None
         _forward_warnings(log)
         fields = {"service.name": config.distributed_tracing_service_name}
@@ -78,7 +88,7 @@ class Tracing:
     def _traced(self, method: Method) -> Any:
         handler = method.handler
         name = method.path[1:]
-        service, _, short = name.rpartition("/")
+        service, _, method_name = name.rpartition("/")
 
         def traced(call: Any, body: bytes) -> Any:
             if isinstance(call, UnaryCall):  # calls of the gateway have no traceparent
@@ -88,7 +98,7 @@ class Tracing:
                         {
                             "rpc.system": "grpc",
                             "rpc.service": service,
-                            "rpc.method": short,
+                            "rpc.method": method_name,
                             "network.peer.address": call.remote.address,
                             "rpc.request.size": len(body),
                         }

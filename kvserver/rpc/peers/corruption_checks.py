@@ -1,7 +1,7 @@
 """Finds members whose data differs from the cluster's (spec/maintenance.md §9).
 
-A CORRUPT alarm is raised for them. It is replicated and stops writes everywhere until an operator
-has replaced the member. Used only on the event loop.
+The leader raises a CORRUPT alarm for such a member. The alarm stops writes on all members until an
+operator has replaced that member. Used only on the event loop.
 """
 
 from __future__ import annotations
@@ -98,9 +98,9 @@ class CorruptionChecks:
         """Compare this member's KV hash with its peers'. Raises `FatalError` on a mismatch."""
         local_id = self._node.id
         self._log.info("starting initial corruption check", local_member_id=format_id(local_id))
-        local_hash = await local_store_hash(self._runtime, self._store, self._sliced_reads, 0)
+        local_hash = await self._current_hash()
         hashes = await self._peers.ask_all(self._membership.members(), local_hash.revision)
-        answered = {member_id: found for member_id, found in hashes.items() if found is not None}
+        answered = _without_failures(hashes)
         mismatched = mismatched_peers(_as_peer_hash(local_hash), answered)
         for member_id in mismatched:
             self._log.warn(
@@ -124,11 +124,11 @@ class CorruptionChecks:
 
     async def check_members(self) -> None:
         """Compare all members' KV hashes, and activate the CORRUPT alarm if they differ."""
-        first = await local_store_hash(self._runtime, self._store, self._sliced_reads, 0)
+        first = await self._current_hash()
         hashes = await self._peers.ask_all(self._membership.members(), first.revision)
         await self._reads.readable()
-        second = await local_store_hash(self._runtime, self._store, self._sliced_reads, 0)
-        answered = {member_id: found for member_id, found in hashes.items() if found is not None}
+        second = await self._current_hash()
+        answered = _without_failures(hashes)
         corrupt_id = find_corrupt_member(
             self._node.id, _as_peer_hash(first), _as_peer_hash(second), answered
         )
@@ -164,6 +164,9 @@ class CorruptionChecks:
             if verdict.is_settled:
                 return
 
+    async def _current_hash(self) -> KVHash:
+        return await local_store_hash(self._runtime, self._store, self._sliced_reads, revision=0)
+
     def _raise_alarm(self, member_id: int, local_hash: KVHash) -> None:
         self._log.error(
             "found data inconsistency with peers",
@@ -181,6 +184,10 @@ class CorruptionChecks:
     def _on_alarm_raised(self, error: errors.RequestError | None) -> None:
         if error is not None:
             self._log.warn("failed to raise a CORRUPT alarm", error=error.message)
+
+
+def _without_failures(hashes: dict[int, PeerHash | None]) -> dict[int, PeerHash]:
+    return {peer_id: peer_hash for peer_id, peer_hash in hashes.items() if peer_hash is not None}
 
 
 def _as_peer_hash(local_hash: KVHash) -> PeerHash:

@@ -57,21 +57,25 @@ class LeaseForwarder:
         self._answered_at = runtime.loop.time()
 
     async def renew(self, lease_id: int) -> int | None:
+        """Renew a lease at the leader, and return its TTL, or 0 if it doesn't exist. Return None if
+        this member has become the leader. Raises `RequestError`, such as `NoLeader` or
+        `Timeout`."""
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
-        lessor = self._lessor
         now = self._runtime.clock.monotonic()
-        may_be_slow = not lessor.is_probably_live(lease_id, now)
+        may_be_slow = not self._lessor.is_probably_live(lease_id, now)
         answer = await self._request(RENEW, request.SerializeToString(), may_be_slow=may_be_slow)
         if answer is None:
             return None
         if answer.status == 404:
             return 0
-        lessor.note_renewed(lease_id, now)
+        self._lessor.note_renewed(lease_id, now)
         return int(_parsed(rpc_pb2.LeaseKeepAliveResponse, answer).TTL)
 
     async def time_to_live(
         self, request: rpc_pb2.LeaseTimeToLiveRequest
     ) -> rpc_pb2.LeaseTimeToLiveResponse | None:
+        """Request a lease's TTL from the leader. Return None if this member has become the leader.
+        Raises `RequestError`, such as `NoLeader` or `Timeout`."""
         wrapped = lease_pb2.LeaseInternalRequest(LeaseTimeToLiveRequest=request)
         answer = await self._request(TIME_TO_LIVE, wrapped.SerializeToString())
         if answer is None:
@@ -86,8 +90,8 @@ class LeaseForwarder:
         """Send a lease request to the leader and return its response (HTTP 200 or 404). Returns
         None if this member has become the leader. Raises `NoLeader` or `Timeout`.
 
-        Waiting for a slot needs no timer, because the requests ahead time out first. The wait
-        counts towards the timeout only since the leader's last response. Otherwise a long queue
+        Waiting for a slot needs no timer, because the requests ahead time out first. While a
+        request waits, each response from the leader restarts its timeout. Otherwise a long queue
         would give every slot to a request that is about to time out.
 
         A request that has a slot continues if its caller is cancelled. Otherwise each client that
@@ -100,27 +104,30 @@ class LeaseForwarder:
                 await slots.acquire()
                 held.callback(slots.release)
             taken = held.pop_all()
-        end = max(arrived_at, self._answered_at) + self._runtime.request_timeout_seconds
+        deadline = max(arrived_at, self._answered_at) + self._runtime.request_timeout_seconds
         # A variable for the task would form a reference cycle with the traceback of its error.
-        tasks = [self._runtime.loop.create_task(self._forward(path, body, end, may_be_slow))]
+        tasks = [self._runtime.loop.create_task(self._forward(path, body, deadline, may_be_slow))]
         tasks[0].add_done_callback(partial(_release, taken))
         await asyncio.wait(tasks)
         return tasks.pop().result()
 
     async def _forward(
-        self, path: str, body: bytes, end: float, may_be_slow: bool
+        self, path: str, body: bytes, deadline: float, may_be_slow: bool
     ) -> PeerResponse | None:
-        """Send a lease request to the leader, and to each new leader, until the time `end`."""
+        """Send a lease request to the leader, and to each new leader, until `deadline`."""
         attempts: dict[int, asyncio.Task[PeerResponse]] = {}
         try:
-            while (targets := self._targets(path)) != [self._node.id]:
-                if self._runtime.loop.time() > end:
+            while True:
+                targets = self._targets(path)
+                if targets == [self._node.id]:  # this member has become the leader
+                    return None
+                if self._runtime.loop.time() > deadline:
                     raise errors.Timeout if self._leadership.leader else errors.NoLeader
-                for member_id in [member_id for member_id in attempts if member_id not in targets]:
-                    attempts.pop(member_id).cancel()
-                if (
-                    targets == [self._leadership.leader] == [0]
-                ):  # polling would slow the election down
+                for member_id in list(attempts):
+                    if member_id not in targets:
+                        attempts.pop(member_id).cancel()
+                if targets == [0] and not self._leadership.leader:
+                    # Wait for a leader instead of polling, which would slow the election down.
                     with suppress(TimeoutError):
                         async with asyncio.timeout(LEADERLESS_SECONDS):
                             await self._leadership.leader_known()
@@ -137,7 +144,6 @@ class LeaseForwarder:
                 for attempt in attempts.values():
                     if attempt.done():
                         return attempt.result()
-            return None
         finally:
             for attempt in attempts.values():
                 attempt.cancel()
@@ -158,8 +164,9 @@ class LeaseForwarder:
         """POST a lease request to a member, and retry until it responds as the leader."""
         client = self._network.client
         while True:
-            known = self._membership.get(member_id)
-            for url in known.peer_urls if known else ():
+            member = self._membership.get(member_id)
+            urls = member.peer_urls if member else ()
+            for url in urls:
                 try:
                     answer = await client.request(
                         url, "POST", path, PROTOBUF, body, may_be_slow=may_be_slow
@@ -167,7 +174,8 @@ class LeaseForwarder:
                 except KeydeckError:
                     continue
                 # A proxy in front of a dead leader may respond with 404 too.
-                if answer.status == 200 or (answer.status, answer.text) == (404, "lease not found"):
+                is_lease_missing = answer.status == 404 and answer.text == "lease not found"
+                if answer.status == 200 or is_lease_missing:
                     self._answered_at = self._runtime.loop.time()
                     return answer
             await asyncio.sleep(LEADER_ASK_SECONDS)

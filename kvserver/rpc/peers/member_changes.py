@@ -33,6 +33,11 @@ from kvserver.rpc.local_call import FutureWaiter
 
 
 class MemberChanges:
+    """Adds, removes, updates and promotes members, and transfers the leadership.
+
+    A method that changes the membership returns when this member has applied the change. It raises
+    `RequestError` if the change is rejected or times out."""
+
     def __init__(
         self,
         runtime: Runtime,
@@ -59,12 +64,12 @@ class MemberChanges:
         self.promote_failures: Counter[str] = Counter()
         """The number of failed learner promotions, by reason. Only the leader counts them."""
 
-    # -- changes; each returns when it is applied here, and raises `RequestError`
+    # -- changes
 
     async def add(self, peer_urls: Sequence[str], is_learner: bool) -> Member:
         urls = _checked_urls(peer_urls)
-        number = member_id(urls, "", int(self._runtime.clock.wall()))
-        added = Member(number, urls, is_learner=is_learner)
+        target_id = member_id(urls, "", int(self._runtime.clock.wall()))
+        added = Member(target_id, urls, is_learner=is_learner)
         kind = ConfChangeType.ADD_LEARNER_NODE if is_learner else ConfChangeType.ADD_NODE
         async with self._lock:
             if self._is_strict:
@@ -72,119 +77,125 @@ class MemberChanges:
                     lambda ready: check_add(self._membership.members(), is_learner, ready)
                 )
             limit = self._membership.learners_max if is_learner else None
-            await self._propose(kind, number, encode_conf_context(added, learners_max=limit))
+            await self._propose(kind, target_id, encode_conf_context(added, learners_max=limit))
         return added
 
-    async def remove(self, number: int) -> None:
+    async def remove(self, target_id: int) -> None:
         def check(ready: set[int]) -> None:
-            is_up = self._network.active_since(number) is not None
-            check_remove(self._membership.members(), number, self._node.id, ready, is_up)
+            is_up = self._network.active_since(target_id) is not None
+            check_remove(self._membership.members(), target_id, self._node.id, ready, is_up)
 
         async with self._lock:
-            if self._membership.get(number) is None:
+            if self._membership.get(target_id) is None:
                 raise errors.MemberNotFound
             if self._is_strict:
-                await self._check_quorum(check, leaving=number)
-            self._membership.check_change(REMOVE, Member(number))
-            await self._propose(ConfChangeType.REMOVE_NODE, number, b"")
+                await self._check_quorum(check, leaving=target_id)
+            self._membership.check_change(REMOVE, Member(target_id))
+            await self._propose(ConfChangeType.REMOVE_NODE, target_id, b"")
 
-    async def update(self, number: int, peer_urls: Sequence[str]) -> None:
+    async def update(self, target_id: int, peer_urls: Sequence[str]) -> None:
         urls = _checked_urls(peer_urls)
         async with self._lock:
-            known = self._membership.get(number)
-            if known is None:
+            member = self._membership.get(target_id)
+            if member is None:
                 raise errors.MemberNotFound
             # Without the flag, older etcd members would list a learner as a voter.
-            changed = Member(number, urls, is_learner=known.is_learner)
-            await self._propose(ConfChangeType.UPDATE_NODE, number, encode_conf_context(changed))
+            changed = Member(target_id, urls, is_learner=member.is_learner)
+            await self._propose(ConfChangeType.UPDATE_NODE, target_id, encode_conf_context(changed))
 
-    async def promote(self, number: int, token: str = "") -> None:
-        """Promote the learner whose member ID is `number`. A follower asks the leader to do it,
-        with the caller's auth token, which an etcd leader checks."""
-        end = self._runtime.loop.time() + self._runtime.request_timeout_seconds
+    async def promote(self, target_id: int, token: str = "") -> None:
+        """Promote the learner `target_id`. A follower forwards the request to the leader. It
+        includes the caller's auth token, because an etcd leader checks the token."""
+        deadline = self._runtime.loop.time() + self._runtime.request_timeout_seconds
         while True:
             if self._leadership.is_leader:
-                await self.promote_here(number)
+                await self.promote_here(target_id)
                 return
-            if self._leadership.leader and await self._ask_leader_to_promote(number, token):
+            if self._leadership.leader and await self._ask_leader_to_promote(target_id, token):
                 return
-            if self._runtime.loop.time() > end:
+            if self._runtime.loop.time() > deadline:
                 raise errors.Timeout
             await asyncio.sleep(LEADER_ASK_SECONDS)
 
     async def move_leader(self, target: Member) -> None:
-        """Transfer the leadership once `target` is ready, because a transfer blocks writes."""
+        """Transfer the leadership to `target`. Writes are blocked during a transfer, so first wait
+        until `target` is ready. Raises `RequestError` on timeout."""
         await self._leadership.move_leader(await self._first_ready([target]))
 
     async def transfer_leadership(self, seconds_max: float, log: Logger) -> None:
-        """Transfer the leadership, if any, before this member stops (spec/cluster.md §4). Errors
-        are only logged."""
+        """If this member is the leader, transfer the leadership before the member stops
+        (spec/cluster.md §4). Errors are only logged."""
         voters = self._membership.voters()
-        connected = [one for one in voters if self._network.active_since(one.id) is not None]
+        connected = [voter for voter in voters if self._network.active_since(voter.id) is not None]
         if not self._leadership.is_leader or self._inbox.removed.done() or not connected:
             return
         log.info("leadership transfer starting")
         try:
             async with asyncio.timeout(seconds_max):
-                await self._leadership.move_leader(target := await self._first_ready(connected))
+                target = await self._first_ready(connected)
+                await self._leadership.move_leader(target)
         except (errors.RequestError, TimeoutError) as error:
             log.warn("leadership transfer failed", error=repr(error))
         else:
             log.info("leadership transfer finished", target_member_id=f"{target:x}")
 
-    async def promote_here(self, number: int) -> None:
+    async def promote_here(self, target_id: int) -> None:
+        """Promote a learner without forwarding. Raises `NotLeader` on a follower."""
         try:
-            await self._promote_here(number)
+            await self._promote_here(target_id)
         except errors.RequestError as error:
             self.promote_failures[error.message] += 1
             raise
         self.promote_successes += 1
 
-    async def _promote_here(self, number: int) -> None:
+    async def _promote_here(self, target_id: int) -> None:
         if not self._leadership.is_leader:
             raise errors.NotLeader
         async with self._lock:
-            known = self._membership.get(number)
-            if known is None:
+            member = self._membership.get(target_id)
+            if member is None:
                 raise errors.MemberNotFound
-            if not known.is_learner:
+            if not member.is_learner:
                 raise errors.MemberNotLearner
-            await self._check_in_sync(known)
+            await self._check_in_sync(member)
             if self._is_strict:
                 check_promote(self._membership.members())
-            context = encode_conf_context(Member(number), is_promote=True, peer_urls=None)
-            await self._propose(ConfChangeType.ADD_NODE, number, context)
+            context = encode_conf_context(Member(target_id), is_promote=True, peer_urls=None)
+            await self._propose(ConfChangeType.ADD_NODE, target_id, context)
 
-    async def _check_in_sync(self, known: Member) -> None:
-        """The leader's record of a learner's log outlives the learner, and counts old entries too.
-        So the learner must also be connected, have an entry of the current term, and be ready."""
+    async def _check_in_sync(self, member: Member) -> None:
+        """Raise `LearnerNotReady` unless the learner `member` has caught up.
+
+        The learner's match index isn't enough: the leader keeps that index after the learner has
+        stopped, and the index counts old entries too. So the learner must also be connected, have
+        an entry of the current term, and pass `_is_ready`."""
         node = self._node
-        number = known.id
         progress = node.status().progress
         leader = progress.get(node.id)
-        learner = progress.get(number)
+        learner = progress.get(member.id)
         if (
             leader is None
             or learner is None
             or not is_in_sync(learner.match, leader.match)
             or node.term_at(learner.match) != node.term
-            or self._network.active_since(number) is None
-            or not await self._is_ready(known)
+            or self._network.active_since(member.id) is None
+            or not await self._is_ready(member)
         ):
             raise errors.LearnerNotReady
 
-    async def _ask_leader_to_promote(self, number: int, token: str) -> bool:
-        """Ask the leader to promote the learner with the member ID `number`. Return False if the
+    async def _ask_leader_to_promote(self, target_id: int, token: str) -> bool:
+        """Ask the leader to promote the learner with the member ID `target_id`. Return False if the
         leader didn't respond or is no longer the leader."""
         leader = self._membership.get(self._leadership.leader)
         # Without authentication the token is unchecked, and a line break would end the header.
         headers = {"Authorization": token} if token and token.isprintable() else {}
-        for url in leader.peer_urls if leader else ():
+        urls = leader.peer_urls if leader else ()
+        for url in urls:
             try:
                 answer = await self._network.client.request(
                     url,
                     "POST",
-                    f"/members/promote/{number}",
+                    f"/members/promote/{target_id}",
                     headers,
                     timeout_seconds=self._runtime.request_timeout_seconds,
                     is_repeatable=False,
@@ -206,31 +217,38 @@ class MemberChanges:
     # -- helpers
 
     async def _check_quorum(self, check: Callable[[set[int]], None], leaving: int = 0) -> None:
-        """Return as soon as enough voters are ready for `check` to pass, or raise its error.
+        """Wait until enough voters are ready for `check` to pass. If too few are ready, raise the
+        error of `check`.
 
-        It gets the IDs of this member, and of the voters that have been connected for a while and
-        are ready. The member with the ID `leaving` doesn't have to be ready."""
+        `check` receives a set of IDs: this member, and each ready voter that has been connected for
+        a while. The voter with the ID `leaving` doesn't have to be ready."""
         stable = [voter for voter in self._membership.voters() if self._network.is_stable(voter.id)]
         ready = {self._node.id} | {voter.id for voter in stable if voter.id == leaving}
-        start = self._runtime.loop.create_task
-        asked = {one.id: start(self._is_ready(one)) for one in stable if one.id != leaving}
+        probes = {
+            voter.id: self._runtime.loop.create_task(self._is_ready(voter))
+            for voter in stable
+            if voter.id != leaving
+        }
         try:
-            while asked:
+            while probes:
                 with suppress(errors.Unhealthy):
                     return check(ready)
-                await asyncio.wait(asked.values(), return_when=asyncio.FIRST_COMPLETED)
-                answered = [number for number, answer in asked.items() if answer.done()]
-                ready.update(number for number in answered if asked.pop(number).result())
+                await asyncio.wait(probes.values(), return_when=asyncio.FIRST_COMPLETED)
+                for voter_id in list(probes):
+                    if probes[voter_id].done():
+                        is_ready = probes.pop(voter_id).result()
+                        if is_ready:
+                            ready.add(voter_id)
             return check(ready)
         finally:
-            for answer in asked.values():
-                answer.cancel()
+            for probe in probes.values():
+                probe.cancel()
 
     async def _first_ready(self, peers: Sequence[Member]) -> int:
         """Return the ID of the peer that is ready first. Raises `RequestError` if none is."""
 
         async def wait_for(peer: Member) -> int:
-            while not await self._is_ready(peer):  # noqa: ASYNC110  # another process
+            while not await self._is_ready(peer):  # noqa: ASYNC110  # polls another process
                 await asyncio.sleep(LEADER_ASK_SECONDS)
             return peer.id
 
@@ -238,16 +256,19 @@ class MemberChanges:
         seconds = self._runtime.request_timeout_seconds
         try:
             await asyncio.wait(waits, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-            for wait in filter(asyncio.Task.done, waits):
-                return wait.result()
+            for wait in waits:
+                if wait.done():
+                    return wait.result()
             raise errors.RequestError(TRANSFER_TIMED_OUT)
         finally:
             for wait in waits:
                 wait.cancel()
 
     async def _is_ready(self, peer: Member) -> bool:
-        """Whether `peer` makes a linearizable read in time, and so has all committed entries. One
-        that repairs itself or receives a snapshot is connected, but can't acknowledge writes."""
+        """Whether `peer` completes a linearizable read in time, and so has all committed entries.
+
+        A connection isn't enough: a peer that is repairing itself or receiving a snapshot is
+        connected, but can't acknowledge writes."""
         committed = self._node.committed
         seconds = max(PEER_READY_SECONDS_MIN, self._runtime.election_seconds)
         for url in peer.peer_urls:
@@ -261,9 +282,9 @@ class MemberChanges:
                 return answer.status == 200
         return False
 
-    async def _propose(self, kind: ConfChangeType, number: int, context: bytes) -> None:
+    async def _propose(self, kind: ConfChangeType, target_id: int, context: bytes) -> None:
         waiter = FutureWaiter()
-        self._proposals.propose_conf_change(kind, number, context, waiter)
+        self._proposals.propose_conf_change(kind, target_id, context, waiter)
         await waiter.result()
 
 

@@ -28,17 +28,20 @@ HISTORY_HEADER = "x-keydeck-history-id"
 LOG_HEADER = "x-keydeck-log-bytes"
 RECORD_HEADER = "x-keydeck-record"
 SIZE_HEADER = "x-keydeck-database-bytes"
-"""Keydeck adds these headers to a hash, for a member that is about to repair itself.
-`RECORD_HEADER` has a revision key in hex in the request, and its record's CRC in the response."""
+"""Keydeck adds these headers to a hash response. A damaged member reads them before its repair. In
+a request, `RECORD_HEADER` is a revision key in hex. In the response, it is the CRC of the record
+with that key."""
 ENTRY_OVERHEAD_BYTES = 64
-"""What the WAL or the database adds to the data of an entry, roughly."""
+"""The approximate number of bytes that the WAL or the database adds to an entry's data."""
 
 
 def replay_bytes(node: RawNode) -> int:
-    """Return the size of the log that this member would send to an empty one, or 0 if it would send
-    its database."""
+    """Return the size of the log that this member would send to a member without data. Return 0 if
+    this member would send its database instead."""
     log = node.storage
-    return 0 if log.offset else sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in log.entries)
+    if log.offset:
+        return 0
+    return sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in log.entries)
 
 
 async def local_store_hash(
@@ -66,7 +69,7 @@ class PeerHashes:
         local_id = self._network.identity.member_id
         peers = [member for member in members if member.id != local_id]
         hashes = await asyncio.gather(*(self.ask(member, revision) for member in peers))
-        return {member.id: found for member, found in zip(peers, hashes, strict=True)}
+        return {member.id: peer_hash for member, peer_hash in zip(peers, hashes, strict=True)}
 
     async def ask(self, member: Member, revision: int) -> PeerHash | None:
         """Request another member's KV hash at `revision`. On failure, log the reason and return
@@ -74,7 +77,8 @@ class PeerHashes:
         reason = "the member has no peer URL"
         for url in member.peer_urls:
             try:
-                client, cluster_id = self._network.client, self._network.identity.cluster_id
+                client = self._network.client
+                cluster_id = self._network.identity.cluster_id
                 return decode_hash(await request_hash(client, url, cluster_id, revision))
             except (KeydeckError, ValueError) as error:
                 reason = str(error)
@@ -104,7 +108,8 @@ async def request_hash(
 
 
 def decode_hash(answer: PeerResponse) -> PeerHash:
-    """Raises ValueError if the member has rejected the request, or its response is malformed."""
+    """Decode the response to `request_hash`. Raises `ValueError` if the member has rejected the
+    request, or if the response is malformed."""
     if answer.status != 200:
         raise ValueError(answer.text)
     fields = JsonObject.parse(answer.body)

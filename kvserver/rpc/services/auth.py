@@ -90,7 +90,7 @@ class AuthService:
         self._bcrypt_cost = bcrypt_cost
         self._choose = choose
         self._tasks = CallTasks()
-        self._decoy: bytes | None = None
+        self._decoy_hash: bytes | None = None
 
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary: dict[str, UnaryHandler] = {
@@ -132,7 +132,8 @@ class AuthService:
         request = parse(rpc_pb2.AuthUserAddRequest, body)
         identity = self._access.identity(call)
         if request.options.no_password:
-            request.password = request.hashedPassword = ""
+            request.password = ""
+            request.hashedPassword = ""
             self._propose(Kind.AUTH_USER_ADD, request, call, identity)
         else:
             self._tasks.start(
@@ -145,7 +146,8 @@ class AuthService:
         kind = Kind.AUTH_USER_CHANGE_PASSWORD
         if request.password:
             self._tasks.start(call, self._hash_and_propose, call, kind, request, identity)
-        else:  # with the client's own hash; with an empty one, this user cannot log in (§1)
+        else:
+            # Store the client's own hash. If that hash is empty, the user can't log in (§1).
             self._propose(kind, request, call, identity)
 
     async def _hash_and_propose(
@@ -167,13 +169,14 @@ class AuthService:
             elif kind in (Kind.AUTH_USER_ADD, Kind.AUTH_ROLE_ADD):
                 check_name(request.name)
         except errors.RequestError:
-            self._access.checker.permit_admin(identity)  # this error comes first
+            self._access.checker.permit_admin(identity)  # a permission error has priority
             raise
         self._proposals.propose(kind, request, call, identity)
 
     # -- logging in
 
     def authenticate(self, call: AnyCall, body: bytes) -> None:
+        """Start a login. Raises `AuthNotEnabled`; a wrong password fails the call later."""
         request = parse(rpc_pb2.AuthenticateRequest, body)
         if not self._auth_store.is_enabled:
             raise errors.AuthNotEnabled
@@ -188,7 +191,7 @@ class AuthService:
                 revision = store.revision
                 await self._check_password(store.user(request.name), request.password)
             entry = internal_pb2.InternalAuthenticateRequest(
-                name=request.name, simple_token=self._letters()
+                name=request.name, simple_token=self._random_letters()
             )
             waiter = FutureWaiter()
             self._proposals.propose(Kind.AUTHENTICATE, entry, waiter, NOBODY)
@@ -201,19 +204,20 @@ class AuthService:
         return reply
 
     async def _check_password(self, user: auth_pb2.User | None, password: str) -> None:
-        """Check a password. An unknown user gets the same delay and error as a wrong one."""
+        """Raise `AuthFailed` if the password is wrong. An unknown user name causes the same delay
+        and the same error."""
         if not self._auth_store.is_enabled:
             raise errors.AuthNotEnabled
         if user is None:
-            if self._decoy is None:
-                decoy = self._letters()
-                self._decoy = await self._hasher.run(hash_password, decoy, self._bcrypt_cost)
-            await self._hasher.run(password_matches, password, self._decoy)
+            if self._decoy_hash is None:
+                decoy = self._random_letters()
+                self._decoy_hash = await self._hasher.run(hash_password, decoy, self._bcrypt_cost)
+            await self._hasher.run(password_matches, password, self._decoy_hash)
             raise errors.AuthFailed
         if user.options.no_password:
             raise NoPasswordUser
         if not await self._hasher.run(password_matches, password, user.password):
             raise errors.AuthFailed
 
-    def _letters(self) -> str:
+    def _random_letters(self) -> str:
         return "".join(self._choose(string.ascii_letters) for _ in range(TOKEN_LETTERS))

@@ -1,4 +1,4 @@
-"""The Changes gRPC service. It tells who wrote a revision, and when.
+"""The Changes gRPC service. It reports who wrote a revision, and when.
 
 It is a Keydeck extension. If authentication is enabled, only users with the root role may ask who
 wrote a revision."""
@@ -20,7 +20,7 @@ REVISIONS_MAX = 10_000
 
 
 class ChangesService:
-    """The gRPC service that tells who wrote a revision and when."""
+    """The gRPC service that reports who wrote a revision and when."""
 
     def __init__(
         self, authors: AuthorLog, interceptor: Interceptor, loop: asyncio.AbstractEventLoop
@@ -34,10 +34,13 @@ class ChangesService:
         return self._interceptor.methods(PREFIX, unary, request_bytes_max, served_by_learners=unary)
 
     def authors(self, call: AnyCall, body: bytes) -> None:
+        """Look up the authors of the requested revisions in a thread, then answer the call. Raises
+        `RequestError` if the request has too many revisions."""
         request = parse(changes_pb2.AuthorsRequest, body)
         if len(request.revisions) > REVISIONS_MAX:
             raise errors.RequestError(
-                f"keydeck: more than {REVISIONS_MAX} revisions", errors.Code.INVALID_ARGUMENT
+                f"keydeck: too many revisions in the request; expected at most {REVISIONS_MAX}",
+                errors.Code.INVALID_ARGUMENT,
             )
         self._authors.flush()
 
@@ -48,10 +51,10 @@ class ChangesService:
             else:
                 call.fail(errors.Code.INTERNAL, f"keydeck: reading the author log failed: {error}")
 
-        reading = self._loop.run_in_executor(None, self._found, list(request.revisions))
+        reading = self._loop.run_in_executor(None, self._read_authors, list(request.revisions))
         reading.add_done_callback(answered)
 
-    def _found(self, revisions: list[int]) -> bytes:
+    def _read_authors(self, revisions: list[int]) -> bytes:
         return changes_pb2.AuthorsResponse(
             authors=[
                 changes_pb2.Author(

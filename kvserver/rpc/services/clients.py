@@ -85,7 +85,8 @@ class ClientsService:
         return response.SerializeToString()
 
     def count_busy_keys(self, call: AnyCall, body: bytes) -> None:
-        """Count requests by key for the requested time, then respond with the busiest keys."""
+        """Count requests by key for the requested time, then respond with the busiest keys. Raises
+        `RequestError` if the time is out of range."""
         seconds = parse(clients_pb2.BusyKeysRequest, body).seconds
         if not 1 <= seconds <= COUNT_SECONDS_MAX:
             raise errors.RequestError(
@@ -101,21 +102,25 @@ class ClientsService:
         self._busy_keys.count(seconds, lambda counts: answer_late(call, lambda: answer(counts)))
 
     def disconnect(self, call: AnyCall, body: bytes) -> bytes:
-        """Close a client's connection. Most clients reconnect automatically."""
+        """Close a client's connection. Most clients reconnect automatically. Raises `RequestError`
+        if the connection doesn't exist or is the caller's own."""
         address = parse(clients_pb2.DisconnectRequest, body).address
         connection = self._connection(address)
         if call.remote.address == address:
             raise errors.RequestError(
-                "keydeck: this is your own connection", errors.Code.INVALID_ARGUMENT
+                "keydeck: this is your own connection; you can only disconnect other clients",
+                errors.Code.INVALID_ARGUMENT,
             )
         self._log.warn("disconnecting a client on request", remote=address, by=self._user(call))
         connection.abort()
         return b""
 
     def cancel_watch(self, call: AnyCall, body: bytes) -> bytes:
-        """Cancel a watch of another client, and send that client a cancellation response."""
+        """Cancel a watch of another client, and send that client a cancellation response. Raises
+        `RequestError` if the connection or the watch doesn't exist."""
         request = parse(clients_pb2.CancelWatchRequest, body)
-        for stream, watches in self._watch_streams()[self._connection(request.address).table]:
+        connection = self._connection(request.address)
+        for stream, watches in self._watch_streams()[connection.table]:
             if stream.stream_id == request.stream_id and request.watch_id in watches.watchers:
                 self._hub.cancel(watches, request.watch_id)
                 self._log.warn(
@@ -142,11 +147,11 @@ class ClientsService:
 
     def _watch_streams(self) -> defaultdict[object, list[tuple[StreamingCall, StreamState]]]:
         """Return the open watch streams, grouped by connection (the key is its `StreamTable`)."""
-        found: defaultdict[object, list[tuple[StreamingCall, StreamState]]] = defaultdict(list)
+        grouped: defaultdict[object, list[tuple[StreamingCall, StreamState]]] = defaultdict(list)
         for watches in self._hub.streams:
             if isinstance(watches.output, StreamingCall):  # skip streams of the JSON gateway
-                found[watches.output.table].append((watches.output, watches))
-        return found
+                grouped[watches.output.table].append((watches.output, watches))
+        return grouped
 
     def _describe(
         self, connection: Http2Connection, watches: list[tuple[StreamingCall, StreamState]]
@@ -195,5 +200,6 @@ def _busiest(counts: Counter[KeyUse]) -> Iterator[clients_pb2.BusyKey]:
     for use, count in counts.items():
         totals[use.key, use.range_end] += count
     for (key, end), _ in totals.most_common(BUSY_KEYS_MAX):
-        reads, writes = (counts[KeyUse(key, end, is_write)] for is_write in (False, True))
+        reads = counts[KeyUse(key, end, is_write=False)]
+        writes = counts[KeyUse(key, end, is_write=True)]
         yield clients_pb2.BusyKey(key=key, range_end=end, reads=reads, writes=writes)

@@ -65,9 +65,12 @@ class ClusterService:
 
     def _change(self, message: type[Message], change: Work) -> UnaryHandler:
         """Build the RPC handler of a membership change. Cancelling doesn't stop the change."""
-        return lambda call, body: self._tasks.start(
-            call, change, call, parse(message, body), outlives_call=True
-        )
+
+        def handler(call: AnyCall, body: bytes) -> None:
+            request = parse(message, body)
+            self._tasks.start(call, change, call, request, outlives_call=True)
+
+        return handler
 
     async def _add(self, call: AnyCall, request: rpc_pb2.MemberAddRequest) -> bytes:
         added = _member_message(await self._changes.add(request.peerURLs, request.isLearner))

@@ -71,25 +71,27 @@ class DowngradeService:
         if request.action == Action.VALIDATE:
             await self._validate(request.version)
         elif request.action == Action.ENABLE:
-            await self._propose(True, await self._validate(request.version))
+            target = await self._validate(request.version)
+            await self._propose(enabled=True, target=target)
         elif request.action == Action.CANCEL:
-            await self._propose(False, "")
+            await self._propose(enabled=False, target="")
         else:
             raise UnknownAction
 
     async def _validate(self, text: str) -> str:
-        """Check that the cluster can be downgraded to version `text`; return it, as in "3.6.0"."""
+        """Check that the cluster can be downgraded to the version `text`. Return the version in its
+        full form: "3.6" becomes "3.6.0"."""
         match = VERSION.fullmatch(text)
         if match is None:
             raise errors.WrongDowngradeVersionFormat
-        target = f"{int(match[1])}.{int(match[2])}.0"
+        major, minor = match.groups()
+        target = f"{int(major)}.{int(minor)}.0"
         await self._reads.readable()
-        membership = self._membership
-        if membership.version is None:
+        if self._membership.version is None:
             raise errors.ClusterVersionUnavailable
-        if target != previous_minor(membership.version):
+        if target != previous_minor(self._membership.version):
             raise errors.InvalidDowngradeTargetVersion
-        if membership.downgrade_target:
+        if self._membership.downgrade_target:
             raise errors.DowngradeInProcess
         return target
 

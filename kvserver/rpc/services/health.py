@@ -41,26 +41,31 @@ class HealthService:
     def set_serving(self, serving: bool) -> None:
         if serving != self._serving:
             self._serving = serving
-            # Current waiters have the old event; later ones wait for a new one.
+            # Current waiters have the old event; later waiters get the new event.
             self._changed.set()
             self._changed = asyncio.Event()
 
     def check(self, call: UnaryCall, body: bytes) -> bytes:
+        """Return the health status. Raises `RpcError` unless the service name is empty."""
         if _service_of(body):
             raise RpcError(Code.NOT_FOUND, "unknown service")
         return self._answer()
 
     async def watch(self, stream: StreamingCall) -> None:
-        """Send the health status now and after each change, until the client disconnects."""
+        """Send the health status now and after each change, until the client disconnects. Raises
+        `RpcError` if the request is missing or invalid."""
         async for body in stream:
-            known = not _service_of(body)
+            is_known = not _service_of(body)
             break
         else:
             raise RpcError(Code.INTERNAL, "no message in the request")
+        if not is_known:
+            stream.send(_SERVICE_UNKNOWN)
+            await asyncio.Event().wait()  # never returns; the stream stays open
         while True:
             changed = self._changed
-            stream.send(self._answer() if known else _SERVICE_UNKNOWN)
-            await (changed.wait() if known else asyncio.Event().wait())
+            stream.send(self._answer())
+            await changed.wait()
 
     def methods(self) -> list[Method]:
         return [

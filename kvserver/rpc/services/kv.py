@@ -56,6 +56,9 @@ PREFIX: Final = "/etcdserverpb.KV/"
 
 
 class KVService:
+    """The KV gRPC service. A unary handler returns the encoded response, or None if it answers the
+    call itself or later. All handlers raise `RequestError` to reject a request."""
+
     def __init__(
         self,
         runtime: Runtime,
@@ -76,7 +79,6 @@ class KVService:
         times: ReadTimes,
         turns: Turns,
     ) -> None:
-        self._read_ahead = sliced_reads.read_ahead
         self._runtime = runtime
         self._node = node
         self._membership = membership
@@ -89,6 +91,7 @@ class KVService:
         self._proposals = proposals
         self._store = store
         self._sliced_reads = sliced_reads
+        self._read_ahead = sliced_reads.read_ahead
         self._interceptor = interceptor
         self._access = access
         self._auth = access.store
@@ -154,21 +157,24 @@ class KVService:
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
             return self._read(call, lambda: self._read_txn(call, request, arrived))
-        if self._membership.rules_version() < (3, 7) and any(
-            op.request_range.revision > 0 for op in (*request.success, *request.failure)
-        ):  # `_check_ranges` needs the current revisions
-            return self._read(call, lambda: self._propose_txn(call, request))
+        if self._membership.rules_version() < (3, 7):
+            operations = (*request.success, *request.failure)
+            if any(op.request_range.revision > 0 for op in operations):
+                # Wait for ReadIndex, because `_check_ranges` needs the current revisions.
+                return self._read(call, lambda: self._propose_txn(call, request))
         self._propose_txn(call, request)
         return None
 
     def _propose_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest) -> None:
         self._check_ranges(call, request)
         identity = self._access.identity(call)
-        if identity is not NOBODY or not self._auth.is_enabled:  # or it is refused when applied
+        # With authentication, an anonymous request needs no check: it is refused when applied.
+        if identity is not NOBODY or not self._auth.is_enabled:
             try:
                 check_txn_cost(self._store, request, self._txn_ops_max)
             except errors.RequestError:
-                self._access.permit(call, request)  # the error reveals something about the keys
+                # The error reveals something about the keys, so check the permissions first.
+                self._access.permit(call, request)
                 raise
         self._proposals.propose(Kind.TXN, request, call, identity)
 
@@ -207,7 +213,7 @@ class KVService:
             response = txn_response(store, choice)
 
             def answer() -> bytes | None:
-                self._check_revision(auth_revision)
+                self._check_auth_revision(auth_revision)
                 parts = response.response(self._header(choice.revision))
                 self._times.note_txn(request, arrived, sum(map(len, parts)))
                 return reply_or_join(call, parts)
@@ -224,15 +230,16 @@ class KVService:
     def range_(self, call: AnyCall, body: bytes) -> bytes | None:
         arrived = self._times.now()
         key, is_serializable = plain_get(body)
+        # Fast path: a read of one key that needs no wait and no permission check.
         if (
             key
             and (is_serializable or self._node.is_read_index_applied())
             and not self._auth.is_enabled
             and not self._read_ahead.is_active
         ):
-            revision, found = self._store.get(key)
-            if len(found) <= SMALL_BYTES or call.remote.responses.has_room(len(found)):
-                return self._answer_get(revision, found, body, arrived)
+            revision, result = self._store.get(key)
+            if len(result) <= SMALL_BYTES or call.remote.responses.has_room(len(result)):
+                return self._answer_get(revision, result, body, arrived)
         request = parse(rpc_pb2.RangeRequest, body)
         check_range(request)
         if request.serializable or self._node.is_read_index_applied():
@@ -241,9 +248,9 @@ class KVService:
             raise errors.NotSupportedForLearner
         return self._read(call, lambda: self._read_range(call, request, arrived))
 
-    def _answer_get(self, revision: int, found: bytes, body: bytes, arrived: float) -> bytes:
+    def _answer_get(self, revision: int, result: bytes, body: bytes, arrived: float) -> bytes:
         """Answer a simple single-key Range request. `body` is the encoded request."""
-        reply = self._header(revision) + found
+        reply = self._header(revision) + result
         took = self._times.now() - arrived
         if took < self._quick_seconds:
             counted = self._request_times
@@ -274,9 +281,9 @@ class KVService:
             if self._auth.is_enabled:
                 self._access.permit(call, request)
             if not request.range_end and not self._read_ahead.is_active:  # needs no cursor
-                revision, found = read_range(self._store, request)
-                if len(found) <= SMALL_BYTES or call.remote.responses.has_room(len(found)):
-                    reply = self._header(revision) + found
+                revision, result = read_range(self._store, request)
+                if len(result) <= SMALL_BYTES or call.remote.responses.has_room(len(result)):
+                    reply = self._header(revision) + result
                     times.note_range(request, arrived, began, reply)
                     return reply
             cursor = open_range(self._store, request)
@@ -286,13 +293,14 @@ class KVService:
         auth_revision = self._auth.revision
 
         def answer() -> bytes | None:
-            self._check_revision(auth_revision)
+            self._check_auth_revision(auth_revision)
             parts = cursor.response(self._header)
             times.note_range(request, arrived, began, parts, cursor.kv_count)
             return reply_or_join(call, parts)
 
         if call.remote.responses.holds and cursor.has_many_records():
-            # In a burst of lists, their first steps would delay the connection's later frames.
+            # Don't run the first step now. If a client sends many large reads at once, those steps
+            # would delay the next frames of its connection.
             cursor.hold()
             self._sliced_reads.run(cursor, call, answer)
             return None
@@ -300,7 +308,7 @@ class KVService:
         self._turns.check_clock()  # such a read may have taken as long as a hundred others
         return None
 
-    def _check_revision(self, revision: int) -> None:
+    def _check_auth_revision(self, revision: int) -> None:
         """Raise `AuthOldRevision` if the current auth revision differs from `revision`. This
         detects permissions that changed during a long read (spec/kv.md §4.7)."""
         if self._auth.is_enabled and self._auth.revision != revision:
@@ -330,7 +338,7 @@ class KVService:
             return
 
     async def _sort(self, stream: AnyStream, keys: SortedKeys) -> None:
-        """Sort the keys of a RangeStream like any long read."""
+        """Sort the keys of a RangeStream in steps, so that the event loop isn't blocked."""
         call = LocalCall(stream.metadata, stream.remote)
         await call.call_handler(lambda call, _: self._sliced_reads.start(keys, call, bytes), b"")
 
@@ -346,13 +354,13 @@ class KVService:
             chunk = next(chunks, None)
             if chunk is None:
                 return
-            self._check_revision(auth_revision)
+            self._check_auth_revision(auth_revision)
             await failpoints.wait("beforeRangeStreamChunk")
             if isinstance(chunk, list):
                 await self._read_ahead.wait(chunk)
             elif chunk:
                 stream.send(chunk)
-                chunk = None  # only the stream's copy is counted
+                chunk = None  # free it: the memory budget counts only the stream's copy
                 await stream.drain()
             # A client that reads fast never makes `drain` wait.
             await self._runtime.scheduler.requests.next_turn()

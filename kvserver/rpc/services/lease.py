@@ -43,11 +43,12 @@ APPLIED_WAIT_SECONDS_MAX: Final = 1.0
 RENEWALS_PER_BATCH_MAX: Final = 128
 """Maximum number of keep-alives of a stream that are checked and answered together."""
 CHEAP_CHECK_KEYS_MAX: Final = 16
-"""Checking a lease with more keys can take milliseconds, if each key has a separate permission."""
+"""The maximum number of keys of a lease whose permission check counts as cheap. With more keys, the
+check can take milliseconds if each key has a separate permission."""
 FORWARDS_PER_STREAM_MAX: Final = 16
 FORWARDS_AHEAD_MAX: Final = 64
-"""Maximum number of keep-alives, of all streams, that a follower forwards while an earlier one of
-the same stream is unanswered."""
+"""A follower can forward a keep-alive before the earlier keep-alives of its stream are answered.
+This limits the number of such keep-alives, for all streams together."""
 LISTED_PER_STEP: Final = 500
 LISTED_LEASE_BYTES: Final = 12
 """The size of one lease in the list of all leases."""
@@ -131,7 +132,7 @@ class LeaseService:
         request = parse(rpc_pb2.LeaseGrantRequest, body)
         self._quota.check(LEASE_COST_BYTES)
         self._permit(call, "write", ())
-        if request.ID == 0:  # picked here, so that it is the same on every member (G2)
+        if request.ID == 0:  # choose the ID here, so that it is the same on every member (G2)
             while request.ID == 0 or self._lessor.exists(request.ID):
                 request.ID = self._request_ids.next_lease_id()
         self._proposals.propose(Kind.LEASE_GRANT, request, call, self._interceptor.identity(call))
@@ -158,7 +159,8 @@ class LeaseService:
             for first in range(0, len(ids), LISTED_PER_STEP):
                 response = rpc_pb2.LeaseLeasesResponse()
                 for lease_id in ids[first : first + LISTED_PER_STEP]:
-                    if keys := self._state.lease_keys(lease_id):
+                    keys = self._state.lease_keys(lease_id)
+                    if keys:
                         self._permit(call, "read", keys)
                     response.leases.add(ID=lease_id)
                 parts.append(response.SerializeToString())
@@ -171,7 +173,7 @@ class LeaseService:
         if self._lessor.is_primary and not (self._is_behind() or is_delayed or request.keys):
             return self._time_to_live(call, request)
         keys = self._lessor.keys(request.ID) if request.keys else ()
-        size = len(keys) * len(keys[0]) if keys else 0
+        size = len(keys) * len(keys[0]) if keys else 0  # an estimate
         self._tasks.start(
             call, _within_budget, call, size, partial(self._time_to_live_later, call, request)
         )
@@ -197,16 +199,16 @@ class LeaseService:
     ) -> bytes:
         try:
             if not self._lessor.is_primary and self._leader is not None:
-                # This member has the keys too, and they may be many.
+                # Don't request the keys: there may be many, and this member has them too.
                 without_keys = rpc_pb2.LeaseTimeToLiveRequest(ID=request.ID)
-                known = await self._leader.time_to_live(without_keys)
-                if known is not None:
+                answer = await self._leader.time_to_live(without_keys)
+                if answer is not None:
                     if request.keys:
                         await self._reads.readable()
                         await self._turn_to_list()
-                    if request.keys and not self._lessor.exists(request.ID):
-                        return self._describe(call, request, ttl=-1, granted=0)
-                    return self._describe(call, request, known.TTL, known.grantedTTL)
+                        if not self._lessor.exists(request.ID):
+                            return self._describe(call, request, ttl=-1, granted=0)
+                    return self._describe(call, request, answer.TTL, answer.grantedTTL)
             await self._wait_until_primary()
             await self._wait_until_applied()
             await failpoints.wait("beforeLookupWhenLeaseTimeToLive")
@@ -217,15 +219,15 @@ class LeaseService:
             raise errors.LeaderChanged from None
 
     async def _turn_to_list(self) -> None:
-        async with self._listing:  # one list per turn
+        """Wait until a lease's keys may be listed. Only one request lists keys in each turn."""
+        async with self._listing:
             await self._runtime.scheduler.requests.next_turn()
 
     # -- renewals
 
     async def keep_alive(self, stream: AnyStream) -> None:
         """Answer keep-alives in order, until the client stops sending (spec/lease.md K1, K9)."""
-        interceptor = self._interceptor
-        interceptor.open_stream(stream)
+        self._interceptor.open_stream(stream)
         if stream.metadata.get("hasleader") == "true":
             self._guard.add(stream)
         try:
@@ -235,6 +237,7 @@ class LeaseService:
                     bodies += stream.take_received(self._read_ahead_max())
                 if self._lessor.is_primary:
                     began = self._runtime.clock.monotonic()
+                    # `_renew_at_once` returns the keep-alives that it could not answer.
                     for body in self._renew_at_once(stream, bodies, began):
                         if isinstance(stream, StreamingCall) and self._must_pause(began, body):
                             await stream.next_turn(STEP_SECONDS)
@@ -294,29 +297,33 @@ class LeaseService:
         if not self._may_renew_at_once(now):
             return bodies
         header = self._header(self._store.revision)
-        is_open = self._interceptor.is_auth_disabled
+        is_auth_disabled = self._interceptor.is_auth_disabled
         answers = []
         for body in bodies:
             lease_id = plain_keep_alive(body)
-            if not lease_id or not (is_open or self._is_permitted(stream, lease_id)):
+            if not lease_id:
+                break
+            if not is_auth_disabled and not self._is_permitted(stream, lease_id):
                 break
             ttl = self._lessor.renew(lease_id, now)
             if not ttl:
                 break
             answers.append(keep_alive_response(header, body, ttl))
-            if not is_open and self._must_pause(now, body):
+            if not is_auth_disabled and self._must_pause(now, body):
                 break
         if answers:
             stream.send_many(answers)
         return bodies[len(answers) :]
 
     def _must_pause(self, began: float, body: bytes) -> bool:
-        """Whether a batch has used up its turn, and the keep-alive `body` may be slow to check.
-        Cheap keep-alives never pause, or a leader that lacks CPU time would answer too few."""
-        if (
-            self._interceptor.is_auth_disabled
-            or self._runtime.clock.monotonic() - began <= STEP_SECONDS
-        ):
+        """Whether a batch of keep-alives must let other work run. That is so if the batch has used
+        up its turn and the permission check for `body` may be slow.
+
+        A cheap check never causes a pause. Otherwise a leader that lacks CPU time would answer too
+        few keep-alives."""
+        if self._interceptor.is_auth_disabled:
+            return False
+        if self._runtime.clock.monotonic() - began <= STEP_SECONDS:
             return False
         lease_id = plain_keep_alive(body)
         return not lease_id or len(self._lessor.keys(lease_id)) > CHEAP_CHECK_KEYS_MAX
@@ -330,12 +337,11 @@ class LeaseService:
 
     async def _renew(self, stream: AnyStream, lease_id: int) -> int:
         """Renew a lease. Return its granted TTL, or 0 if it doesn't exist."""
-        lessor = self._lessor
         if self._authorize is not None:
             await self._interceptor.wait_for_token(stream)
             self._authorize(stream, "write", self._state.lease_keys(lease_id))
         while True:
-            ttl = await self.renew_here(lease_id) if lessor.is_primary else None
+            ttl = await self.renew_here(lease_id) if self._lessor.is_primary else None
             if ttl is None and self._leader is not None:
                 ttl = await self._leader.renew(lease_id)
             if ttl is not None:
@@ -346,26 +352,26 @@ class LeaseService:
         """Renew a lease on this member, without forwarding. Return the lease's TTL, or 0 if the
         lease doesn't exist. Return None if this member isn't sure that it is the leader. Raises
         `RequestError`, for example if a wait for the other members times out."""
-        lessor = self._lessor
-        # Another member may have seen the lease's end.
+        # Another member may already have applied the lease's revocation.
         if self._is_pending(Kind.LEASE_REVOKE, lease_id, self._node.committed):
             with suppress(errors.RequestError):
                 await self._wait_until_applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
         known_index = self._node.observable_commit_index
-        # One confirmation is enough: any later leader starts its countdown after this request. In a
-        # slow event loop, the last tick is too old again after each confirmation.
+        # The leadership is confirmed only once. That is safe, because any later leader starts the
+        # lease's countdown after this request. In a slow event loop, `is_active_leader` can be
+        # False again after each confirmation, so waiting for it might never end.
         is_confirmed = False
-        while lessor.is_primary and not self._leadership.is_blocked(
-            self._runtime.clock.monotonic()
-        ):
+        while self._lessor.is_primary:
+            if self._leadership.is_blocked(self._runtime.clock.monotonic()):
+                break
             now = self._runtime.clock.monotonic()
             if not (is_confirmed or self._leadership.is_active_leader(now)):
                 with suppress(errors.LeaderChanged):
                     await self._leadership.confirm_leadership()
                     is_confirmed = True
                 continue
-            ttl = lessor.renew(lease_id, now)
+            ttl = self._lessor.renew(lease_id, now)
             if ttl:
                 return ttl
             if ttl is None:
@@ -373,7 +379,7 @@ class LeaseService:
             elif self._apply_loop.applied_index < known_index and self._is_pending(
                 Kind.LEASE_GRANT, lease_id, self._apply_loop.applied_index
             ):
-                await self._wait_until_applied()  # K7
+                await self._wait_until_applied()  # the grant may not be applied yet (K7)
             else:
                 return 0
         return None
@@ -383,7 +389,8 @@ class LeaseService:
         waiter = FutureWaiter()
         if self._lessor.is_expired(lease_id, self._runtime.clock.monotonic()):
             self._lessor.when_ended(lease_id, lambda: waiter.reply(b""))
-            # Renewals of live leases wait behind this one, in its stream or at a follower.
+            # Revoke the lease now, because renewals of live leases wait behind this renewal, in the
+            # same stream or at a follower.
             if self._lessor.take_if_due(lease_id, self._runtime.clock.monotonic()):
                 self._revoker.revoke_expired(lease_id)
         else:
@@ -429,7 +436,8 @@ class LeaseService:
         node = self._node
         if node.observable_commit_index <= after:
             return False
-        tag = bytes([kind << 3 | 2])  # spec/raft-wire.md §3
+        tag = bytes([kind << 3 | 2])  # the protobuf tag of `kind` (spec/raft-wire.md §3)
+        # The ID as a varint, without the tag of its field.
         encoded_id = rpc_pb2.LeaseRevokeRequest(ID=lease_id).SerializeToString()[1:]
         entries = node.storage.slice(after + 1, node.observable_commit_index)
         return any(entry.data.startswith(tag) and encoded_id in entry.data for entry in entries)

@@ -1,4 +1,4 @@
-"""The Maintenance service of one member: Status, Alarm, Defragment, Hash, HashKV
+"""The Maintenance service of one member: Status, Alarm, Defragment, Hash, HashKV, MoveLeader
 (spec/maintenance.md).
 
 Snapshot and Downgrade are in separate modules.
@@ -58,7 +58,6 @@ class MaintenanceService:
         health: HealthService | None = None,
     ) -> None:
         """Create the service. `health` is set to NOT_SERVING during a defragmentation."""
-        self._health = health
         self._runtime = runtime
         self._node = node
         self._store = store
@@ -74,6 +73,7 @@ class MaintenanceService:
         self._interceptor = interceptor
         self._access = access
         self._changes = changes
+        self._health = health
         self._defragmenting: list[AnyCall] = []
         self._tasks = CallTasks()
         self._hashing = asyncio.Lock()
@@ -128,8 +128,8 @@ class MaintenanceService:
             yield errors.DISK_STALLED
 
     def defragment(self, call: AnyCall, body: bytes) -> None:
-        """Defragment the database without blocking other requests. A call that arrives during a
-        defragmentation waits for that one instead of starting another."""
+        """Defragment the database without blocking other requests. If a defragmentation is already
+        running, the call only waits for it to finish."""
         parse(rpc_pb2.DefragmentRequest, body)
         self._defragmenting.append(call)
         if len(self._defragmenting) == 1:
@@ -149,18 +149,18 @@ class MaintenanceService:
                 call.reply(b"")
 
     def move_leader(self, call: AnyCall, body: bytes) -> bytes | None:
-        """Transfer the Raft leadership to another member. Fails if this member isn't the leader
-        (spec/maintenance.md L1 to L4)."""
+        """Transfer the Raft leadership to another member (spec/maintenance.md L1 to L4). Raises
+        `NotLeader` on a follower, and `BadLeaderTransferee` if the target isn't a voter."""
         request = parse(rpc_pb2.MoveLeaderRequest, body)
         if not self._leadership.is_leader:
             raise errors.NotLeader
-        target = request.targetID
-        if target == self._node.id:
+        target_id = request.targetID
+        if target_id == self._node.id:
             return b""
-        known = self._membership.get(target)
-        if known is None or known.is_learner:
+        target = self._membership.get(target_id)
+        if target is None or target.is_learner:
             raise errors.BadLeaderTransferee
-        self._tasks.start(call, self._move_leader, known, outlives_call=True)
+        self._tasks.start(call, self._move_leader, target, outlives_call=True)
         return None
 
     async def _move_leader(self, target: Member) -> bytes:
@@ -193,7 +193,7 @@ class MaintenanceService:
 
         def reply() -> bytes:
             self._sliced_reads.hash_rev_seconds.observe(self._runtime.clock.monotonic() - started)
-            revision, found = job.result()
-            return self._header(revision) + found
+            revision, encoded_hash = job.result()
+            return self._header(revision) + encoded_hash
 
         self._sliced_reads.run(job, call, reply)

@@ -17,8 +17,9 @@ from kvserver.proto import reflection_pb2
 from kvserver.proto.pool import POOL
 from kvserver.transport import Method, RpcError, StreamingCall
 
-_PACKAGES = ("grpc.reflection.v1", "grpc.reflection.v1alpha")
-_V1, _V1ALPHA = _PACKAGES
+_V1 = "grpc.reflection.v1"
+_V1ALPHA = "grpc.reflection.v1alpha"
+_PACKAGES = (_V1, _V1ALPHA)
 _REQUEST_BYTES_MAX = 64 * 1024
 _ALPHA_FILE = "kvserver/proto/reflection_v1alpha.proto"
 
@@ -29,7 +30,8 @@ def _alpha_descriptor() -> bytes:
     reflection_pb2.DESCRIPTOR.CopyToProto(proto)
     proto.name = _ALPHA_FILE
     proto.package = _V1ALPHA
-    old, new = f".{_V1}.", f".{_V1ALPHA}."
+    old = f".{_V1}."
+    new = f".{_V1ALPHA}."
     for message in proto.message_type:
         for field in message.field:
             if field.type_name:
@@ -64,11 +66,14 @@ class ReflectionService:
         self._alpha = _alpha_descriptor()
 
     async def info(self, stream: StreamingCall) -> None:
+        """Answer each request of the stream. Raises `RpcError` if a request is malformed."""
         async for body in stream:
             try:
                 request = reflection_pb2.ServerReflectionRequest.FromString(body)
             except DecodeError as error:
-                raise RpcError(Code.INTERNAL, "grpc: not a ServerReflectionRequest") from error
+                raise RpcError(
+                    Code.INTERNAL, "grpc: the request is not a ServerReflectionRequest"
+                ) from error
             stream.send(self.answer(request).SerializeToString())
             del request  # it can be many times as large as `body`
             await stream.drain()
@@ -91,7 +96,7 @@ class ReflectionService:
                 files = self._file_with(request.file_containing_symbol)
                 response.file_descriptor_response.file_descriptor_proto.extend(files)
             elif kind == "all_extension_numbers_of_type":
-                # proto3 messages without extension ranges: known types have none.
+                # proto3 messages have no extensions, so only check that the type exists.
                 name = request.all_extension_numbers_of_type
                 self._pool.FindMessageTypeByName(name)
                 response.all_extension_numbers_response.base_type_name = name
@@ -99,7 +104,7 @@ class ReflectionService:
                 raise KeyError(request.file_containing_extension.containing_type)
             else:
                 response.error_response.error_code = Code.INVALID_ARGUMENT
-                response.error_response.error_message = "no question in the request"
+                response.error_response.error_message = "the request must set message_request"
         except KeyError:
             response.error_response.error_code = Code.NOT_FOUND
             response.error_response.error_message = f"not found: {_subject(request)}"
@@ -123,7 +128,7 @@ class ReflectionService:
 
     def _file_with(self, symbol: str) -> list[bytes]:
         if symbol.startswith(_V1ALPHA + "."):
-            # The same names exist in v1; an unknown one is a KeyError there.
+            # The same names exist in v1; an unknown name raises KeyError there.
             self._containing(symbol.replace(_V1ALPHA, _V1, 1))
             return [self._alpha]
         return _with_dependencies(self._containing(symbol), set())

@@ -28,7 +28,8 @@ from kvserver.transport import Method
 
 PATH = "/etcdserverpb.Maintenance/Snapshot"
 STALL_SECONDS = 120.0
-"""How long a client may leave a backup unread. Its file takes the space for a defragmentation."""
+"""How long a client may stop reading a backup. The backup's temporary file takes disk space that a
+defragmentation may need."""
 T = TypeVar("T")
 
 
@@ -50,7 +51,7 @@ class SnapshotService:
         self._directory = directory
         self._interceptor = interceptor
         self._log = log
-        # One thread: the calls of one backup stay in order, its closing included.
+        # A single thread keeps the operations on a backup's file in order, including `close`.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
         self._slots = asyncio.Semaphore(SNAPSHOT_STREAMS_MAX)
         # Files are built one after another, so that only slow clients make them pile up on disk.
@@ -71,7 +72,8 @@ class SnapshotService:
             await self._serve(stream)
 
     async def _serve(self, stream: AnyStream) -> None:
-        # Only now, because a client can hold its request back until it has lost the permission.
+        # Check the permission now, not when the stream opens. Otherwise a client could open a
+        # stream, lose the permission, and still request a snapshot.
         await self._interceptor.wait_for_token(stream)
         self._interceptor.open_stream(stream, learner_ok=True)
         self.streams += 1

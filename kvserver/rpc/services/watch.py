@@ -91,7 +91,8 @@ class WatchService:
         self, stream: AnyStream, watches: WatchStream, ended: asyncio.Future[None]
     ) -> None:
         """Handle the stream's requests. After the client's last one, wait for `ended`."""
-        # The watchers' keys count as requests, because compression makes long keys cheap to send.
+        # The watchers' keys count towards the client's request memory, because compression makes
+        # long keys cheap to send.
         counted_bytes = 0
         try:
             async for body in stream:
@@ -112,13 +113,12 @@ class WatchService:
         if not watches.state.watchers:
             with suppress(InvalidAuthToken):  # then no watch is created
                 self._interceptor.end_when_revoked(stream, watches.restrict)
-        hub = self._hub
-        began = hub.timer.now()
+        began = self._hub.timer.now()
         watches.request(request)
-        hub.timer.answered(began)
+        self._hub.timer.answered(began)
         if self._on_create is not None and request.HasField("create_request"):
             self._on_create(stream, request.create_request)
-        if hub.has_work:
+        if self._hub.has_work:
             self._watch_catch_up.wake()
 
     def _resume(self, state: StreamState) -> None:
