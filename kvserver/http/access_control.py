@@ -67,7 +67,10 @@ class HttpAccessControl:
 
 
 def _hostname(host: str) -> str:
+    """Return a Host header without its port: "[::1]:2379" becomes "::1"."""
     if host.startswith("["):
         return host[1:].partition("]")[0]
     name, colon, port = host.rpartition(":")
-    return name if colon and port.isdigit() and ":" not in name else host
+    if colon and port.isdigit() and ":" not in name:
+        return name
+    return host

@@ -15,7 +15,9 @@ def canonical_path(path: str) -> str:
     if "//" not in path and "/." not in path:
         return path
     clean = posixpath.normpath("/" + path.lstrip("/"))
-    return clean + "/" if path.endswith("/") and clean != "/" else clean
+    if path.endswith("/") and clean != "/":
+        return clean + "/"
+    return clean
 
 
 def redirect_to_canonical_path(request: HttpRequest) -> HttpResponse | None:
@@ -23,6 +25,8 @@ def redirect_to_canonical_path(request: HttpRequest) -> HttpResponse | None:
     path = canonical_path(request.path)
     if path == request.path:
         return None
-    # Quoted, because browsers take `/\host` for the address of another host.
+    # Quoted, because browsers read `/\host` as the address of another host.
     target = quote(path, safe=_UNQUOTED, encoding="latin-1", errors="replace")
-    return HttpResponse(307, {"Location": f"{target}?{request.query}" if request.query else target})
+    if request.query:
+        target += f"?{request.query}"
+    return HttpResponse(307, {"Location": target})

@@ -17,7 +17,8 @@ OLD_PREFIX = "/v3beta/"
 
 
 class ClientApp:
-    """Routes the client port's HTTP requests. `gateway` is None if --enable-grpc-gateway is off."""
+    """Routes the client port's HTTP requests. `gateway` is None if --enable-grpc-gateway is off.
+    `plain` handles all paths outside the gateway, such as /health."""
 
     def __init__(
         self,
@@ -43,9 +44,10 @@ class ClientApp:
         path = _path(request.path)
         if self._gateway is None or not path.startswith(PREFIX):
             return HttpResponse(404, body=b"404 page not found\n")
-        return self._access_control.refuse_host(request) or self._access_control.refuse_caller(
-            request
-        )
+        refusal = self._access_control.refuse_host(request)
+        if refusal is not None:
+            return refusal
+        return self._access_control.refuse_caller(request)
 
     async def __call__(self, request: HttpRequest) -> HttpResponse:
         refusal = self._access_control.refuse_host(request)
@@ -71,6 +73,7 @@ class ClientApp:
 
 
 def _path(path: str) -> str:
+    """Decode the percent escapes in a path, and replace /v3beta/ with /v3/."""
     path = unquote(path)
     if path.startswith(OLD_PREFIX):
         return PREFIX + path[len(OLD_PREFIX) :]

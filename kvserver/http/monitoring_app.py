@@ -1,7 +1,7 @@
 """Plain HTTP on the client port: /version, /health, /livez, /readyz, /metrics and /debug/vars
 (spec/wire-api.md §6, spec/observability.md §3-§5).
 
-These endpoints need no token and accept only GET.
+These endpoints need no token and accept only GET; /metrics also accepts HEAD.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from kvserver.transport import HttpRequest, HttpResponse
 from kvserver.transport.http_message import JSON_HEADERS, NOT_FOUND, TEXT_HEADERS, text_response
 from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
-LIVEZ = ("serializable_read",)
 GZIP_LEVEL = 1
 """The gzip level for /metrics: the fastest, because compression blocks the event loop."""
+LIVEZ = ("serializable_read",)
 READYZ = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
 
 Check = Callable[[], Awaitable[None]]
@@ -96,7 +96,7 @@ class MonitoringApp:
             "/debug/vars": self._debug_vars,
         }
         self._rendering = asyncio.Lock()
-        self._renderings = 0
+        self._render_count = 0
         self._rendered = b""
         self._checks: dict[str, Check] = {
             "data_corruption": self._check_corruption,
@@ -109,7 +109,8 @@ class MonitoringApp:
         handler = self._handler(request.path)
         if handler is None:
             return NOT_FOUND
-        if request.method != "GET" and (request.method, request.path) != ("HEAD", "/metrics"):
+        is_metrics_head = request.method == "HEAD" and request.path == "/metrics"
+        if request.method != "GET" and not is_metrics_head:
             if request.path == "/health":
                 self._log.warn("/health error", status_code=405)
             return text_response(405, "Method Not Allowed", Allow="GET")
@@ -121,7 +122,8 @@ class MonitoringApp:
         redirect = redirect_to_canonical_path(request)
         if redirect is not None:
             return redirect
-        is_served = request.path.split("/")[1] in ("metrics", "health", "livez", "readyz")
+        first_segment = request.path.split("/")[1]
+        is_served = first_segment in ("metrics", "health", "livez", "readyz")
         return await self(request) if is_served else NOT_FOUND
 
     def _handler(self, path: str) -> Handler | None:
@@ -161,13 +163,16 @@ class MonitoringApp:
         return HttpResponse(200, headers, body)
 
     async def _render(self) -> bytes:
-        """Return the metrics to one request per turn. Those that have waited together share them,
-        because rendering takes tens of milliseconds with thousands of connections."""
-        earlier = self._renderings
+        """Render the metrics. Only one request proceeds in each turn of the event loop.
+
+        Requests that wait at the same time share one result, because rendering takes tens of
+        milliseconds if there are thousands of connections."""
+        count_at_arrival = self._render_count
         async with self._rendering:
             await self._runtime.scheduler.requests.next_turn()
-            if self._renderings == earlier:
-                self._renderings, self._rendered = earlier + 1, self.registry.render()
+            if self._render_count == count_at_arrival:
+                self._rendered = self.registry.render()
+                self._render_count += 1
             return self._rendered
 
     async def _debug_vars(self, request: HttpRequest) -> HttpResponse:
@@ -196,9 +201,9 @@ class MonitoringApp:
 
     async def _health(self, request: HttpRequest) -> HttpResponse:
         query = request.parameters()
-        reason = await self._unhealthy_reason(
-            set(query.get("exclude", ())), query.get("serializable", [""])[0] == "true"
-        )
+        excluded = set(query.get("exclude", ()))
+        is_serializable = query.get("serializable", [""])[0] == "true"
+        reason = await self._unhealthy_reason(excluded, is_serializable)
         fields = {"health": "false" if reason else "true", "reason": reason}
         text = json.dumps(fields, separators=(",", ":"))
         if reason:
@@ -209,7 +214,8 @@ class MonitoringApp:
         return HttpResponse(200, TEXT_HEADERS, text.encode())
 
     async def _unhealthy_reason(self, excluded: set[str], is_serializable: bool) -> str:
-        """Why the member is unhealthy, or "". The reason is logged (spec/observability.md §6)."""
+        """Log and return the reason why the member is unhealthy (spec/observability.md §6). Return
+        "" if the member is healthy."""
         for _, kind in self._alarms.pairs():
             name = alarm_name(kind)
             if name not in excluded:
@@ -234,8 +240,10 @@ class MonitoringApp:
     async def _probe(self, request: HttpRequest, root: str, names: tuple[str, ...]) -> HttpResponse:
         query = request.parameters()
         excluded = set(query.get("exclude", ()))
-        if unknown := excluded.difference(names):
-            shown = [name[:100] for name in sorted(unknown)[:10]]  # the caller is anonymous
+        unknown = excluded.difference(names)
+        if unknown:
+            # Limit the size of the log line, because any client can send this request.
+            shown = [name[:100] for name in sorted(unknown)[:10]]
             self._log.warn("some health checks cannot be excluded", missing_checks=shown)
         lines = []
         failed = False
@@ -243,8 +251,11 @@ class MonitoringApp:
             if name in excluded:
                 continue
             reason = await self._run_check(root, name)
-            failed = failed or bool(reason)
-            lines.append(f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n")
+            if reason:
+                failed = True
+                lines.append(f"[-]{name} failed: {reason}\n")
+            else:
+                lines.append(f"[+]{name} ok\n")
         if failed:
             return text_response(503, "".join(lines))
         verbose = "".join(lines) if "verbose" in query else ""

@@ -71,7 +71,6 @@ class PeerApp:
         version: Handler,
         history_id: Callable[[], int],
     ) -> None:
-        self._history_id = history_id
         self._runtime = runtime
         self._node = node
         self._state = state
@@ -85,6 +84,7 @@ class PeerApp:
         self._changes = changes
         self._leases = leases
         self._raft = raft
+        self._history_id = history_id
         self._routes: dict[str, Handler] = {
             "/version": version,
             "/members": self._members,
@@ -110,7 +110,7 @@ class PeerApp:
     async def _members(self, request: HttpRequest) -> HttpResponse:
         if request.method not in ("GET", "HEAD"):
             return text_response(405, "Method Not Allowed", Allow="GET")
-        if self._node.is_repairing:  # a member that joins or has lost its data asks another
+        if self._node.is_repairing:  # the caller then requests the list from another member
             return text_response(503, "this member is repairing itself")
         return self._member_list(self._membership.known_members())
 
@@ -124,7 +124,7 @@ class PeerApp:
     async def _promote(self, request: HttpRequest) -> HttpResponse:
         if request.method != "POST":
             return text_response(405, "Method Not Allowed", Allow="POST")
-        text = request.path.rpartition("/")[2]
+        _, _, text = request.path.rpartition("/")
         if not (text.isascii() and text.isdecimal() and len(text) <= ID_DIGITS_MAX):
             return text_response(404, f"member {text} not found in cluster")
         try:
@@ -172,30 +172,29 @@ class PeerApp:
         if refusal is not None:
             return refusal
         await failpoints.wait("beforeLookupWhenForwardLeaseTimeToLive")
-        lessor = self._lessor
         ttl_request = wrapped.LeaseTimeToLiveRequest
-        if not lessor.is_primary:
+        if not self._lessor.is_primary:
             return text_response(400, "not a primary lessor")
-        if not lessor.exists(ttl_request.ID):
+        if not self._lessor.exists(ttl_request.ID):
             return text_response(404, "lease not found")
-        ttl, granted = lessor.time_to_live(ttl_request.ID, self._runtime.clock.monotonic())
+        ttl, granted = self._lessor.time_to_live(ttl_request.ID, self._runtime.clock.monotonic())
         answer = lease_pb2.LeaseInternalResponse()
-        found = answer.LeaseTimeToLiveResponse
-        found.header.SetInParent()
-        found.ID = ttl_request.ID
-        found.TTL = ttl
-        found.grantedTTL = granted
+        ttl_response = answer.LeaseTimeToLiveResponse
+        ttl_response.header.SetInParent()
+        ttl_response.ID = ttl_request.ID
+        ttl_response.TTL = ttl
+        ttl_response.grantedTTL = granted
         if ttl_request.keys:
-            found.keys.extend(self._state.lease_keys(ttl_request.ID))
+            ttl_response.keys.extend(self._state.lease_keys(ttl_request.ID))
         return HttpResponse(200, PROTOBUF, answer.SerializeToString())
 
     async def _wait_applied(self) -> HttpResponse | None:
         """Wait until this member has applied all committed entries, because one of them may grant
         the requested lease. On timeout, return HTTP 408."""
         observable_commit_index = self._node.observable_commit_index
-        end = self._runtime.loop.time() + PEER_APPLIED_WAIT_SECONDS
+        deadline = self._runtime.loop.time() + PEER_APPLIED_WAIT_SECONDS
         while self._apply_loop.applied_index < observable_commit_index:
-            if self._runtime.loop.time() > end:
+            if self._runtime.loop.time() > deadline:
                 return text_response(408, NOT_CAUGHT_UP)
             await asyncio.sleep(0.001)
         return None
@@ -216,14 +215,16 @@ class PeerApp:
         except ValueError:
             return text_response(400, "error unmarshalling request")
         try:
-            found = await local_store_hash(self._runtime, self._store, self._sliced_reads, revision)
+            kv_hash = await local_store_hash(
+                self._runtime, self._store, self._sliced_reads, revision
+            )
         except errors.RequestError as error:
             return text_response(400, error.message.removeprefix("etcdserver: "))
         fields = {
             "header": {"revision": self._store.revision},
-            "hash": found.hash,
-            "compact_revision": found.compact_revision,
-            "hash_revision": found.revision,
+            "hash": kv_hash.hash,
+            "compact_revision": kv_hash.compact_revision,
+            "hash_revision": kv_hash.revision,
         }
         headers = {
             **JSON_HEADERS,
@@ -231,11 +232,14 @@ class PeerApp:
             SIZE_HEADER: str(self._store.backend.size_in_use_bytes),
             HISTORY_HEADER: str(self._history_id()),
         }
-        if revision < 0:  # as a damaged member asks
+        if revision < 0:  # a damaged member requests revision -1
             headers[LOG_HEADER] = str(replay_bytes(self._node))
-        if len(revision_key) in (17, 18):  # a put or a tombstone
+        if len(revision_key) in (17, 18):  # the key length of a put or of a tombstone
             rows = self._store.backend.scan(revision_key, revision_key + b"\0", 1)
-            headers[RECORD_HEADER] = str(extend_crc(0, rows[0][1] if rows else b""))
+            record = b""
+            if rows:
+                _, record = rows[0]
+            headers[RECORD_HEADER] = str(extend_crc(0, record))
         return HttpResponse(200, headers, json.dumps(fields, separators=(",", ":")).encode())
 
     # -- downgrades

@@ -1,5 +1,6 @@
 """Health checks and metrics of a member that is damaged or repairing itself, and so serves no
-clients (docs/guides/damage.md). It is alive, so that no supervisor restarts it, but not ready."""
+clients (docs/guides/damage.md). Liveness checks pass, so that no supervisor restarts the member.
+Readiness checks fail."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from kvserver.transport.http_message import TEXT_HEADERS, text_response
 
 
 class RepairProgress(NamedTuple):
-    """The state of a repair. The defaults describe a member that needs none."""
+    """The state of a repair. The defaults describe a member that needs no repair."""
 
     is_repairing: bool = False
     is_waiting: bool = False
@@ -40,7 +41,7 @@ def register_repair(registry: Registry, read: Callable[[], RepairProgress]) -> N
     )
     registry.gauge(
         "keydeck_repair_pending_entries",
-        "Raft entries that the current repair is known to have left to apply.",
+        "Known Raft entries that the current repair still has to apply.",
         lambda: read().pending_entries,
     )
 

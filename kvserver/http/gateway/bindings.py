@@ -103,8 +103,8 @@ def bindings(methods: Iterable[Method]) -> Mapping[str, Binding]:
 def _bindings(methods: Mapping[str, Method]) -> Iterator[tuple[str, Binding]]:
     for path, name in PATHS.items():
         service, _, rpc = name.partition("/")
-        package, _, short = service.partition(".")
-        described = SERVICES[package].services_by_name[short].methods_by_name[rpc]
-        request: type[Message] = GetMessageClass(described.input_type)
-        response: type[Message] = GetMessageClass(described.output_type)
+        package, _, service_name = service.partition(".")
+        descriptor = SERVICES[package].services_by_name[service_name].methods_by_name[rpc]
+        request: type[Message] = GetMessageClass(descriptor.input_type)
+        response: type[Message] = GetMessageClass(descriptor.output_type)
         yield "/v3/" + path, Binding(name, request, response, methods[name])

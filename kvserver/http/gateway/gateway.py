@@ -77,7 +77,8 @@ class Gateway:
         try:
             if len(request.body) > SMALL_BYTES:
                 await _reserve(call, len(request.body))
-            if binding.method.is_task:  # it may wait for a later request, as in an election
+            if binding.method.is_task:
+                # The call may wait for a later request that needs this memory, as in an election.
                 request.remote.requests.release(call)
             body = await self._request(binding, call, request.body)
             if seconds is not None:
@@ -115,9 +116,11 @@ class Gateway:
         remote = request.remote
         caller = LocalCall(metadata_of(request), remote)
         splitter = JsonSplitter(binding.method.request_bytes_max * JSON_BYTES_PER_BYTE)
-        is_first, cost, held_bytes = True, 0, 0
+        is_first = True
+        cost = 0
+        held_bytes = 0
 
-        def count(size: int) -> None:
+        def set_held_bytes(size: int) -> None:
             nonlocal held_bytes
             remote.request_bytes += size - held_bytes
             held_bytes = size
@@ -125,7 +128,7 @@ class Gateway:
         try:
             async for piece in _chain(request.body, request.chunks):
                 for start in range(0, len(piece), BYTES_PER_TURN):
-                    count(len(piece) + splitter.held_bytes)
+                    set_held_bytes(len(piece) + splitter.held_bytes)
                     part = piece[start : start + BYTES_PER_TURN]
                     cost += len(part)
                     for json in splitter.feed(part):
@@ -138,8 +141,10 @@ class Gateway:
                     if cost >= BYTES_PER_TURN:
                         cost = 0
                         await self._queue.next_turn()
-                piece = json = b""  # an idle stream must not keep them
-                count(splitter.held_bytes)
+                # Free this memory, because the stream may now be idle for a long time.
+                piece = b""
+                json = b""
+                set_held_bytes(splitter.held_bytes)
             splitter.end()
         except ConnectionResetError:
             return
@@ -147,7 +152,7 @@ class Gateway:
             if is_first:
                 raise
         finally:
-            count(0)
+            set_held_bytes(0)
 
     async def _request(self, binding: Binding, caller: LocalCall, json: bytes) -> bytes:
         """Convert a JSON request to protobuf bytes. Raises `RequestError` or `RpcError`."""
@@ -163,7 +168,8 @@ class Gateway:
 
 
 async def _reserve(call: LocalCall, size: int) -> None:
-    """Wait for the memory to handle a request of `size` bytes. Until then, it is an upload."""
+    """Wait until the memory budget has room to handle a request of `size` bytes. During the wait,
+    the budget counts the request as an upload."""
     call.remote.uploads.hold(call, size)
     try:
         await call.remote.requests.reserve(call, size)
@@ -180,7 +186,7 @@ def _timer_seconds(request: HttpRequest) -> float | None:
 async def _chain(first: bytes | None, rest: AsyncIterator[bytes] | None) -> AsyncIterator[bytes]:
     if first is not None:
         yield first
-        del first  # an idle stream must not keep what it has passed on
+        del first  # an idle stream must not keep this memory
     if rest is not None:
         async for body in rest:
             yield body

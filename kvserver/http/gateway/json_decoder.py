@@ -27,12 +27,17 @@ _INTEGERS = frozenset(
         FieldDescriptor.CPPTYPE_UINT64,
     }
 )
+_EXPECTED_JSON: dict[int, str] = {
+    FieldDescriptor.TYPE_BYTES: "a base64 string",
+    FieldDescriptor.TYPE_STRING: "a string",
+    FieldDescriptor.TYPE_BOOL: "a boolean",
+}
 _DECIMAL = re.compile(r"-?[0-9]{1,20}")
 
 
 VALUES_PER_TXN_OP = 512
-"""A request may have this many JSON values times `--max-txn-ops`. That limits the time for which
-parsing it blocks the event loop."""
+"""The number of JSON values that a request may contain for each operation that `--max-txn-ops`
+allows. This limits how long parsing a request blocks the event loop."""
 
 _OUTSIDE_STRINGS = re.compile(rb'["{}\[\]]')
 _INSIDE_STRINGS = re.compile(rb'["\\]')
@@ -46,7 +51,7 @@ class BadJson(RequestError):
 
 
 def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is no JSON number")
+    raise ValueError(f"{name} is not a JSON number")
 
 
 _decoder = json.JSONDecoder(parse_constant=_refuse_constant)
@@ -57,8 +62,10 @@ def decode(kind: type[Message], body: bytes, txn_ops_max: int = TXN_OPS_MAX) -> 
     message. Raises `BadJson`."""
     message = kind()
     values_max = VALUES_PER_TXN_OP * max(txn_ops_max, TXN_OPS_MAX)
-    # An upper bound: base64 has none of these characters, and other strings are short.
-    if sum(map(body.count, (b",", b"{", b"["))) > values_max:
+    # This estimate also counts characters inside strings. That matters little: base64 has none of
+    # these characters, and other strings are short.
+    estimated_values = body.count(b",") + body.count(b"{") + body.count(b"[")
+    if estimated_values > values_max:
         raise BadJson(
             f"the JSON has more than {values_max} values; split the request, or raise --max-txn-ops"
         )
@@ -87,7 +94,7 @@ def _fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
 def _fill(message: Any, value: Any) -> None:
     descriptor = message.DESCRIPTOR
     if not isinstance(value, dict):
-        raise ValueError(f"{descriptor.name} wants an object, not {_kind(value)}")
+        raise ValueError(f"{descriptor.name} must be an object, not {_kind(value)}")
     fields = _fields(descriptor)
     for name, inner in value.items():
         field = fields.get(name)
@@ -95,7 +102,7 @@ def _fill(message: Any, value: Any) -> None:
             continue
         union = field.containing_oneof
         if union is not None and message.WhichOneof(union.name) is not None:
-            raise ValueError(f"{name}: {union.name} is set already")
+            raise ValueError(f"{name}: only one field of {union.name} may be set")
         _set(message, field, inner)
 
 
@@ -103,7 +110,7 @@ def _set(message: Any, field: FieldDescriptor, value: Any) -> None:
     is_message = field.cpp_type == FieldDescriptor.CPPTYPE_MESSAGE
     if is_repeated(field):
         if not isinstance(value, list):
-            raise ValueError(f"{field.name} wants a list, not {_kind(value)}")
+            raise ValueError(f"{field.name} must be a list, not {_kind(value)}")
         target = getattr(message, field.name)
         for item in value:
             if is_message:
@@ -129,8 +136,8 @@ def _scalar(field: FieldDescriptor, value: Any) -> Any:
         return value
     if field.cpp_type == FieldDescriptor.CPPTYPE_ENUM:
         return _enum(field, value)
-    expected = "base64" if field.type == FieldDescriptor.TYPE_BYTES else "another type"
-    raise ValueError(f"{field.name} wants {expected}, not {_kind(value)}")
+    expected = _EXPECTED_JSON.get(field.type, "of another type")
+    raise ValueError(f"{field.name} must be {expected}, not {_kind(value)}")
 
 
 def _bytes(name: str, text: str) -> bytes:
@@ -155,7 +162,7 @@ def _integer(name: str, value: Any) -> int:
         return int(value)
     if isinstance(value, int) and not isinstance(value, bool):
         return value
-    raise ValueError(f"{name} wants an integer, not {_kind(value)}")
+    raise ValueError(f"{name} must be an integer, not {_kind(value)}")
 
 
 def _is_unknown_name(field: FieldDescriptor, value: Any) -> bool:
@@ -163,9 +170,9 @@ def _is_unknown_name(field: FieldDescriptor, value: Any) -> bool:
     enum = field.enum_type
     if enum is None or not isinstance(value, str):
         return False
-    return (
-        not value.isascii() or value not in enum.values_by_name
-    )  # the lookup fails for a lone surrogate
+    if not value.isascii():  # the lookup below would fail for a lone surrogate
+        return True
+    return value not in enum.values_by_name
 
 
 def _enum(field: FieldDescriptor, value: Any) -> int:
@@ -201,14 +208,14 @@ class JsonSplitter:
     def feed(self, data: bytes) -> list[bytes]:
         """Add `data` to the buffer and return the JSON objects now complete. Raises `BadJson`."""
         self._buffer += data
-        found = []
+        objects = []
         while (end := self._end_of_object()) is not None:
-            found.append(bytes(self._buffer[:end]).strip(_SPACE))
+            objects.append(bytes(self._buffer[:end]).strip(_SPACE))
             del self._buffer[:end]
             self._scanned = 0
         if len(self._buffer) > self._bytes_max:
             raise BadJson(f"a request is longer than {self._bytes_max} bytes")
-        return found
+        return objects
 
     def end(self) -> None:
         """Mark the end of the body. Raises `BadJson` if an object is incomplete."""

@@ -23,18 +23,19 @@ MESSAGES_PER_PAUSE = 500
 """How many list items, such as keys, are encoded before other work on the event loop may run."""
 BYTES_PER_PAUSE = 512 * 1024
 
-_LONG = frozenset({FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64})
-_SHORT = frozenset({FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_UINT32})
+_INTEGERS_64 = frozenset({FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64})
+_INTEGERS_32 = frozenset({FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_UINT32})
 Writer = Callable[[Any], str]
 
 
 async def encode_in_slices(message: Message, queue: WorkQueue) -> bytes:
     """Encode a message as one JSON object without a newline, with pauses for the event loop."""
-    pieces, size = [], 0
+    pieces = []
+    size = 0
     for piece in _pieces(message):
         pieces.append(piece.encode())
         size += len(piece)
-        if not len(pieces) % MESSAGES_PER_PAUSE or size > BYTES_PER_PAUSE:
+        if len(pieces) % MESSAGES_PER_PAUSE == 0 or size > BYTES_PER_PAUSE:
             size = 0
             await queue.next_turn()
     return b"".join(pieces)
@@ -86,15 +87,15 @@ def _writer(field: FieldDescriptor) -> Writer:
         return _object
     if field.type == FieldDescriptor.TYPE_BYTES:
         return lambda value: f'"{b2a_base64(value, newline=False).decode()}"'
-    if field.cpp_type in _LONG:
+    if field.cpp_type in _INTEGERS_64:
         return lambda value: f'"{value}"'
-    if field.cpp_type in _SHORT:
+    if field.cpp_type in _INTEGERS_32:
         return str
     if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL:
         return lambda value: "true" if value else "false"
     if field.cpp_type == FieldDescriptor.CPPTYPE_ENUM:
         return _enum_writer(field)
-    assert field.type == FieldDescriptor.TYPE_STRING, f"no message has a field like {field.name}"
+    assert field.type == FieldDescriptor.TYPE_STRING, f"field {field.name} has an unsupported type"
     return lambda value: json.dumps(value, ensure_ascii=False)
 
 
@@ -122,8 +123,9 @@ def _flat(descriptor: Descriptor, seen: frozenset[str]) -> bool:
     if descriptor.full_name in seen:
         return True
     seen |= {descriptor.full_name}
-    return not any(
-        field.message_type is not None
-        and (is_repeated(field) or not _flat(field.message_type, seen))
-        for field in descriptor.fields
-    )
+    for field in descriptor.fields:
+        if field.message_type is None:
+            continue
+        if is_repeated(field) or not _flat(field.message_type, seen):
+            return False
+    return True

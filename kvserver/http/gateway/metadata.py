@@ -54,7 +54,7 @@ def metadata_of(request: HttpRequest) -> Mapping[str, str | bytes]:
         if name in PERMANENT:
             metadata[GATEWAY_PREFIX + name] = value
         elif name.startswith(METADATA_PREFIX):
-            metadata[name[len(METADATA_PREFIX) :]] = value
+            metadata[name.removeprefix(METADATA_PREFIX)] = value
     headers = request.headers
     if "authorization" in headers:
         metadata["authorization"] = headers["authorization"]
@@ -73,4 +73,5 @@ def timeout_of(request: HttpRequest) -> float | None:
     match = _TIMEOUT.fullmatch(text)
     if match is None:
         raise RequestError(f"invalid grpc-timeout: {text}", Code.INVALID_ARGUMENT)
-    return min(int(match[1]) * _UNIT_SECONDS[match[2]], TIMEOUT_SECONDS_MAX)
+    amount, unit = match.groups()
+    return min(int(amount) * _UNIT_SECONDS[unit], TIMEOUT_SECONDS_MAX)

@@ -67,15 +67,18 @@ def _dump(value: Any) -> bytes:
 async def to_json(
     kind: type[Message], parts: list[bytes], account: Account, queue: WorkQueue
 ) -> bytes:
-    """Convert the encoded reply in `parts`, and count its memory in `account` meanwhile. The caller
-    must pass the result to the transport before it waits again, and must not keep it."""
+    """Convert the protobuf reply in `parts` to JSON.
+
+    `account` counts the reply's memory only during the conversion. So the caller must pass the
+    result to the transport before its next `await`, and must not keep the result."""
     size = sum(map(len, parts))
     owner = object()
     account.hold(owner, size * RESPONSE_COPIES)
     try:
         if size > IMMEDIATE_BYTES_MAX:  # one event can wake thousands of streams
             await queue.next_turn()
-        return await encode_in_slices(decode_trusted(kind, b"".join(parts))[0], queue)
+        message, _ = decode_trusted(kind, b"".join(parts))
+        return await encode_in_slices(message, queue)
     finally:
         account.release(owner)
 
@@ -112,7 +115,8 @@ class JsonLines:
         if self._is_over:
             raise StopAsyncIteration
         if self._first:
-            line, self._first = self._first, b""
+            line = self._first
+            self._first = b""
             return line
         try:
             parts = await self._stream.take()

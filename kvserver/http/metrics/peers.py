@@ -22,41 +22,71 @@ def register_peers(registry: Registry, network: PeerNetwork, membership: Members
 
         registry.labelled(f"etcd_network_{name}", kind, help_text, samples)
 
-    def add_snapshots(verb: str, label: str, of: Callable[[PeerStats], SnapshotStats]) -> None:
+    def add_snapshots(
+        verb: str, label: str, stats_of: Callable[[PeerStats], SnapshotStats]
+    ) -> None:
         name = f"snapshot_{verb}"
-        add(f"{name}_success", "counter", "Finished transfers.", label, lambda p: of(p).successes)
-        add(f"{name}_failures", "counter", "Failed transfers.", label, lambda p: of(p).failures)
+        add(
+            f"{name}_success",
+            "counter",
+            "Finished transfers.",
+            label,
+            lambda peer: stats_of(peer).successes,
+        )
+        add(
+            f"{name}_failures",
+            "counter",
+            "Failed transfers.",
+            label,
+            lambda peer: stats_of(peer).failures,
+        )
         add(
             f"{name}_inflights_total",
             "gauge",
             "Running transfers.",
             label,
-            lambda p: of(p).inflights,
+            lambda peer: stats_of(peer).inflights,
         )
         add(
             f"{name}_total_duration_seconds",
             "histogram",
             "Time of a transfer.",
             label,
-            lambda p: of(p).seconds,
+            lambda peer: stats_of(peer).seconds,
         )
 
-    add("peer_sent_bytes_total", "counter", "Sent bytes.", "To", lambda p: p.sent_bytes)
-    add("peer_sent_failures_total", "counter", "Failed sends.", "To", lambda p: p.sent_failures)
-    add("peer_round_trip_time_seconds", "histogram", "Round trips.", "To", lambda p: p.round_trip)
+    def save_times() -> Samples:
+        histograms = [peer.received.seconds for peer in network.stats.values()]
+        return [({}, merged(SNAPSHOT_BUCKETS, histograms))]
+
+    add("peer_sent_bytes_total", "counter", "Sent bytes.", "To", lambda peer: peer.sent_bytes)
+    add(
+        "peer_sent_failures_total",
+        "counter",
+        "Failed sends.",
+        "To",
+        lambda peer: peer.sent_failures,
+    )
+    add(
+        "peer_round_trip_time_seconds",
+        "histogram",
+        "Round trips.",
+        "To",
+        lambda peer: peer.round_trip,
+    )
     add(
         "peer_received_bytes_total",
         "counter",
         "Received bytes.",
         "From",
-        lambda p: p.received_bytes,
+        lambda peer: peer.received_bytes,
     )
     add(
         "peer_received_failures_total",
         "counter",
         "Failed receives.",
         "From",
-        lambda p: p.received_failures,
+        lambda peer: peer.received_failures,
     )
     add_snapshots("send", "To", lambda peer: peer.sent)
     add_snapshots("receive", "From", lambda peer: peer.received)
@@ -64,9 +94,7 @@ def register_peers(registry: Registry, network: PeerNetwork, membership: Members
         "etcd_snap_db_save_total_duration_seconds",
         "histogram",
         "Time to receive and save a database.",
-        lambda: [
-            ({}, merged(SNAPSHOT_BUCKETS, [p.received.seconds for p in network.stats.values()]))
-        ],
+        save_times,
     )
     _register_links(registry, network, membership)
 

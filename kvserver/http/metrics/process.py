@@ -21,17 +21,20 @@ def register_process(registry: Registry) -> None:
         return psutil.Process().num_fds()
 
     def files_max() -> int:
-        return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return soft_limit
 
     def received_bytes() -> int:
-        return sum(one.bytes_recv for one in psutil.net_io_counters(pernic=True).values())
+        interfaces = psutil.net_io_counters(pernic=True).values()
+        return sum(interface.bytes_recv for interface in interfaces)
 
     def sent_bytes() -> int:
-        return sum(one.bytes_sent for one in psutil.net_io_counters(pernic=True).values())
+        interfaces = psutil.net_io_counters(pernic=True).values()
+        return sum(interface.bytes_sent for interface in interfaces)
 
     def memory_max() -> float:
-        limit = resource.getrlimit(resource.RLIMIT_AS)[0]
-        return float(2**64 - 1 if limit == resource.RLIM_INFINITY else limit)
+        soft_limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+        return float(2**64 - 1 if soft_limit == resource.RLIM_INFINITY else soft_limit)
 
     registry.gauge(
         "process_resident_memory_bytes",
@@ -90,7 +93,7 @@ def register_memory_budget(registry: Registry, budget: MemoryBudget) -> None:
     registry.labelled(
         "keydeck_memory_budget_bytes",
         "gauge",
-        "The shares of --memory-budget-bytes: responses, streams, requests; uploads come on top.",
+        "The limit of each share of --memory-budget-bytes. The share for uploads is additional.",
         lambda: [({"share": share.name}, share.limit_bytes) for share in budget.shares],
     )
     registry.labelled(
@@ -123,6 +126,6 @@ def register_memory_budget(registry: Registry, budget: MemoryBudget) -> None:
     registry.labelled(
         "keydeck_memory_budget_closed_connections_total",
         "counter",
-        "Client connections that were closed to free memory: stalled ones, and floods.",
+        "Client connections that were closed to free memory, by reason: stalled or flood.",
         lambda: [({"reason": reason}, count) for reason, count in budget.closed_total.items()],
     )

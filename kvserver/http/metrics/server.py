@@ -82,11 +82,13 @@ def register_identity(
     versions: dict[str, int] = {}
 
     def cluster_versions() -> Samples:
-        # Earlier versions stay, with 0: Prometheus shows an ended series for some minutes.
+        # Report earlier versions with the value 0. If they were left out, Prometheus would show
+        # their last value for some minutes.
         version = membership.version
         if version:
             versions.update(dict.fromkeys(versions, 0))
-            versions[version.rpartition(".")[0]] = 1
+            major_minor, _, _ = version.rpartition(".")
+            versions[major_minor] = 1
         return [({"cluster_version": name}, value) for name, value in versions.items()]
 
     def feature_gates() -> Samples:
@@ -194,7 +196,10 @@ def register_health(registry: Registry, alarms: Alarms, health: HealthCounters) 
     )
     registry.labelled("etcd_server_healthcheck", "gauge", "1 if a probe's last check passed.", last)
     registry.labelled(
-        "etcd_server_healthchecks_total", "counter", "Checks of probes, by result.", total
+        "etcd_server_healthchecks_total",
+        "counter",
+        "Checks of /livez and /readyz, by result.",
+        total,
     )
 
 

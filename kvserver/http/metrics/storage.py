@@ -115,7 +115,6 @@ def register_maintenance(
     registry: Registry, store: Store, sliced_reads: SlicedReads, compactions: CompactionRunner
 ) -> None:
     stats = compactions.stats
-    reads = sliced_reads
     for name, help_text, histogram in (
         ("db_compaction_pause", "Time of a compaction's slice.", stats.pause_ms),
         ("index_compaction_pause", "Time of a compaction's slice.", stats.index_pause_ms),
@@ -133,17 +132,20 @@ def register_maintenance(
         "Records that compactions have removed.",
         lambda: store.compactions.removed_records,
     )
-    registry.histogram("etcd_mvcc_hash_duration_seconds", "Time of a Hash.", reads.hash_seconds)
     registry.histogram(
-        "etcd_mvcc_hash_rev_duration_seconds", "Time of a HashKV.", reads.hash_rev_seconds
+        "etcd_mvcc_hash_duration_seconds", "Time of a Hash.", sliced_reads.hash_seconds
     )
     registry.histogram(
-        "etcd_disk_backend_snapshot_duration_seconds", "Time of a backup.", reads.backup_seconds
+        "etcd_mvcc_hash_rev_duration_seconds", "Time of a HashKV.", sliced_reads.hash_rev_seconds
+    )
+    registry.histogram(
+        "etcd_disk_backend_snapshot_duration_seconds",
+        "Time of a backup.",
+        sliced_reads.backup_seconds,
     )
 
 
 def register_watches(registry: Registry, hub: WatchHub, watch_times: WatchTimes) -> None:
-    times = watch_times
     registry.gauge(
         "etcd_debugging_mvcc_watch_stream_total", "Watch streams.", lambda: len(hub.streams)
     )
@@ -160,10 +162,10 @@ def register_watches(registry: Registry, hub: WatchHub, watch_times: WatchTimes)
     )
     registry.counter("etcd_debugging_mvcc_events_total", "Sent events.", lambda: hub.events_sent)
     for name, help_text, histogram in (
-        ("watch_stream_duration", "Time to send a response with events.", times.responses),
-        ("watch_stream_duration_per_event", "Time to send an event.", times.events),
-        ("control_stream_duration", "Time to answer a watch request.", times.control),
-        ("progress_duration", "Time to send a progress notification.", times.progress),
+        ("watch_stream_duration", "Time to send a response with events.", watch_times.responses),
+        ("watch_stream_duration_per_event", "Time to send an event.", watch_times.events),
+        ("control_stream_duration", "Time to answer a watch request.", watch_times.control),
+        ("progress_duration", "Time to send a progress notification.", watch_times.progress),
     ):
         name = f"etcd_debugging_server_watch_send_loop_{name}_seconds"
         registry.histogram(name, help_text, histogram)
