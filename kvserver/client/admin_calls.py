@@ -11,6 +11,7 @@ from io import RawIOBase, UnsupportedOperation
 from typing import Any, BinaryIO
 
 from kvserver.client.calls import Calls
+from kvserver.client.config import Endpoint
 from kvserver.client.key_ranges import Text, bounds
 from kvserver.client.promotion import promote
 from kvserver.client.snapshot_download import SnapshotDownload
@@ -49,12 +50,13 @@ class ClusterCalls(Calls):
         return await self.write(lambda s: s.cluster.MemberUpdate, request)
 
     async def remove_member(self, member_id: int) -> rpc.MemberRemoveResponse:
-        """Remove a member for good."""
+        """Remove a member permanently."""
         request = rpc.MemberRemoveRequest(ID=member_id)
         return await self.write(lambda s: s.cluster.MemberRemove, request)
 
     async def move_leader(self, member_id: int) -> rpc.MoveLeaderResponse:
-        """Make a member the leader. Send it to the current one: `with_options(endpoint=…)`."""
+        """Make a member the leader. Send this request to the current leader, using
+        `with_options(endpoint=…)`."""
         request = rpc.MoveLeaderRequest(targetID=member_id)
         return await self.write(lambda s: s.maintenance.MoveLeader, request)
 
@@ -68,8 +70,8 @@ class ClusterCalls(Calls):
         return await self.read(lambda s: s.maintenance.HashKV, request)
 
     async def defragment(self) -> rpc.DefragmentResponse:
-        """Shrink one member's database. `with_options` chooses the member and a long timeout.
-        This needs no quorum."""
+        """Shrink one member's database. Use `with_options` to choose the member and to set a long
+        timeout. This needs no quorum."""
         if self._endpoint is None:
             await self.status()  # waits until a member is reachable
         member = self.with_options(endpoint=self._endpoint or self.transport.endpoint)
@@ -91,20 +93,14 @@ class ClusterCalls(Calls):
         return await self.write(lambda s: s.maintenance.Downgrade, request)
 
     async def snapshot(self, file: BinaryIO, *, timeout_seconds: float = 3600.0) -> None:
-        """Write a backup of one member's database to `file`, and verify its digest. After an
-        exception the file is incomplete. Without a quorum, choose a member with `with_options`."""
+        """Write a backup of one member's database to `file`, and verify its digest. If the cluster
+        has no quorum, choose a member with `with_options`.
+
+        Raises `CallFailed` if the download fails or is damaged, and TypeError if `file` is
+        asynchronous. After an exception, the file is incomplete."""
         if iscoroutinefunction(file.write):
-            raise TypeError("snapshot needs an ordinary file, which it writes in a thread")
-        if self._endpoint or len(self.transport.config.endpoints) == 1:
-            await self.status()  # waits until the member is reachable
-            endpoint = self._endpoint or self.transport.config.endpoints[0]
-        else:  # a member that is cut off would send old data
-            request = rpc.RangeRequest(key=b"\0", count_only=True)
-            while True:
-                endpoint = self.transport.endpoint
-                await self.read(lambda s: s.kv.Range, request)
-                if endpoint == self.transport.endpoint:
-                    break
+            raise TypeError("snapshot needs an ordinary file, not an asynchronous one")
+        endpoint = await self._snapshot_endpoint()
         start = partial(
             SnapshotDownload, self.transport, endpoint, min(timeout_seconds, SECONDS_MAX)
         )
@@ -125,8 +121,21 @@ class ClusterCalls(Calls):
         try:
             await result_of(started)
             await result_of(in_thread(copy))
-        finally:  # also if the stream begins only later: an open one blocks etcd's defragmentation
+        finally:
+            # Also cancel a stream that begins later: an open stream blocks etcd's defragmentation.
             started.add_done_callback(cancel)
+
+    async def _snapshot_endpoint(self) -> Endpoint:
+        if self._endpoint or len(self.transport.config.endpoints) == 1:
+            await self.status()  # waits until the member is reachable
+            return self._endpoint or self.transport.config.endpoints[0]
+        # A member without a quorum would send old data. Find one that serves a linearizable read.
+        request = rpc.RangeRequest(key=b"\0", count_only=True)
+        while True:
+            endpoint = self.transport.endpoint
+            await self.read(lambda s: s.kv.Range, request)
+            if endpoint == self.transport.endpoint:
+                return endpoint
 
 
 class AuthCalls(Calls):
@@ -151,7 +160,8 @@ class AuthCalls(Calls):
         return await self.read(lambda s: s.auth.UserGet, rpc.AuthUserGetRequest(name=name))
 
     async def add_user(self, name: str, password: str | None) -> rpc.AuthUserAddResponse:
-        """Add a user. With the password None, only a client certificate signs that user in."""
+        """Add a user. If `password` is None, the user can sign in only with a client
+        certificate."""
         options = auth_pb2.UserAddOptions(no_password=password is None)
         request = rpc.AuthUserAddRequest(name=name, password=password or "", options=options)
         return await self._change(lambda s: s.auth.UserAdd, request)
@@ -161,7 +171,8 @@ class AuthCalls(Calls):
         return await self._change(lambda s: s.auth.UserDelete, rpc.AuthUserDeleteRequest(name=name))
 
     async def change_password(self, name: str, password: str) -> rpc.AuthUserChangePasswordResponse:
-        """Change a user's password. Clients with the old one, including this one, then fail."""
+        """Change a user's password. Clients that use the old password then fail, including this
+        client."""
         request = rpc.AuthUserChangePasswordRequest(name=name, password=password)
         return await self._change(lambda s: s.auth.UserChangePassword, request)
 
@@ -209,7 +220,7 @@ class AuthCalls(Calls):
     async def revoke_permission(
         self, role: str, key: Text, end: Text = b"", *, prefix: bool = False
     ) -> rpc.AuthRoleRevokePermissionResponse:
-        """Take from a role the permission that was granted for exactly these keys."""
+        """Revoke a role's permission. The keys must be exactly those for which it was granted."""
         start, range_end = bounds(key, end, prefix)
         request = rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=range_end)
         return await self._change(lambda s: s.auth.RoleRevokePermission, request)

@@ -25,10 +25,11 @@ class Calls:
         timeout_seconds: float | None = None,
         endpoint: str | Endpoint | None = None,
     ) -> Self:
-        """Return a client that shares this one's connections and has other options. Closing either
-        one closes both.
+        """Return a client with different options that shares this client's connections. Closing
+        either client closes both.
 
-        With `endpoint`, requests go to that member only; watches still use any."""
+        With `endpoint`, requests go to that member only, but watches still use any member. Raises
+        ValueError for an invalid `endpoint`."""
         changed = copy(self)
         changed._seconds = self._seconds if timeout_seconds is None else timeout_seconds
         if isinstance(endpoint, str):

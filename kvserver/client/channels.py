@@ -1,5 +1,5 @@
 """A client's open channels: two to its current member, and one to each member that a caller has
-named. An event loop has separate ones, because `grpc.aio` can't share them."""
+named. Each event loop has separate channels, because `grpc.aio` can't share them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvserver.client.stubs import Loop, Stubs
 from kvserver.client.waiting import monotonic
 
 REPLACE_SECONDS = 0.5
-"""The least age at which a failed channel is replaced."""
+"""The minimum age of a failed channel before it is replaced."""
 UNUSABLE_AFTER_FORK = (
     "gRPC can hang or crash in a child process whose parent had an open watch or AsyncClient, "
     "held a lease or lock, or was in a call: end them before the fork, or start the child "

@@ -72,13 +72,13 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         return AsyncWatch(self, watch_request(key, end, prefix, start_revision, prev_kv))
 
     def lease(self, ttl_seconds: int = 10) -> AsyncLease:
-        """Describe a lease; see `Client.lease`."""
+        """Return a lease that isn't granted yet; see `Client.lease`."""
         return AsyncLease(self, ttl_seconds, self._seconds)
 
     def lock(
         self, name: Text, *, ttl_seconds: int = 10, timeout_seconds: float | None = None
     ) -> AsyncLock:
-        """Describe a lock; see `Client.lock`."""
+        """Return a lock that isn't held yet; see `Client.lock`."""
         return AsyncLock(self, name, b"", ttl_seconds, timeout_seconds)
 
     def election(
@@ -89,12 +89,13 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         ttl_seconds: int = 10,
         timeout_seconds: float | None = None,
     ) -> AsyncElection:
-        """Describe a candidacy; see `Client.election`."""
+        """Return an election that this client hasn't entered yet; see `Client.election`."""
         return AsyncElection(self, name, value, ttl_seconds, timeout_seconds)
 
     async def leader(self, name: Text) -> KeyValue | None:
         """Return the key and the value of an election's leader; None if there is no candidate."""
-        return next(iter((await oldest_key(self, name)).kvs), None)
+        response = await oldest_key(self, name)
+        return response.kvs[0] if response.kvs else None
 
     async def observe(self, name: Text) -> AsyncGenerator[KeyValue | None, None]:
         """Yield the result of `leader` now, and whenever it changes; see `Client.observe`."""
@@ -113,7 +114,8 @@ def _call(
         return run(method(self._async, *arguments, **options))
 
     # From Python 3.13 on, `unittest.mock` would follow `__wrapped__` and mock a coroutine function.
-    vars(call)["__signature__"] = signature(vars(call).pop("__wrapped__"), eval_str=True)
+    del vars(call)["__wrapped__"]
+    vars(call)["__signature__"] = signature(method, eval_str=True)
     call.__annotations__ = get_annotations(method, eval_str=True)
     return call
 
@@ -143,9 +145,10 @@ class Client:
         return self.transport.config
 
     def close(self) -> None:
-        """Close the connections. Watches end, and leases are no longer renewed; held ones stay
-        until they expire. This first waits for releases that are still being repeated, for the rest
-        of their timeout."""
+        """Close the connections. Watches end, and leases are no longer renewed. A lease or lock
+        that is still held stays until it expires.
+
+        If a release is still being retried, this first waits until it succeeds or times out."""
         run(self._async.close())
 
     def __enter__(self) -> Self:
@@ -160,10 +163,11 @@ class Client:
         timeout_seconds: float | None = None,
         endpoint: str | Endpoint | None = None,
     ) -> Self:
-        """Return a client that shares this one's connections and has other options. Closing either
-        one closes both.
+        """Return a client with different options that shares this client's connections. Closing
+        either client closes both.
 
-        With `endpoint`, requests go to that member only; watches still use any."""
+        With `endpoint`, requests go to that member only, but watches still use any member. Raises
+        ValueError for an invalid `endpoint`."""
         changed = copy(self)
         changed._async = self._async.with_options(
             timeout_seconds=timeout_seconds, endpoint=endpoint
@@ -179,7 +183,8 @@ class Client:
         start_revision: int = 0,
         prev_kv: bool = False,
     ) -> Watch:
-        """Watch a key, the keys in `[key, end)` or those with the `prefix` `key`.
+        """Watch a key, or the keys in `[key, end)`. With `prefix`, watch the keys that begin with
+        `key`.
 
         Events begin at `start_revision`, by default now. With `prev_kv`, they include the replaced
         value."""
@@ -202,17 +207,20 @@ class Client:
     iterate.__doc__ = AsyncClient.iterate.__doc__
 
     def lease(self, ttl_seconds: int = 10) -> Lease:
-        """Describe a lease, which `with` or `acquire` then grants and keeps alive. Its keys are
-        deleted at its release, or `ttl_seconds` after this process has died."""
+        """Return a lease that isn't granted yet. Use `with` or `acquire` to grant it and keep it
+        alive.
+
+        Its keys are deleted when it is released, or `ttl_seconds` after this process has died."""
         return Lease(self._async, ttl_seconds, self._async._seconds)
 
     def lock(
         self, name: Text, *, ttl_seconds: int = 10, timeout_seconds: float | None = None
     ) -> Lock:
-        """Describe a lock, for which `with` or `acquire` then waits.
+        """Return a lock that isn't held yet. Take it with `with` or `acquire`.
 
-        Others get it `ttl_seconds` after this process has died. Without `timeout_seconds`, the wait
-        has no limit, also while the cluster is unavailable; with 0, the lock is tried once."""
+        If this process dies, the lock is released after `ttl_seconds`. Without `timeout_seconds`,
+        the wait has no limit, even while the cluster is unavailable. With 0, the lock is tried
+        once."""
         return Lock(self._async, name, b"", ttl_seconds, timeout_seconds)
 
     def election(
@@ -223,12 +231,15 @@ class Client:
         ttl_seconds: int = 10,
         timeout_seconds: float | None = None,
     ) -> Election:
-        """Describe a candidacy in an election: a `lock` whose holder publishes `value`."""
+        """Return an election that this client hasn't entered yet. Use it like a `lock`: the holder
+        is the leader, and publishes `value`."""
         return Election(self._async, name, value, ttl_seconds, timeout_seconds)
 
     def observe(self, name: Text) -> Generator[KeyValue | None, None, None]:
-        """Yield the result of `leader` now, and whenever the leader or its value changes. After the
-        first result it outlasts failures of the cluster, and ends when the client is closed."""
+        """Yield the result of `leader` now, and whenever the leader or its value changes.
+
+        After the first result, the iteration waits while the cluster is unavailable, instead of
+        raising an error. It ends when the client is closed."""
         with closing(Leaders(self._async, name)) as leaders:
             while run(leaders.advance()):
                 yield leaders.current

@@ -55,13 +55,16 @@ PLACES_MAX = 32
 """How many keys a client has in one lock's queue. Each has a lease to renew, and makes every check
 of the queue slower."""
 UNCHECKED_SECONDS_MAX = 2.0
-"""How long a client keeps its places while each waiter leaves before it has read the queue. One of
-the places may hold the lock unnoticed, which blocks all other clients."""
+"""How long a client keeps its places if all its waiters give up before they have read the queue.
+One of the places may hold the lock unnoticed, which blocks all other clients."""
 CLIENT_PLACES = 128
 """How many places a client divides among its contended locks; each lock gets at least one. Renewing
 thousands of leases would delay the renewals of held locks."""
 LOST = "is lost: its lease has ended, or its key was deleted"
-RUNS_LATER = "a coroutine or generator would run after the release: use `with` in it"
+RUNS_LATER = (
+    "can't decorate a coroutine or generator, because it would run after the release: "
+    "use `with` inside the function"
+)
 GENERATOR_BLOCKS = "_GeneratorContextManager", "_AsyncGeneratorContextManager"
 """The classes that functions with `contextmanager` or `asynccontextmanager` return."""
 
@@ -77,11 +80,11 @@ class _Use:
         self.session: Session | None = None
         self.is_over = False
         self.turn = Inbox[bool]()
-        """Gets an item when this may have become the first of a queue, or should add a place."""
+        """Wakes this use when it may have reached the front of a queue, or should add a place."""
         self.waiters: _Waiters | None = None
 
     async def wait_in(self, queue: list[_Use], deadline: float) -> bool:
-        """Return whether this has become the first of the queue before the deadline."""
+        """Wait until this use is at the front of `queue`. Return False at the deadline."""
         while queue[0] is not self:
             if not await self.turn.take(deadline):
                 return False
@@ -126,7 +129,8 @@ class _Waiters:
     @property
     def places(self) -> list[Session]:
         """The places that haven't ended, oldest first."""
-        return sorted((p for p in self._places if not p.is_lost), key=lambda p: p.revision)
+        alive = [place for place in self._places if not place.is_lost]
+        return sorted(alive, key=lambda place: place.revision)
 
     def join(self, use: _Use) -> None:
         with self._lock:
@@ -144,8 +148,10 @@ class _Waiters:
             return has_room
 
     def _has_room(self) -> bool:
-        share = max(CLIENT_PLACES // max(len(self._crowded), 1), 1)
-        return len(self.places) + len(self._adding) < min(len(self.queue), PLACES_MAX, share)
+        contended_locks = max(len(self._crowded), 1)
+        share = max(CLIENT_PLACES // contended_locks, 1)
+        place_count = len(self.places) + len(self._adding)
+        return place_count < min(len(self.queue), PLACES_MAX, share)
 
     def _ask_for_place(self) -> None:
         """If a place is missing, wake the newest idle waiter, which has the most time left."""
@@ -205,7 +211,7 @@ class _Waiters:
 
 
 class _Holder:
-    """What leases and locks have in common. Each acquisition has a new `Session`."""
+    """The base class of leases and locks. Each acquisition has a new `Session`."""
 
     def __init__(self, client: KeyCalls, ttl_seconds: int, timeout_seconds: float | None) -> None:
         if not isinstance(ttl_seconds, int) or ttl_seconds < 1:
@@ -233,7 +239,9 @@ class _Holder:
     @property
     def _session(self) -> Session:
         if self._last is None:
-            raise RuntimeError("this hasn't been acquired yet: use `with` or `acquire`")
+            raise RuntimeError(
+                "this lock or lease hasn't been acquired yet: use `with` or `acquire`"
+            )
         return self._last
 
     @property
@@ -248,9 +256,9 @@ class _Holder:
 
     @property
     def is_lost(self) -> bool:
-        """True unless this is held: also before `acquire`, after `release`, and if the lease
-        couldn't be renewed in time. If another client revokes the lease or deletes a lock's key,
-        that is noticed within a third of the time to live."""
+        """Whether the lease or lock isn't held. It is true before `acquire`, after `release`, and
+        if the lease couldn't be renewed in time. If another client revokes the lease or deletes a
+        lock's key, it becomes true within a third of the time to live."""
         return self._last is None or self._last.is_lost
 
     def __bool__(self) -> NoReturn:
@@ -271,7 +279,9 @@ class _Holder:
         self, use: _Use, timeout_seconds: float | None, *, is_block: bool = False
     ) -> bool:
         if isinstance(timeout_seconds, bool):
-            raise TypeError("acquire takes a timeout: 0 tries once, and math.inf waits for ever")
+            raise TypeError(
+                "acquire takes a timeout, not a bool: use 0 to try once, or math.inf for no limit"
+            )
         deadline = deadline_in(self._timeout if timeout_seconds is None else timeout_seconds)
         if self._process != os.getpid():
             self._reset()
@@ -305,12 +315,12 @@ class _Holder:
             is_in_use = self._current is not use
         if is_in_use:
             raise RuntimeError(
-                "this object is in use until its `release`, even if it is lost: threads and "
-                "tasks can share it in `with` blocks, but each needs its own for `acquire`"
+                "this lock or lease is in use until `release` is called, even if it was lost: "
+                "use a separate object for each `acquire`, or share it only in `with` blocks"
             )
         is_own = self._current in _entered.get() or running_loop()
         if self._block is _caller() and is_own and deadline == math.inf:
-            raise RuntimeError("this is already held, and isn't reentrant")
+            raise RuntimeError("this lock or lease is already held, and isn't reentrant")
 
     async def _obtain_shared(self, use: _Use, deadline: float) -> Session | None:
         """Like `_obtain`, for a block, which must also become the current use."""
@@ -321,7 +331,8 @@ class _Holder:
 
     async def _obtain(self, use: _Use, deadline: float) -> Session | None:
         """Return the session that the use holds, or None at the deadline."""
-        return (await self._new_session(use, deadline))[0]
+        session, _ = await self._new_session(use, deadline)
+        return session
 
     async def _new_session(self, use: _Use, deadline: float) -> tuple[Session, Any]:
         """Give the use a session, and return it with the result of `_begin`."""
@@ -338,9 +349,11 @@ class _Holder:
 
         while True:
             session = use.session = Session(self._client, self._ttl_seconds)
-            found = await semaphores.run(name, BEGINNINGS_MAX, begin, max(answer_by, queued_until))
+            response = await semaphores.run(
+                name, BEGINNINGS_MAX, begin, max(answer_by, queued_until)
+            )
             if not session.is_lost:
-                return session, found
+                return session, response
             await self._pause_after_loss(session, answer_by)
 
     async def _pause_after_loss(self, session: Session, answer_by: float) -> None:
@@ -431,10 +444,11 @@ class Lease(_Holder):
     `acquire` is for one caller at a time."""
 
     def acquire(self, timeout_seconds: float | None = None) -> bool:
-        """Wait until this is held, and return True; False if another holder has it for longer than
-        `timeout_seconds`, by default the object's. Raises `Unavailable` if the cluster doesn't
-        answer within that time, or within two seconds if that is longer, and RuntimeError if this
-        object is already in use."""
+        """Wait until the lease or lock is held, and return True. Return False if another holder
+        keeps it for longer than `timeout_seconds`, which defaults to this object's timeout.
+
+        Raises `Unavailable` if the cluster doesn't answer within the timeout; the cluster always
+        gets at least two seconds. Raises RuntimeError if this object is already in use."""
         use = _Use()
         return self._run(use, self._acquire(use, timeout_seconds))
 
@@ -483,11 +497,11 @@ class AsyncLease(_Holder):
     """A `Lease` for `async with` and for coroutine functions."""
 
     async def acquire(self, timeout_seconds: float | None = None) -> bool:
-        """Wait until this is held; see `Lease.acquire`."""
+        """Wait until the lease or lock is held; see `Lease.acquire`."""
         return await self._acquire(_Use(), timeout_seconds)
 
     async def release(self) -> bool:
-        """Revoke the lease; see `Lease.release`. That continues if the task is cancelled."""
+        """Revoke the lease, even if the task is cancelled meanwhile; see `Lease.release`."""
         return await self._release()
 
     async def wait_lost(self, timeout_seconds: float | None = None) -> bool:
@@ -515,7 +529,7 @@ class AsyncLease(_Holder):
 
 
 class _Queued(_Holder):
-    """What locks and elections have in common."""
+    """The base class of locks and elections."""
 
     def __init__(
         self,
@@ -531,16 +545,16 @@ class _Queued(_Holder):
 
     @property
     def key(self) -> bytes:
-        """The key that represents the holder. The lock is also lost if it is deleted. Write to it
-        only with `lease=lock`, or it stays after a crash."""
+        """The key that represents the holder. Deleting the key ends the lock. Write to it only with
+        `lease=lock`; otherwise the key stays after a crash."""
         session = self._session
         session.is_key_exposed = True
         return session.key
 
     @property
     def revision(self) -> int:
-        """The revision that created the key. Each holder has a higher one than those before it, so
-        it can serve as a fencing token."""
+        """The revision that created the key. It rises with each new holder, so it can serve as a
+        fencing token."""
         return self._session.revision
 
     @property
@@ -557,7 +571,8 @@ class _Queued(_Holder):
             self._uses.append(use)
             earlier = self._uses[0].session
             is_ending = earlier and earlier.is_held and earlier.released_at is not None
-            if await use.wait_in(self._uses, deadline if is_ending else 0) and not session.is_lost:
+            is_current = await use.wait_in(self._uses, deadline if is_ending else 0)
+            if is_current and not session.is_lost:
                 return session
             session.abandon()
             if not await use.wait_in(self._uses, deadline):
@@ -574,23 +589,24 @@ class _Queued(_Holder):
         while True:
             if places := waiters.places:
                 place = places[0]
-                found = None
+                response = None
             else:
                 waiters.reserve(use)
-                place, found = await self._new_session(use, deadline)
+                place, response = await self._new_session(use, deadline)
                 waiters.add(use, place)
                 if waiters.places[:1] != [place]:
                     continue
-            if not (found and found.succeeded):
-                found = await self._check(place, max(answer_by, deadline_in(GIVE_UP_SECONDS)))
+            if not (response and response.succeeded):
+                response = await self._check(place, max(answer_by, deadline_in(GIVE_UP_SECONDS)))
             waiters.unchecked_since = math.inf
-            keys = found.responses[-1].response_range.kvs if found.succeeded else []
+            # The place's key and its predecessor, if any. Empty if the place's key is gone.
+            keys = response.responses[-1].response_range.kvs if response.succeeded else []
             if len(keys) == 1 and waiters.take(use, place):
                 return place
-            if len(keys) > 1 and not await self._wait_for(
-                place, keys[1].key, found.header, deadline
-            ):
-                return None
+            if len(keys) > 1:
+                predecessor = keys[1]
+                if not await self._wait_for(place, predecessor.key, response.header, deadline):
+                    return None
             if not keys or place.is_lost:
                 place.abandon()
                 if not waiters.places:
@@ -601,7 +617,8 @@ class _Queued(_Holder):
         is_new = True
         while waiters.queue[0] is not use:
             if monotonic() < deadline and waiters.reserve(use):
-                waiters.add(use, (await self._new_session(use, deadline))[0])
+                place, _ = await self._new_session(use, deadline)
+                waiters.add(use, place)
             elif is_new:
                 await self._check_cluster(deadline)
             elif not await use.turn.take(deadline):
@@ -634,18 +651,20 @@ class _Queued(_Holder):
         await session.grant(answer_by)
         key = session.key = b"%s%x" % (self._prefix, session.id)
         put = Put(key, self._value, session.id)
-        join = txn_request(Txn((Compare(key, "create", "=", 0),), (put, Get(key)), (Get(key),)))
+        is_absent = Compare(key, "create", "=", 0)
+        join = txn_request(Txn(guards=(is_absent,), then=(put, Get(key)), otherwise=(Get(key),)))
         join.success.add(request_range=self._newest())
         try:
-            found = await repeat(self._client, lambda c: c.write(_txn, join), answer_by)
+            response = await repeat(self._client, lambda c: c.write(_txn, join), answer_by)
         except CallFailed as failure:
             if failure.code is not Code.NOT_FOUND:
                 raise
             session.end()
             return None
-        own = found.responses[1 if found.succeeded else 0].response_range.kvs[0]
+        index_of_get = 1 if response.succeeded else 0
+        own = response.responses[index_of_get].response_range.kvs[0]
         session.revision = own.create_revision
-        return found
+        return response
 
     async def _check(self, place: Session, answer_by: float) -> Any:
         """Read the lock's queue up to `place`.
@@ -661,11 +680,11 @@ class _Queued(_Holder):
             raise self._client.transport.unavailable()
         place.check = None
         if check and not check.exception():
-            found = check.result()
+            response = check.result()
         else:
-            found = await self._read_queue(place, answer_by)
+            response = await self._read_queue(place, answer_by)
         place.is_being_checked = False
-        return found
+        return response
 
     async def _read_queue(self, place: Session, answer_by: float) -> Any:
         check = txn_request(Txn((place.guard,)))
@@ -713,10 +732,12 @@ class _Queued(_Holder):
 class Lock(_Queued, Lease):
     """A lock, used like a `Lease`. It isn't reentrant.
 
-    `with` raises TimeoutError where `acquire` returns False, and `LockLost` at the end of the block
-    if the lock ended earlier, or if the cluster can't confirm the opposite within the client's
-    timeout. `release` returns False in both cases. A waiter whose lease ends joins the queue
-    again."""
+    If the lock isn't obtained in time, `with` raises TimeoutError, and `acquire` returns False. A
+    waiter whose lease ends joins the queue again.
+
+    If the lock was lost, `with` raises `LockLost` at the end of the block, and `release` returns
+    False. They do the same if the cluster can't confirm within the client's timeout that the lock
+    is still held."""
 
 
 class AsyncLock(_Queued, AsyncLease):
@@ -761,7 +782,8 @@ class Leaders:
         self._watch: AsyncWatch | None = None
 
     async def advance(self) -> bool:
-        """Wait until `current` has changed, except at first. Return False if the client closes."""
+        """Wait until `current` has changed; the first call only reads it. Return False if the
+        client is closed."""
         if self._watch is None:
             await self._follow(self._client)
             return True
@@ -783,10 +805,11 @@ class Leaders:
             self._watch.close()
 
     async def _follow(self, client: KeyCalls) -> None:
-        found = await oldest_key(client, self._name)
+        response = await oldest_key(client, self._name)
         self.close()
-        leader = self.current = found.kvs[0] if found.kvs else None
+        leader = self.current = response.kvs[0] if response.kvs else None
         key = leader.key if leader else self._name + b"/"
-        start = found.header.revision + 1
-        self._watch = AsyncWatch(client, watch_request(key, b"", not leader, start, False))
+        start = response.header.revision + 1
+        request = watch_request(key, b"", prefix=not leader, start_revision=start, prev_kv=False)
+        self._watch = AsyncWatch(client, request)
         await self._watch.__aenter__()

@@ -35,9 +35,9 @@ class Endpoint:
         if parts.scheme not in {"http", "https"}:
             raise ValueError(f"{text!r}: use http:// or https://")
         if not parts.hostname:
-            raise ValueError(f"{text!r}: no host")
+            raise ValueError(f"{text!r}: no host; expected host:port")
         if parts.path not in {"", "/"} or parts.query or parts.fragment or parts.username:
-            raise ValueError(f"{text!r}: only scheme, host and port belong here")
+            raise ValueError(f"{text!r}: only scheme, host and port are allowed")
         try:
             port = parts.port
         except ValueError:
@@ -51,10 +51,9 @@ class Endpoint:
         scheme, _, path = text.partition(":")
         if scheme in ("unix", "unixs"):
             return cls(path.removeprefix("//"), 0, prefers_tls or scheme == "unixs", is_socket=True)
-        parts = urlsplit(
-            text if "://" in text else f"{'https' if prefers_tls else 'http'}://{text}"
-        )
-        address = parts.netloc.rpartition("@")[2]
+        default_scheme = "https" if prefers_tls else "http"
+        parts = urlsplit(text if "://" in text else f"{default_scheme}://{text}")
+        _, _, address = parts.netloc.rpartition("@")
         if address.startswith(":"):
             address = f"localhost{address}"
         return cls.parse(f"{parts.scheme}://{address}")
@@ -90,7 +89,7 @@ class Options(TypedDict, total=False):
     """The name in the members' certificates, if it isn't the endpoint's host."""
     timeout_seconds: float
     """The time for a whole call, including the wait for a reachable member. The default is 10;
-    `math.inf` is no limit."""
+    `math.inf` means no limit."""
     receive_bytes_max: int
     """The size limit of a response. The default is 32 MiB."""
     send_bytes_max: int
@@ -139,7 +138,8 @@ class ClientConfig:
     def of(
         cls, endpoints: str | Iterable[str] | ClientConfig, **options: Unpack[Options]
     ) -> ClientConfig:
-        """Return the settings for the arguments of `Client`."""
+        """Return the settings for the arguments of `Client`. Raises TypeError for an unknown
+        option, ValueError for an invalid value, and OSError for a file that can't be read."""
         is_complete = isinstance(endpoints, ClientConfig)
         if unknown := [name for name in options if is_complete or name not in OPTION_NAMES]:
             raise TypeError(f"unexpected keyword argument {unknown[0]!r}")
@@ -149,20 +149,9 @@ class ClientConfig:
         ca, certificate, key = (Path(path).read_bytes() if path else None for path in files)
         _check_tls_files(*files)
         _check_values(options)
-        given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        texts = [text.strip() for text in given]
-        if any("@" in text and not text.startswith("unix") for text in texts):
-            raise ValueError("an endpoint can't contain credentials: use user and password")
-        for text in texts:
-            if text.startswith(("http://", "https://")):
-                Endpoint.parse(text)  # `of_flag` would ignore a path
-        has_https = any(text.startswith("https://") for text in texts)
-        prefers_tls = bool(has_https or ca or certificate or options.get("server_name"))
-        parsed = tuple(Endpoint.of_flag(text, prefers_tls=prefers_tls) for text in texts)
-        if prefers_tls and not any(endpoint.is_tls for endpoint in parsed):
-            raise ValueError("there are options for TLS, but all endpoints begin with http://")
+        has_tls_options = bool(ca or certificate or options.get("server_name"))
         return cls(
-            parsed,
+            _parse_endpoints(endpoints, has_tls_options),
             tls_ca=ca or None,
             tls_certificate=certificate,
             tls_key=key,
@@ -188,7 +177,8 @@ class ClientConfig:
             ]
             if new != old:
                 _check_tls_files(*self.tls_files)
-                return replace(self, tls_ca=new[0], tls_certificate=new[1], tls_key=new[2])
+                ca, certificate, key = new
+                return replace(self, tls_ca=ca, tls_certificate=certificate, tls_key=key)
         return self
 
     def endpoint(self, text: str) -> Endpoint:
@@ -197,6 +187,22 @@ class ClientConfig:
 
 
 OPTION_NAMES = frozenset(Options.__annotations__)
+
+
+def _parse_endpoints(endpoints: str | Iterable[str], has_tls_options: bool) -> tuple[Endpoint, ...]:
+    given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    texts = [text.strip() for text in given]
+    if any("@" in text and not text.startswith("unix") for text in texts):
+        raise ValueError("an endpoint can't contain credentials: use user and password")
+    for text in texts:
+        if text.startswith(("http://", "https://")):
+            Endpoint.parse(text)  # `of_flag` would ignore a path
+    has_https = any(text.startswith("https://") for text in texts)
+    prefers_tls = has_https or has_tls_options
+    parsed = tuple(Endpoint.of_flag(text, prefers_tls=prefers_tls) for text in texts)
+    if prefers_tls and not any(endpoint.is_tls for endpoint in parsed):
+        raise ValueError("options for TLS need an https:// endpoint, but all endpoints use http://")
+    return parsed
 
 
 def _system_certificates() -> bytes | None:
@@ -212,7 +218,7 @@ def _check_values(options: Options) -> None:
         raise ValueError("give either user and password, or a token")
     seconds = options.get("timeout_seconds", 1)
     if not isinstance(seconds, int | float) or not seconds > 0:
-        raise ValueError("timeout_seconds must be a positive number; math.inf is no limit")
+        raise ValueError("timeout_seconds must be a positive number, or math.inf for no limit")
     for size in (options.get("receive_bytes_max", 1), options.get("send_bytes_max", 1)):
         if not isinstance(size, int) or not 0 < size < 2**31:
             raise ValueError("a size limit must be a whole number of bytes below 2 GiB")

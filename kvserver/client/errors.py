@@ -107,7 +107,8 @@ class CallFailed(ClientError):
     def __init__(
         self, code: Code, message: str, endpoint: str, *, was_sent: bool, is_write: bool = False
     ) -> None:
-        super().__init__(f"{code.name}{endpoint and f' from {endpoint}'}: {message}")
+        origin = f" from {endpoint}" if endpoint else ""
+        super().__init__(f"{code.name}{origin}: {message}")
         self.code = code
         self.message = message
         self.endpoint = endpoint
@@ -120,8 +121,8 @@ class CallFailed(ClientError):
 
     @property
     def reason(self) -> str:
-        """The cause for a person to read, such as `connection refused`. If a member has responded,
-        it is `message`."""
+        """The cause in plain words, such as `connection refused`. If a member has responded, this
+        is the same as `message`."""
         if isinstance(self, TlsFailed) or self.message.startswith(("etcdserver: ", "keydeck: ")):
             return self.message
         if self.code is Code.DEADLINE_EXCEEDED:
@@ -177,8 +178,8 @@ class Rewound(Compacted):
 
 
 class LockLost(ClientError):
-    """A lock or a leadership ended before its block did, or couldn't be checked at the block's end.
-    Another client may have had it."""
+    """A lock or a leadership was lost before the end of its `with` block, or couldn't be checked
+    there. Another client may have held it meanwhile."""
 
 
 def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
@@ -247,5 +248,6 @@ def failure_of(read: Any, endpoint: str) -> CallFailed | None:
 
 
 def code_of(error: grpc.RpcError) -> Code:
-    code = Code(error.code().value[0])
+    number, _name = error.code().value
+    code = Code(number)
     return CODES_BY_MESSAGE.get(error.details() or "", code) if code is Code.UNKNOWN else code

@@ -31,10 +31,10 @@ class KeyCalls(Calls):
     ) -> KeyValue | None:
         """Return a key with its value and revisions, or None if it doesn't exist.
 
-        `revision` reads the past, and raises `Compacted` if that is gone. A `serializable` read
-        needs no quorum, but may be out of date."""
-        found = await self.range(key, revision=revision, serializable=serializable)
-        return found.kvs[0] if found.kvs else None
+        With `revision`, return the key as it was then; raises `Compacted` if that revision has been
+        compacted. A `serializable` read needs no quorum, but may be out of date."""
+        response = await self.range(key, revision=revision, serializable=serializable)
+        return response.kvs[0] if response.kvs else None
 
     async def range(
         self,
@@ -50,12 +50,18 @@ class KeyCalls(Calls):
         count_only: bool = False,
         serializable: bool = False,
     ) -> rpc.RangeResponse:
-        """Read a key, the keys in `[key, end)` or those with the `prefix` `key` in one request.
+        """Read a key, or the keys in `[key, end)`, in one request. With `prefix`, read the keys
+        that begin with `key`.
 
-        The response has `kvs`, `count`, `more` (there are more than `limit`) and
+        The response has `kvs`, `count`, `more` (whether there are more keys than `limit`) and
         `header.revision`. Use `iterate` for ranges that may exceed 32 MiB."""
         start, range_end = bounds(key, end, prefix)
-        order = "DESCEND" if descending else "NONE" if sort_by == "key" else "ASCEND"
+        if descending:
+            order = "DESCEND"
+        elif sort_by == "key":
+            order = "NONE"
+        else:
+            order = "ASCEND"
         request = rpc.RangeRequest(
             key=start,
             range_end=range_end,
@@ -80,9 +86,10 @@ class KeyCalls(Calls):
     ) -> AsyncGenerator[KeyValue, None]:
         """Yield the keys with `prefix` in order; with `end`, the keys in `[prefix, end)`.
 
-        All pages are read at one revision, by default that of the first. Raises `Compacted` if it
-        is compacted meanwhile. A page has at most `page_keys` keys, and fewer if they are large.
-        The timeout applies to each page; one that exceeds it is read again in smaller parts."""
+        The keys are read in pages, all at the same revision: by default, the revision of the first
+        page. Raises `Compacted` if that revision is compacted meanwhile. A page has at most
+        `page_keys` keys, and fewer if they are large. The timeout applies to each page. A page that
+        times out is read again in smaller parts."""
         pages = Pages(self, prefix, end, revision, page_keys, keys_only)
         while page := await pages.next():
             for kv in page:
@@ -105,8 +112,8 @@ class KeyCalls(Calls):
     async def delete(
         self, key: Text, end: Text = b"", *, prefix: bool = False, prev_kv: bool = False
     ) -> rpc.DeleteRangeResponse:
-        """Delete a key, the keys in `[key, end)` or those with the `prefix` `key`. The response has
-        the number `deleted` and, if requested, `prev_kvs`."""
+        """Delete a key, or the keys in `[key, end)`. With `prefix`, delete the keys that begin with
+        `key`. The response has the number `deleted` and, if requested, `prev_kvs`."""
         start, range_end = bounds(key, end, prefix)
         request = rpc.DeleteRangeRequest(key=start, range_end=range_end, prev_kv=prev_kv)
         return await self.write(lambda s: s.kv.DeleteRange, request)
@@ -118,7 +125,7 @@ class KeyCalls(Calls):
         otherwise: Iterable[Operation] = (),
     ) -> rpc.TxnResponse:
         """Atomically run `then` if all comparisons in `when` hold, and else `otherwise`. The
-        response has `succeeded`, and one of `responses` for each operation that ran."""
+        response has `succeeded`, and an item in `responses` for each operation that ran."""
         txn = Txn(tuple(when), tuple(then), tuple(otherwise))
         if txn.guards and not txn.operations:  # a member would answer this without a quorum
             response = await self.txn(txn.guards, [Get(txn.guards[0].key, keys_only=True)])
@@ -183,14 +190,19 @@ class Pages:
     ) -> None:
         if page_keys < 1:
             raise ValueError("page_keys must be at least 1")
-        keys = bounds(prefix or FROM_NUL, end, False) if end else bounds(prefix, b"", True)
-        self._start, self._end = keys
-        self._client, self._revision, self._keys_only = client, revision, keys_only
+        if end:
+            self._start, self._end = bounds(prefix or FROM_NUL, end, is_prefix=False)
+        else:
+            self._start, self._end = bounds(prefix, b"", is_prefix=True)
+        self._client = client
+        self._revision = revision
+        self._keys_only = keys_only
         self._limit = page_keys if keys_only else min(page_keys, FIRST_PAGE_KEYS)
-        self._limit_max, self._growth = page_keys, PAGE_GROWTH_MAX
+        self._limit_max = page_keys
+        self._growth = PAGE_GROWTH_MAX
 
     async def next(self) -> Sequence[KeyValue]:
-        """Return the next keys; none at the end."""
+        """Return the next keys, or an empty sequence at the end. Raises `CallFailed`."""
         while self._limit:
             began_at = monotonic()
             try:
@@ -205,18 +217,25 @@ class Pages:
                 may_be_large = failure.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED)
                 if not may_be_large or self._limit == 1:
                     raise
-                # Pages grow slowly from now on: an abandoned one still takes up the link.
-                self._limit, self._growth = max(1, self._limit // 8), 1.125
+                # Pages grow slowly from now on: an abandoned page still uses bandwidth.
+                self._limit = max(1, self._limit // 8)
+                self._growth = 1.125
                 continue
             self._limit = 0
             if page.more:
-                fitting = PAGE_BYTES * len(page.kvs) // page.ByteSize()
                 seconds = max(monotonic() - began_at, 0.001)
-                in_time = len(page.kvs) * min(self._client._seconds / 4, PAGE_SECONDS) / seconds
-                fitting = min(fitting, max(int(in_time), min(len(page.kvs), FIRST_PAGE_KEYS)))
-                grown = math.ceil(len(page.kvs) * self._growth)
-                self._limit = max(1, min(fitting, grown, self._limit_max))
+                self._limit = self._next_limit(page, seconds)
                 self._start = after(page.kvs[-1].key)
                 self._revision = self._revision or page.header.revision
             return page.kvs
         return ()
+
+    def _next_limit(self, page: rpc.RangeResponse, seconds: float) -> int:
+        """Return how many keys to request after `page`, which took `seconds` to read."""
+        key_count = len(page.kvs)
+        limit_by_size = PAGE_BYTES * key_count // page.ByteSize()
+        target_seconds = min(self._client._seconds / 4, PAGE_SECONDS)
+        keys_in_time = int(key_count * target_seconds / seconds)
+        limit_by_time = max(keys_in_time, min(key_count, FIRST_PAGE_KEYS))
+        limit_by_growth = math.ceil(key_count * self._growth)
+        return max(1, min(limit_by_size, limit_by_time, limit_by_growth, self._limit_max))

@@ -68,15 +68,16 @@ def after(key: bytes) -> bytes:
 def to_bytes(text: Text) -> bytes:
     """Encode a `str` as UTF-8. Raises TypeError for anything but `str` and `bytes`."""
     if not isinstance(text, str | bytes):
-        raise TypeError(f"keys and values are str or bytes, not {type(text).__name__}")
+        raise TypeError(f"keys and values must be str or bytes, not {type(text).__name__}")
     return text.encode() if isinstance(text, str) else text
 
 
 def bounds(key: Text, end: Text, is_prefix: bool) -> tuple[bytes, bytes]:
-    """Return the `key` and `range_end` of a request for a key, a range or a prefix."""
+    """Return the `key` and `range_end` of a request for a key, a range or a prefix. Raises
+    ValueError if both `end` and `is_prefix` are given."""
     if not is_prefix:
         return to_bytes(key), to_bytes(end)
     if end:
-        raise ValueError("a range has either a prefix or an end")
+        raise ValueError("give either a prefix or an end, not both")
     keys = prefix_range(to_bytes(key))
     return keys.start, keys.end

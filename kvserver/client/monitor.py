@@ -43,7 +43,8 @@ from kvserver.proto import rpc_pb2
 IDENTIFY = rpc_pb2.TxnRequest()
 """A request whose response has the cluster ID. It needs neither a user nor a quorum."""
 PROBE_KEY_BYTES_MAX = 1024
-"""Keeps a probe below the size limits, whose errors would prove no quorum."""
+"""Keeps a probe below the size limits. An error about its size wouldn't show whether the member has
+a quorum."""
 LATE_SECONDS = 0.5
 """The age at which an unanswered call causes a check."""
 PROBE_LATE_SECONDS = 0.5
@@ -53,7 +54,7 @@ PROBE_SECONDS = 5.0
 SEARCH_SECONDS = 2.0
 """Without a quorum: how long a search waits for silent members, and the time until the next one."""
 FRESH_SECONDS = 3.0
-"""For how long after a member has shown a quorum it gets writes without a probe."""
+"""How long writes are sent without a new probe, after a member has shown that it has a quorum."""
 TICK_SECONDS = 0.1
 
 
@@ -99,8 +100,9 @@ class Known:
         return bool(self.cluster_id and cluster_id) and cluster_id != self.cluster_id
 
     def probe(self) -> rpc_pb2.RangeRequest:
-        """Return a read that the user is likely to be allowed, because members count denials as
-        errors. A denial proves a quorum too: they check permissions after confirming the read."""
+        """Return the request for a probe. It reads a key that the user is probably allowed to read,
+        because members count denials as errors. A denial also proves a quorum, because a member
+        checks permissions after it has confirmed the read."""
         key = self.readable_key or self.written_key or b"\0"
         return rpc_pb2.RangeRequest(key=key[:PROBE_KEY_BYTES_MAX], count_only=True)
 
@@ -119,7 +121,8 @@ class Monitor:
         self._reported_ids: set[int | None] = set()
         self._pending: set[Pending] = set()
         self._fresh_until: dict[int, float] = {}
-        """At most one entry, whose key is the number of moves, so that a move invalidates it."""
+        """The time until which `is_fresh` is true. The only key is `Channels.moves`, so a move to
+        another member invalidates the entry."""
         self._next_result = Inbox[Result]()
         self._wakeups = Inbox[None]()
         self._is_requested = False
@@ -149,7 +152,7 @@ class Monitor:
         self._fresh_until = {moves: monotonic() + FRESH_SECONDS}
 
     def begin(self, call: Pending) -> None:
-        """Check the member for as long as this call is late, until `end`."""
+        """Register a call until `end`. While the call is late, the member is checked regularly."""
         with self._lock:
             self._pending.add(call)
             self._start_thread()
@@ -281,9 +284,12 @@ class Monitor:
         self.confirm(moves)
         self.raft_term = best.raft_term or self.raft_term
         # A follower of etcd 3.4 doesn't answer a read during which its leader has stopped.
-        if best is current and any(0 < c.raft_term < self.raft_term for c in self._late_calls()):
+        if best is current and self._has_late_read_of_earlier_term():
             channels.restart_reads()
         return Result(Health.SERVING)
+
+    def _has_late_read_of_earlier_term(self) -> bool:
+        return any(0 < call.raft_term < self.raft_term for call in self._late_calls())
 
     def _without_foreign(self, candidates: list[_Candidate]) -> list[_Candidate]:
         for candidate in candidates:
@@ -326,7 +332,7 @@ class Monitor:
     def _needs_search(self, current: _Candidate) -> bool:
         if current.is_foreign:
             return True
-        if current.health is Health.NO_QUORUM:  # spares a cluster without a leader the handshakes
+        if current.health is Health.NO_QUORUM:  # limits the handshakes while there is no leader
             return monotonic() >= self._search_at
         return current.health is not Health.SERVING
 
@@ -355,12 +361,17 @@ class Monitor:
             if candidate.health is Health.NO_QUORUM:
                 return candidate.failure
         by_endpoint = {candidate.stubs.endpoint: candidate.failure for candidate in candidates}
-        failures = [explained(self._channels.config, e, f) for e, f in by_endpoint.items()]
-        if tls := [failure for failure in failures if isinstance(failure, TlsFailed)]:
+        failures = [
+            explained(self._channels.config, endpoint, failure)
+            for endpoint, failure in by_endpoint.items()
+        ]
+        tls_failures = [failure for failure in failures if isinstance(failure, TlsFailed)]
+        if tls_failures:
+            first = tls_failures[0]
             # If the certificate has worked before, this may be a proxy that can't reach its member.
-            is_in_doubt = tls[0].message == CLIENT_REJECTED and self.raft_term > 0
-            tls[0].affects_all = len(tls) == len(failures) and not is_in_doubt
-            return tls[0]
+            is_in_doubt = first.message == CLIENT_REJECTED and self.raft_term > 0
+            first.affects_all = len(tls_failures) == len(failures) and not is_in_doubt
+            return first
         are_alike = len({failure.reason for failure in failures}) == 1
         if are_alike and failures[0].message.startswith(NO_CONNECTION):
             tried = ", ".join(sorted(map(str, by_endpoint)))
@@ -372,12 +383,15 @@ class Monitor:
 def _is_cluster_replaced(candidates: list[_Candidate]) -> bool:
     """Whether each candidate belongs to another cluster, or has failed without reporting an ID."""
     others = [candidate for candidate in candidates if not candidate.is_foreign]
-    return all(c.has_result and not c.cluster_id and c.health < Health.NO_QUORUM for c in others)
+    return all(
+        other.has_result and not other.cluster_id and other.health < Health.NO_QUORUM
+        for other in others
+    )
 
 
 class _Candidate:
-    """The probes of one channel during a check. A new one follows a late or failed one, because a
-    follower may have passed the earlier ones to a leader that has failed.
+    """The probes of one channel during a check. A late or failed probe is sent again, because a
+    follower may have forwarded it to a leader that has failed.
 
     An error has no cluster ID, so `IDENTIFY` follows a probe that is refused or late."""
 

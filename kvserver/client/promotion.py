@@ -89,14 +89,14 @@ async def _find(
 def _candidates(config: ClientConfig, advertised_urls: Iterable[str]) -> set[Endpoint]:
     """Return the configured endpoints, which may be tunnels, and the advertised ones. A client
     with TLS never sends its token as plain text."""
-    found = set(config.endpoints)
-    needs_tls = any(endpoint.is_tls for endpoint in found)
+    endpoints = set(config.endpoints)
+    needs_tls = any(endpoint.is_tls for endpoint in endpoints)
     for url in advertised_urls:
         with suppress(ValueError):
             endpoint = Endpoint.parse(url)
             if endpoint.is_tls or not needs_tls:
-                found.add(endpoint)
-    return found
+                endpoints.add(endpoint)
+    return endpoints
 
 
 def _status(stubs: Stubs) -> Any:

@@ -49,7 +49,7 @@ PROGRESS_SECONDS = 2.0
 stream without watches is closed after that time."""
 CHECK_SECONDS = 5.0
 DENIED_SECONDS_MAX = 30.0
-"""For how long new tokens are tried for a watch that is refused although its keys can be read."""
+"""How long a refused watch is retried with new auth tokens, if the user can read its keys."""
 UNREAD_BYTES_MAX = 16 * 1024 * 1024
 """The memory for a watch's unread events, not counting the last response."""
 EVENT_BYTES = 200
@@ -109,8 +109,8 @@ class ResumableWatch:
     """A watch that reconnects after errors and continues at `next_revision`. Take its updates in
     one thread or task; `close` is thread-safe.
 
-    Instead of taking updates, a caller can pass `on_change`. It is called in the stream's thread
-    for events, for a gap and for a permanent error, with True in the first case."""
+    Instead of taking updates, a caller can pass `on_change`. The stream's thread calls it with True
+    for events, and with False for a gap or a permanent error."""
 
     def __init__(
         self,
@@ -159,7 +159,8 @@ class ResumableWatch:
 
     async def peek(self, deadline: float = math.inf) -> WatchUpdate | Exception | None:
         """Return the next update or the permanent error, and keep it until `drop`. Return None at
-        the deadline, and once this or the client is closed."""
+        the deadline, or if the watch or the client is closed. Raises RuntimeError if the watch was
+        created before a fork."""
         if self._process != os.getpid():
             raise RuntimeError("this watch belongs to the parent process: create it after the fork")
         if not self._is_open:
@@ -178,7 +179,8 @@ class ResumableWatch:
 
     async def take(self, deadline: float = math.inf) -> WatchUpdate | None:
         """Like `peek`, but remove the update and raise the error."""
-        if isinstance(update := await self.peek(deadline), Exception):
+        update = await self.peek(deadline)
+        if isinstance(update, Exception):
             self.close()
             raise update
         if update:
@@ -271,7 +273,7 @@ class _Subscription:
         self.seen.revision = max(self.seen.revision, newest)
         self.advance(newest - 1 if response.fragment else newest)
         if response.fragment:
-            self._delivered += sum(event.kv.mod_revision == newest for event in events)
+            self._delivered += sum(1 for event in events if event.kv.mod_revision == newest)
         size = 0 if self._on_change else response.ByteSize() + EVENT_BYTES * len(events)
         return Events(events, response.header, self.position, size)
 
@@ -366,10 +368,10 @@ class _SharedStream:
             self.stream.create(watch.create_request(next(self._ids)))
 
     def _cancel(self, watch: _Subscription) -> None:
-        number = watch.id
+        watch_id = watch.id
         watch.id = None
-        if number is not None and self._by_id.pop(number) and self.stream:
-            self.stream.cancel(number)
+        if watch_id is not None and self._by_id.pop(watch_id) and self.stream:
+            self.stream.cancel(watch_id)
 
     def _tick(self) -> None:
         """Close a stream that is unused or needs a new token, and request progress when it is due.
@@ -440,7 +442,7 @@ class _SharedStream:
             self._transport.forget_token()
         elif isinstance(failure, CallFailed) and self._may_recover(failure):
             level = logging.WARNING if isinstance(failure, TlsFailed) else logging.INFO
-            log.log(level, "The watches resume after: %s", failure)
+            log.log(level, "Resuming the watches after an error: %s", failure)
             for watch in [*self._watches]:
                 watch.deliver(Resuming(watch.position, failure))
         else:
@@ -450,10 +452,10 @@ class _SharedStream:
     def _may_recover(self, failure: CallFailed) -> bool:
         if self._transport.is_closed or RESPONSE_DROPPED in failure.message:
             return False
-        return is_member_at_fault(failure) or (
-            failure.code in (*TRANSIENT_CODES, Code.RESOURCE_EXHAUSTED)
-            and not isinstance(failure, Denied)
-        )
+        if is_member_at_fault(failure):
+            return True
+        is_transient = failure.code in (*TRANSIENT_CODES, Code.RESOURCE_EXHAUSTED)
+        return is_transient and not isinstance(failure, Denied)
 
     def _end(self, watch: _Subscription, error: Exception) -> None:
         watch.is_ended = True
@@ -493,38 +495,47 @@ class _SharedStream:
         elif response.watch_id == -1:
             if response.canceled:
                 raise cancellation_error(response, endpoint)
-            # The response to an earlier request can arrive after a new watch was created, and says
-            # nothing about that watch. A later revision rules that out, and so does the number of
-            # responses, because a request gets at most one.
-            self._progress_responses += 1
-            revision = response.header.revision
-            for watch in [*self._by_id.values()]:
-                is_later = self._progress_responses > watch.earlier_requests
-                if is_later or revision > watch.created_revision:
-                    watch.progress(revision, is_periodic=False)
-            if self._fragments and self.stream and not self._uncreated:
-                self._fragments = 0  # all watches have caught up
-                self.stream.close()
-        elif (found := self._by_id.get(response.watch_id)) is None:
-            pass  # it was cancelled
-        elif response.compact_revision:
-            gap = Gap(found.position, response.compact_revision, response.header)
-            found.advance(gap.last)
-            found.deliver(gap)
+            self._on_progress(response.header.revision)
+        elif watch := self._by_id.get(response.watch_id):  # None if it was cancelled
+            self._on_watch_response(watch, response, endpoint)
+
+    def _on_progress(self, revision: int) -> None:
+        """Advance the watches after the response to a progress request.
+
+        The response says nothing about a watch that was created after the request. A watch is known
+        to be older if the revision has risen since its creation, or if the stream has more
+        responses than it had requests at that time: each request gets at most one response."""
+        self._progress_responses += 1
+        for watch in [*self._by_id.values()]:
+            is_later = self._progress_responses > watch.earlier_requests
+            if is_later or revision > watch.created_revision:
+                watch.progress(revision, is_periodic=False)
+        if self._fragments and self.stream and not self._uncreated:
+            self._fragments = 0  # all watches have caught up
+            self.stream.close()
+
+    def _on_watch_response(
+        self, watch: _Subscription, response: rpc_pb2.WatchResponse, endpoint: Endpoint
+    ) -> None:
+        if response.compact_revision:
+            gap = Gap(watch.position, response.compact_revision, response.header)
+            watch.advance(gap.last)
+            watch.deliver(gap)
             with self._lock:
-                self._cancel(found)
-                self._enqueue(found)
+                self._cancel(watch)
+                self._enqueue(watch)
         elif response.canceled and not response.cancel_reason:
             text = "an administrator has cancelled the watch"
-            self._end(found, CallFailed(Code.ABORTED, text, str(endpoint), was_sent=True))
+            self._end(watch, CallFailed(Code.ABORTED, text, str(endpoint), was_sent=True))
         elif response.canceled:
-            if self._may_recover(error := cancellation_error(response, endpoint)):
+            error = cancellation_error(response, endpoint)
+            if self._may_recover(error):
                 raise error
-            self._end(found, error)
+            self._end(watch, error)
         elif response.events:
-            self._on_events(found, found.events(response))
+            self._on_events(watch, watch.events(response))
         else:
-            found.progress(response.header.revision, is_periodic=True)
+            watch.progress(response.header.revision, is_periodic=True)
 
     def _on_created(self, response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> None:
         with self._lock:

@@ -40,8 +40,8 @@ T = TypeVar("T")
 
 RETRY_SECONDS = 0.2
 ATTEMPT_SECONDS = 2.0
-"""The timeout of the first attempt of a request. A member holds a request for seven seconds if its
-leader has failed, and there is a new one much earlier."""
+"""The timeout of the first attempt of a request. If the leader has failed, a member holds a request
+for seven seconds, although a new leader is elected much earlier."""
 RENEWALS_PER_TTL = 3
 RENEWAL_SECONDS_MAX = 20.0
 """The timeout of a renewal, unless the lease ends earlier."""
@@ -65,8 +65,8 @@ def is_temporary(failure: CallFailed) -> bool:
 async def repeat(
     client: KeyCalls, request: Callable[[KeyCalls], Awaitable[T]], deadline: float = math.inf
 ) -> T:
-    """Make a request that is safe to repeat until it succeeds or is rejected. Raises `Unavailable`
-    at the deadline."""
+    """Repeat a request until it succeeds. The request must be safe to repeat. Raises `Unavailable`
+    at the deadline, and another `CallFailed` if the request is rejected."""
     for failures in count():
         seconds = min(_attempt_seconds(client, failures), deadline - monotonic())
         try:
@@ -194,7 +194,8 @@ class Session:
             self.wakeups.put(True)
 
     async def release(self, seconds: float) -> None:
-        """Revoke the lease, and wait for that for up to `seconds`. It continues afterwards."""
+        """Revoke the lease, and wait for up to `seconds`. After that time, the revocation continues
+        in the background."""
         deadline = monotonic() + seconds
         if self._begin_release():
             try:
@@ -231,7 +232,7 @@ class Session:
                 due_at = await self._renew()
                 failures = 0
             except CallFailed as failure:
-                failures = failures + 1
+                failures += 1
                 due_at = self._retry_at()
                 if failures == 1 and not self._client.transport.is_closed:
                     log.warning("The lease %x can't be renewed yet: %s", self.id, failure.reason)

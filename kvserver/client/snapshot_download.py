@@ -26,7 +26,7 @@ class SnapshotDownload(Download):
         messages = super().__iter__()
         first = next(messages, None)
         if first is None:
-            raise self._damaged("the stream ended before it began")
+            raise self._damaged("the snapshot stream ended without any data")
         self._messages = chain([first], messages)
         self._hash = hashlib.sha256()
         self.version: str = first.version
@@ -45,9 +45,9 @@ class SnapshotDownload(Download):
             if self.sent_bytes < data_bytes:
                 self._hash.update(blob)
                 if self.sent_bytes + len(blob) > data_bytes:
-                    raise self._damaged(f"more than the announced {data_bytes} bytes came")
+                    raise self._damaged(f"received more than the announced {data_bytes} bytes")
             elif blob != self._hash.digest():
-                raise self._damaged("the data do not have the digest that was sent with them")
+                raise self._damaged("the snapshot doesn't match its SHA-256 digest")
             self.sent_bytes += len(blob)
             yield blob
             if self.sent_bytes == self.total_bytes:

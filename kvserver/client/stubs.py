@@ -65,8 +65,8 @@ def grpc_loop() -> Loop:
 
 
 class Stubs:
-    """One channel, which connects at its first call, and the gRPC stubs of a member's services on
-    it; with `loop`, those of `grpc.aio`."""
+    """One channel to a member, and the gRPC stubs of its services. The channel connects at its
+    first call. With `loop`, it uses `grpc.aio`."""
 
     def __init__(self, endpoint: Endpoint, config: ClientConfig, loop: Loop = None) -> None:
         self.channel = _open_channel(grpc.aio if loop else grpc, endpoint, config)
@@ -106,7 +106,9 @@ class Stubs:
     def _service(self, module: Any, name: str) -> Any:
         """Create a stub. The generated ones refuse to work with older releases of gRPC."""
         service = module.DESCRIPTOR.services_by_name[name]
-        return SimpleNamespace(**{m.name: _method(self.channel, m) for m in service.methods})
+        return SimpleNamespace(
+            **{method.name: _method(self.channel, method) for method in service.methods}
+        )
 
 
 def renewal(stubs: Stubs) -> Any:

@@ -27,7 +27,8 @@ MAYBE_TLS = re.compile(
 
 def tls_context(config: ClientConfig) -> ssl.SSLContext:
     """A context that verifies servers and presents a certificate as the gRPC channels do."""
-    context, config = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), config.renewed()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    config = config.renewed()
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # gRPC accepts any certificate as a root
     if config.tls_ca:
         context.load_verify_locations(cadata=config.tls_ca.decode("ascii", "ignore"))
@@ -79,14 +80,15 @@ def explained(config: ClientConfig, endpoint: Endpoint, failure: CallFailed) -> 
 
 
 def tls_problem(config: ClientConfig, endpoint: Endpoint) -> str | None:
-    """Connect to the endpoint and return what is wrong with TLS; None if nothing is known to be."""
+    """Connect to the endpoint and describe its TLS problem. Return None if none is found."""
     try:
         return _handshake(config, endpoint) if endpoint.is_tls else _offer_tls(config, endpoint)
     except ssl.SSLCertVerificationError as error:
         return f"the server's certificate is not trusted: {error.verify_message}"
     except OSError as error:
         reason = getattr(error, "reason", None) or ""
-    if endpoint.is_tls and (alert := reason.partition("ALERT_")[2]):
+    _, _, alert = reason.partition("ALERT_")
+    if endpoint.is_tls and alert:
         return f"{CLIENT_REJECTED} (TLS alert: {alert.replace('_', ' ').lower()})"
     if endpoint.is_tls and _answers_without_tls(config, endpoint):
         return "the endpoint doesn't use TLS; try http://"
@@ -137,6 +139,7 @@ def _unsupported_key(tls: ssl.SSLSocket) -> str | None:
 
 def _offer_tls(config: ClientConfig, endpoint: Endpoint) -> str:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     connect_tls(context, endpoint, None, config.connect_seconds).close()
     return "the endpoint requires TLS; use https://"

@@ -87,7 +87,7 @@ REFUSALS = (NO_CONNECTION, NO_LEADER, NOT_FOR_LEARNER)
 SIGN_IN_SECONDS = 4.0
 """The time for signing in, unless the client waits for the cluster."""
 RESEND_SECONDS = 3.0
-"""The interval between the copies of a sign-in, and the longest between those of a renewal."""
+"""How often an unanswered sign-in is sent again. A renewal is sent again at least this often."""
 RETRY_SECONDS = 0.2
 CALL_SECONDS_MIN = 0.05
 CALLS_MAX = 100
@@ -133,10 +133,10 @@ class Transport:
         exists while a caller refers to it. Its method `stop_if_idle` is called before a fork."""
         with self._lock:
             key = kind, name
-            found: T | None = self._shared.get(key)
-            if found is None:
-                found = self._shared[key] = kind(self)
-            return found
+            instance: T | None = self._shared.get(key)
+            if instance is None:
+                instance = self._shared[key] = kind(self)
+            return instance
 
     async def close(self) -> None:
         if sys.is_finalizing():  # gRPC's threads are frozen, and may hold its locks
@@ -214,16 +214,16 @@ class Transport:
         return await self._in_turn(request, send, deadline)
 
     def reachable(self, deadline: float = math.inf) -> Endpoint:
-        """Check the current member, and return its endpoint or that of its replacement. The member
-        has a quorum if any has. Raises `Unavailable` if none answers."""
+        """Check the current member, and return its endpoint or that of its replacement. A member
+        with a quorum is preferred. Raises `Unavailable` if no member answers."""
         result = run(self.monitor.check(deadline))
         if result is None or result.health is Health.NO_ANSWER:
             raise self._last_failure()
         return self.endpoint
 
     def check_idle_watch(self, watched_key: bytes) -> None:
-        """Start a check of the current member. Also replace an expired auth token, because the
-        client may make no call that would."""
+        """Start a check of the current member. Also replace an expired auth token, because a client
+        that only watches makes no call that would replace it."""
         self._known.readable_key = watched_key or self._known.readable_key
         if self.monitor.is_token_rejected and self.config.user and not self.config.token:
             self.monitor.is_token_rejected = False
@@ -238,8 +238,10 @@ class Transport:
     async def _in_turn(
         self, request: Any, send: Callable[[Metadata], Awaitable[T]], deadline: float
     ) -> T:
-        """Bound the calls in progress. Each method and member has a separate semaphore, so that no
-        call waits for calls that need a quorum when it doesn't, or that went to a failed member."""
+        """Call `send` when fewer than `CALLS_MAX` similar calls are in progress.
+
+        Each method and member has a separate semaphore. So a call that needs no quorum doesn't wait
+        behind calls that need one, and no call waits behind calls to a failed member."""
         name = type(request), getattr(request, "serializable", False), self._channels.moves
         call = partial(self._when_ready, send, deadline)
         # A write that is sent just before its deadline would have an unknown outcome.
@@ -260,8 +262,8 @@ class Transport:
     async def _with_failover(
         self, send: Callable[[Metadata], Awaitable[T]], deadline: float, metadata: Metadata
     ) -> T:
-        """Send a read, and again after each failure for as long as the monitor finds a member that
-        may serve it. That includes members without a quorum, because some reads need none."""
+        """Send a read. Repeat it after each failure, as long as the monitor finds a member that may
+        serve it. That includes members without a quorum, because some reads need no quorum."""
         for attempt in count():
             try:
                 return await send(metadata)
@@ -287,7 +289,7 @@ class Transport:
     async def _until_accepted(
         self, select_method: MethodSelector, request: Any, deadline: float, metadata: Metadata
     ) -> Any:
-        """Send a write, and again for as long as it is refused."""
+        """Send a write, and repeat it as long as it fails with one of the `REFUSALS`."""
         metadata += REQUIRE_LEADER
         self._known.written_key = _key_of(request) or self._known.written_key
         while True:
@@ -396,7 +398,7 @@ class Transport:
         *,
         is_write: bool = False,
     ) -> Any:
-        """Send a request to one endpoint, at most once and without a probe."""
+        """Send a request to one endpoint, at most once and without a probe. Raises `CallFailed`."""
         deadline = monotonic() + seconds
         send = partial(self._call, endpoint, select_method, request, deadline, is_write=is_write)
         try:
@@ -594,9 +596,11 @@ class Transport:
     async def with_token(
         self, send: Callable[[Metadata], Awaitable[T]], deadline: float = math.inf
     ) -> T:
-        """Call `send`, and again with a new auth token for as long as the member rejects the old
-        one, which each change of a user or role can cause. That is safe for writes too, because a
-        rejected request wasn't executed. Raises `Unavailable` at the deadline."""
+        """Call `send` with the auth token. If the member rejects the token, sign in and repeat the
+        call. Raises `Unavailable` at the deadline.
+
+        Each change of a user or role can invalidate the token. Repeating is safe for writes too,
+        because a rejected request wasn't executed."""
         if self.config.token or not self.config.user:
             return await send(self._token_metadata())
         limit = deadline if deadline < math.inf else monotonic() + self.config.timeout_seconds

@@ -109,6 +109,7 @@ class Get:
 
 
 def _set(frozen: Compare | Put | Delete | Get, *values: object) -> None:
+    """Set the fields of a frozen dataclass, in the order of their declaration."""
     for item, value in zip(fields(frozen), values, strict=True):
         object.__setattr__(frozen, item.name, value)
 
@@ -144,8 +145,9 @@ def txn_request(txn: Txn) -> rpc_pb2.TxnRequest:
 
 def _compare(guard: Compare) -> rpc_pb2.Compare:
     if guard.sign not in COMPARE_RESULTS or guard.target not in COMPARE_TARGETS:
-        signs, targets = " ".join(COMPARE_RESULTS), ", ".join(COMPARE_TARGETS)
-        raise ValueError(f"a comparison needs one of {targets}, and one of {signs}")
+        signs = " ".join(COMPARE_RESULTS)
+        targets = ", ".join(COMPARE_TARGETS)
+        raise ValueError(f"a comparison needs a valid target ({targets}) and sign ({signs})")
     compare = rpc_pb2.Compare(
         key=guard.key,
         range_end=guard.end,

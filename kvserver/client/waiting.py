@@ -164,7 +164,8 @@ class Background:
                     self._runner = None
                 if self._runner is not runner:
                     return
-            if (now := monotonic()) >= check_at:
+            now = monotonic()
+            if now >= check_at:
                 self._ready.items.extend(job for job, at in due.items() if at <= now)
                 due = {job: at for job, at in due.items() if at > now}
                 check_at = max(min(due.values(), default=math.inf), now + TIMER_SECONDS)
@@ -199,7 +200,8 @@ async def has_ended(future: Any, deadline: float = math.inf) -> bool:
 
 
 async def result_of(future: Any) -> Any:
-    """Wait for a future of gRPC or of a thread. It is cancelled if the waiting is."""
+    """Return the result of a future of gRPC or of a thread. Cancelling the wait also cancels the
+    future."""
     try:
         await has_ended(future)
     finally:

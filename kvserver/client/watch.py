@@ -29,8 +29,10 @@ YIELD_SECONDS = 0.005
 def watch_request(
     key: Text, end: Text, prefix: bool, start_revision: int, prev_kv: bool
 ) -> rpc_pb2.WatchCreateRequest:
+    """Return the request for the arguments of `Client.watch`. Raises ValueError if they are
+    invalid."""
     if start_revision < 0:
-        raise ValueError("start_revision is negative")
+        raise ValueError("start_revision must not be negative")
     start, range_end = bounds(key, end, prefix)
     return rpc_pb2.WatchCreateRequest(
         key=start, range_end=range_end, start_revision=start_revision, prev_kv=prev_kv
@@ -140,7 +142,10 @@ class _Watch:
             events = self._events[self._returned :]
             complete = max(self._complete, update.revision - 1)
             if isinstance(update, Events):
-                events += [e for e in update.events if e.kv.mod_revision > self._complete]
+                events += [
+                    event for event in update.events if event.kv.mod_revision > self._complete
+                ]
+            # One assignment, so that a KeyboardInterrupt can't lose or repeat an event.
             self._events, self._returned, self._complete, self._applied = (
                 events,
                 0,

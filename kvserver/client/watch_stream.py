@@ -61,12 +61,14 @@ class WatchStream:
         fragments: int = 0,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        """Open a stream to `endpoint`, or to the client's current member. In the second case, it
-        fails when the client moves, or when the member has no leader and so gets no new events
-        (spec/watch.md §7). A thread of gRPC calls `on_tick` at least every `PROGRESS_SECONDS`.
+        """Open a stream to `endpoint`, or to the client's current member. Without `endpoint`, the
+        stream fails when the client moves, or when the member has no leader and so gets no new
+        events (spec/watch.md §7). A thread of gRPC calls `on_tick` at least every
+        `PROGRESS_SECONDS`.
 
-        Ask for `fragments` only after `needs_fragments`: etcd takes minutes of processor time to
-        split the events of a large deletion. It counts the streams that have needed them."""
+        `fragments` is the number of earlier streams for which `needs_fragments` was true. If it is
+        above 0, the member splits large responses. That isn't the default, because etcd takes
+        minutes of processor time to split the events of a large deletion."""
         self._on_tick = on_tick
         self._fragments = fragments
         self.endpoint = endpoint or transport.reachable()
@@ -77,10 +79,12 @@ class WatchStream:
         self._requested_keys = deque[bytes]()
         self._watched_key = b""
         self.polls_progress = False
-        self._progress_requests = self.progress_requests_before_create = 0
+        self._progress_requests = 0
+        self.progress_requests_before_create = 0
         """How many progress requests were sent before the last create request."""
         self._requests: queue.SimpleQueue[rpc_pb2.WatchRequest | None] = queue.SimpleQueue()
-        self.is_closed = self._chooses_ids = False
+        self.is_closed = False
+        self._chooses_ids = False
         route = endpoint or Current.READS
         extra = REQUIRE_LEADER if self._is_monitored else ()
         self._call: Any = transport.stream(
@@ -90,12 +94,15 @@ class WatchStream:
     def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
         self._requested_keys.append(request.key)
         request.fragment = bool(self._fragments)
-        self._chooses_ids |= request.watch_id >= FIRST_CHOSEN_ID
+        if request.watch_id >= FIRST_CHOSEN_ID:
+            self._chooses_ids = True
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
 
     def needs_fragments(self, error: CallFailed) -> bool:
-        """Whether this stream has failed at a response that is too large without fragments. etcd
-        doesn't split one that was ready before it confirmed the watch, so that is tried again."""
+        """Whether a response was too large, so that a new stream should ask for fragments.
+
+        This can also happen with fragments: etcd doesn't split a response that was ready before it
+        confirmed the watch. So up to `FRAGMENTED_STREAMS_MAX` streams are tried."""
         if self._fragments:
             return self._fragments < FRAGMENTED_STREAMS_MAX and RESPONSE_DROPPED in error.message
         return error.code is Code.RESOURCE_EXHAUSTED
@@ -154,13 +161,15 @@ class WatchStream:
                 continue
             if request is None:
                 return
-            self._progress_requests += request.HasField("progress_request")
+            if request.HasField("progress_request"):
+                self._progress_requests += 1
             if request.HasField("create_request"):
                 self.progress_requests_before_create = self._progress_requests
             yield request
 
     def _check_member_if_idle(self) -> None:
-        """With only one endpoint, gRPC's keepalive is enough to replace a dead connection."""
+        """Probe the member if the stream is idle. With only one endpoint that isn't needed, because
+        gRPC's keepalive replaces a dead connection."""
         is_idle = monotonic() >= self._advanced_at + IDLE_SECONDS
         if is_idle and self._is_monitored and len(self._transport.config.endpoints) > 1:
             self._advanced_at = monotonic()
@@ -189,7 +198,8 @@ def cancellation_error(response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> C
 
     The response's reason may contain a gRPC status as text (spec/watch.md A1)."""
     text = response.cancel_reason
-    code, message = Code.UNKNOWN, text
+    code = Code.UNKNOWN
+    message = text
     if text.startswith("rpc error: code = ") and " desc = " in text:
         name, _, message = text.removeprefix("rpc error: code = ").partition(" desc = ")
         code = _NAMES.get(name, Code.UNKNOWN)

@@ -178,11 +178,11 @@ def test_snapshot_digest_is_verified_during_the_download() -> None:
 @pytest.mark.parametrize(
     ("blobs", "message"),
     [
-        ([*DATA, b"x" * 32], "do not have the digest"),
+        ([*DATA, b"x" * 32], "match its SHA-256 digest"),
         (DATA, "ended after 100 of 132 bytes"),
         (DATA[:1], "ended after 60 of 132 bytes"),
         ([b"a" * 60, b"b" * 41], "more than the announced"),
-        ([], "ended before it began"),
+        ([], "ended without any data"),
     ],
 )
 def test_snapshot_with_a_wrong_digest_is_rejected(blobs, message) -> None:
