@@ -14,8 +14,8 @@ kvctl, kvutl, the console and the operator use it, and a member doesn't.
 
 Four terms describe what a target holds:
 
-- A *series* is what a runner records in one go. It ends when the runner stops, doesn't reach the
-  cluster for ten seconds, or sees the revision or the clock jump.
+- A *series* is what a runner records without a break. It ends when the runner stops, can't reach
+  the cluster for ten seconds, or sees the revision or the clock jump.
 - A *period* is a snapshot and the series that continue it without a missing revision.
 - A *gap* is a time that can't be restored, because the cluster changed while no series recorded it.
 - A *timeline* is all periods of one history of the data. Another one begins if the cluster may have

@@ -17,7 +17,7 @@ from obstore.store import from_url
 from kvserver.backup.errors import Damaged, TargetError
 
 FIRST_RETRIES: Any = {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
-"""For listings before the first read: a command with a wrong URL must fail soon."""
+"""The retries of listings before the first read. They are few, so that a wrong URL fails soon."""
 RETRIES: Any = {
     "max_retries": 6,
     "retry_timeout": timedelta(hours=24),
@@ -27,22 +27,25 @@ RETRIES: Any = {
         "base": 2,
     },
 }
-"""One failed request ends a restore or the upload of a snapshot. The timeout counts from the start
-of a download, so only the number of retries is a useful limit."""
+"""The retries of all other requests. They are many, because one failed request ends a restore or
+the upload of a snapshot. The timeout counts from the start of a download, so only the number of
+retries is a useful limit."""
 OVERRIDE = "AWS_ENDPOINT_URL_S3"
 """obstore prefers this variable to an endpoint that it is given."""
 ENDPOINT_VARIABLES = (OVERRIDE, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 TIMEOUTS = {"timeout": "24h", "read_timeout": "30s"}
 """A snapshot's download may take long, but must not stall."""
 UPLOAD_BYTES_PER_SECOND_MIN = 12_000
-"""obstore's read timeout also runs while a request is sent, so that of an upload follows from its
-size."""
+"""The slowest supported upload. obstore's read timeout also runs while a request is sent, so an
+upload's timeout is computed from its size."""
 PARALLEL_PARTS = 2
 SENT_BYTES_MAX = PARALLEL_PARTS * 5 * 1024 * 1024
 WRITE_SECONDS_MIN = 30
 
 
 class Bucket:
+    """A `Target` in an S3 bucket. `Target` describes the methods and their errors."""
+
     def __init__(self, url: str, options: Mapping[str, str]) -> None:
         self.url = url
         config: Any = dict(options)
@@ -52,7 +55,7 @@ class Bucket:
         if endpoint is None:
             endpoint = next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), None)
         elif (os.environ.get(OVERRIDE) or endpoint) != endpoint:
-            raise TargetError(f"{OVERRIDE} names another server than the URL's endpoint: unset it")
+            raise TargetError(f"{OVERRIDE} differs from the backup URL's endpoint: unset it")
         if endpoint is not None and not re.fullmatch(r"https?://[^\s/]+\S*", endpoint):
             raise TargetError("a backup URL's endpoint must begin with https:// or http://")
         if endpoint and endpoint.startswith("http://"):
@@ -76,12 +79,11 @@ class Bucket:
             for retries_left in range(RETRIES["max_retries"], -1, -1):
                 offset = after
                 try:
-                    for one in chain.from_iterable(
-                        self._lister.list(folder, offset=offset or None)
-                    ):
-                        if one["path"] > offset:  # some servers ignore it
-                            after = one["path"]
-                            yield after, one["size"]
+                    pages = self._lister.list(folder, offset=offset or None)
+                    for entry in chain.from_iterable(pages):
+                        if entry["path"] > offset:  # some servers ignore the offset
+                            after = entry["path"]
+                            yield after, entry["size"]
                     return
                 except BaseError as error:  # obstore doesn't retry a page that breaks off
                     if not retries_left or "list response body" not in str(error):
@@ -100,7 +102,8 @@ class Bucket:
 
     def write(self, name: str, file: BinaryIO) -> None:
         size = file.seek(0, os.SEEK_END)
-        seconds = min(1 << size.bit_length(), SENT_BYTES_MAX) // UPLOAD_BYTES_PER_SECOND_MIN
+        rounded_size = 1 << size.bit_length()  # limits the number of cached writers
+        seconds = min(rounded_size, SENT_BYTES_MAX) // UPLOAD_BYTES_PER_SECOND_MIN
         file.seek(0)
         with self._explained("write to"):
             store = self._writer(WRITE_SECONDS_MIN + seconds)

@@ -31,6 +31,8 @@ UNOBSERVED_SECONDS_MAX = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Series:
+    """One uninterrupted recording, or a snapshot that was saved alone."""
+
     name: str
     origin: Origin | None
     """None if it has no head."""
@@ -67,7 +69,7 @@ class Moment:
     """The series that has recorded the users, if any, and the `point` in it."""
     point: Point = format.BEGINNING
     notes: tuple[str, ...] = ()
-    """Sentences on why this may not be the state that was asked for."""
+    """Warnings for the user, which say why this may not be the requested state."""
     may_fall_back: bool = True
     """Whether an older snapshot may replace a damaged one."""
 
@@ -92,15 +94,14 @@ class Moment:
 
     def compact_revision(self) -> int:
         """Return how far the cluster was compacted. Raises `TargetError`."""
-        found = [file.compact_revision for file in self.changes]
-        found += [
-            compaction.revision
-            for series in self.period.series
-            if self.series and self.snapshot.series <= series.name <= self.series.name
-            for compaction in format.list_compactions(self.target, series.name)
-            if series is not self.series or compaction.since <= self.point
-        ]
-        return max([self.snapshot.compact_revision, *(n for n in found if n <= self.revision)])
+        revisions = [file.compact_revision for file in self.changes]
+        for series in self.period.series:
+            if self.series and self.snapshot.series <= series.name <= self.series.name:
+                for compaction in format.list_compactions(self.target, series.name):
+                    if series is not self.series or compaction.since <= self.point:
+                        revisions.append(compaction.revision)
+        reached = [revision for revision in revisions if revision <= self.revision]
+        return max([self.snapshot.compact_revision, *reached])
 
     def users_files(self) -> tuple[list[UsersFile], list[UsersFile]]:
         """Return the changes of users that may be in effect at this moment, and all users files
@@ -111,21 +112,25 @@ class Moment:
         path = self.period.series[: self.period.series.index(self.series) + 2]
         files: list[UsersFile] = []
         changes: list[UsersFile] = []
-        is_whole = False
-        is_final = False
-        for series in (one for one in path if one.name >= self.snapshot.series):
+        is_whole = False  # no file is missing since the last change that is certainly in effect
+        is_after_moment = False  # the latest change that was listed happened after this moment
+        for series in path:
+            if series.name < self.snapshot.series:
+                continue
             stored = {file.index: file for file in format.list_users(self.target, series.name)}
             files += stored.values()
-            for index in range(max(series.head.users_files, max(stored, default=-1) + 1)):
-                if (file := stored.get(index)) is None:
-                    if not is_final and series.name <= self.series.name:
+            file_count = max(series.head.users_files, max(stored, default=-1) + 1)
+            for index in range(file_count):
+                file = stored.get(index)
+                if file is None:
+                    if not is_after_moment and series.name <= self.series.name:
                         is_whole = False
                 elif not file.is_copy:
                     if file.until <= self.point:
                         changes = []
                         is_whole = True
-                    is_final = self.point <= file.since and self.point < file.until
-                    if not is_final:
+                    is_after_moment = self.point <= file.since and self.point < file.until
+                    if not is_after_moment:
                         changes.append(file)
         if not (is_whole and changes):
             raise Damaged(f"a file is missing in {self.target.url}/users/{self.series.name}")
@@ -134,9 +139,10 @@ class Moment:
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """Series that continue each other, from the first with a snapshot. Every time from `start` to
-    `end` (Unix seconds) except its `gaps` can be restored, and every revision from `first_revision`
-    to `last_revision`, unless changes are missing."""
+    """A chain of series that continue each other. The first series has a snapshot.
+
+    Unless changes are missing, a period can restore every time from `start` to `end` (Unix seconds)
+    except its `gaps`, and every revision from `first_revision` to `last_revision`."""
 
     target: Target
     series: tuple[Series, ...]
@@ -178,17 +184,17 @@ class Period:
 
     @property
     def gaps(self) -> list[tuple[float, float]]:
-        """The long times in which the cluster has changed unobserved, or the clock was wrong."""
-        found = []
+        """The (start, end) of each time span that can't be restored, because the cluster changed
+        during a long pause of the backup, or because the clock was wrong."""
+        gaps = []
         for position, (earlier, later) in enumerate(pairwise(self.series), 1):
             since = earlier.end.time
-            until = min(
-                (s.start for s in self.series[position:] if s.start >= since), default=since
-            )
+            starts = [series.start for series in self.series[position:] if series.start >= since]
+            until = min(starts, default=since)
             is_long = _has_unseen_changes(later) and until - since > UNOBSERVED_SECONDS_MAX
             if until > since and (is_long or until != later.start):
-                found.append((since, until))
-        return [gap for gap in found if gap[0] < self.end]
+                gaps.append((since, until))
+        return [(since, until) for since, until in gaps if since < self.end]
 
     def changes_after(self, revision: int) -> Iterator[ChangesFile]:
         """Yield the files that follow a revision, until one is missing."""
@@ -210,7 +216,9 @@ class Period:
                 for file in self.changes_after(snapshot.revision):
                     end = Point(file.last, max(end.time_ms, file.first_time_ms - 1))
                 reached = end.revision
-                yield snapshot, self.series[-1].end if reached >= self.last_revision else end
+                if reached >= self.last_revision:
+                    end = self.series[-1].end
+                yield snapshot, end
 
     def at_revision(self, revision: int, snapshot: StoredSnapshot | None = None) -> Moment:
         """Return the moment at which a revision was recorded. For the last revision, return the
@@ -261,9 +269,9 @@ class Period:
         if time <= known_until or not _has_unseen_changes(series):
             return moment
         note = (
-            f"At {time_text(time)} the cluster wasn't observed, since {time_text(known_until)} and "
-            f"until {time_text(series.start)}. This is the state before that; choose a revision "
-            "for the changes in between."
+            f"The cluster wasn't observed from {time_text(known_until)} to "
+            f"{time_text(series.start)}, which includes {time_text(time)}. This is the state "
+            "before that pause; choose a revision for the changes in between."
         )
         return replace(moment, time=known_until, notes=(note,))
 
@@ -287,7 +295,15 @@ class Period:
 
 
 def _base(series: Series) -> int:
+    """Return the revision after which a series continues its parent; 0 without a parent."""
     return series.origin.parent_end.revision if series.origin else 0
+
+
+def _should_be_restorable(series: Series) -> bool:
+    """Whether a series should be in a period. False while it waits for its first snapshot."""
+    if series.origin:
+        return bool(series.origin.parent or series.head.has_snapshot or series.problems)
+    return bool(series.head.revision or series.head.users_files)
 
 
 def _has_step_back(series: Sequence[Series]) -> bool:
@@ -299,6 +315,7 @@ def _has_step_back(series: Sequence[Series]) -> bool:
 
 
 def _has_unseen_changes(series: Series) -> bool:
+    """Whether the cluster changed between the end of the parent and the start of `series`."""
     return series.origin is not None and series.origin.start.revision > _base(series)
 
 
@@ -323,27 +340,22 @@ class Catalog:
 
     @property
     def problems(self) -> list[str]:
-        """A sentence for each damage that the listings show."""
+        """A sentence for each missing or damaged object that the listings show."""
         usable = {series.name for period in self.periods for series in period.series}
-        found = [problem for series in self.series.values() for problem in series.problems]
+        problems = [problem for series in self.series.values() for problem in series.problems]
         for name, series in self.series.items():
             if name not in usable and (series.head.has_snapshot or name > max(usable, default="")):
-                found.append(f"{name} is stored without the snapshot or the head that it needs")
-        return found
+                problems.append(f"{name} is stored without the snapshot or the head that it needs")
+        return problems
 
     @property
     def cut_off(self) -> list[Series]:
         """The recordings that would be in a period if no object were missing."""
         usable = {series.name for period in self.periods for series in period.series}
         return [
-            one
-            for one in self.series.values()
-            if one.name not in usable
-            and (
-                (one.origin.parent or one.head.has_snapshot or one.problems)
-                if one.origin
-                else (one.head.revision or one.head.users_files)
-            )
+            series
+            for series in self.series.values()
+            if series.name not in usable and _should_be_restorable(series)
         ]
 
     @property
@@ -351,17 +363,21 @@ class Catalog:
         """The last period of each timeline that "the newest state" can mean. If there are several,
         a person must choose. Clusters with earlier IDs don't count: a person has decided to replace
         them by a restore."""
-        periods = [one for one in self.periods if one.cluster_id == self.newest().cluster_id]
+        periods = [
+            period for period in self.periods if period.cluster_id == self.newest().cluster_id
+        ]
         return _last_of_each_timeline(periods)
 
     def of_timeline(self, timeline: int) -> Catalog:
         """Return the catalog of one timeline. Raises `NotRestorable` if there is none."""
-        series = {
-            name: one for name, one in self.series.items() if format.timeline_of(name) == timeline
+        selected = {
+            name: series
+            for name, series in self.series.items()
+            if format.timeline_of(name) == timeline
         }
-        if not series:
+        if not selected:
             raise NotRestorable(f"there is no timeline {timeline} in {self.target.url}")
-        return catalog_of(self.target, series)
+        return catalog_of(self.target, selected)
 
     def newest(self) -> Period:
         """Return the newest period. Raises `NotRestorable` if there is no period."""
@@ -398,18 +414,27 @@ class Catalog:
         return newest.at_revision(newest.last_revision)
 
     def _unusable_after(self, period: Period) -> list[str]:
-        """Name a later recording whose snapshot or parent is missing."""
-        last = period.last_revision
-        usable = {series.name for found in self.periods for series in found.series}
-        return [
-            f"Later changes of keys or users, up to revision {max(series.head.revision, last)}, "
-            "are stored without the snapshot or the head that they need."
+        """Return a note on the last series after `period` that can't be restored, if any."""
+        usable = {series.name for other in self.periods for series in other.series}
+        unusable = [
+            series
             for name, series in self.series.items()
             if name not in usable and name > period.series[-1].name
-        ][-1:]
+        ]
+        if not unusable:
+            return []
+        revision = max(unusable[-1].head.revision, period.last_revision)
+        return [
+            f"Later changes of keys or users, up to revision {revision}, "
+            "are stored without the snapshot or the head that they need."
+        ]
 
     def _at_revision(self, revision: int) -> Moment:
-        periods = [p for p in self.periods if p.first_revision <= revision <= p.last_revision]
+        periods = [
+            period
+            for period in self.periods
+            if period.first_revision <= revision <= period.last_revision
+        ]
         if not periods:
             raise NotRestorable(f"revision {revision} is not in the backup, {self._near(revision)}")
         _require_one_timeline(periods, f"revision {revision} is in")
@@ -428,6 +453,31 @@ class Catalog:
 
         A time occurs twice if the clock was set back. The later series is then chosen, because it
         has the corrected clock."""
+        matches = self._series_at(time)
+        if not matches or time > self.newest().end:
+            raise NotRestorable(self._outside(time))
+        _require_one_timeline([period for period, _ in matches], f"{time_text(time)} is in")
+        *others, (period, position) = matches
+        moment = period.at_time(time, position)
+        series = period.series[position]
+        if _has_step_back([series, *self._series_after(period, position)]):
+            note = "The clock was set back after this was recorded, so the time may be wrong."
+            return replace(
+                moment, time=min(moment.time, series.end.time), notes=(*moment.notes, note)
+            )
+        if others:
+            other, other_position = others[-1]
+            if other.at_time(time, other_position).revision != moment.revision:
+                note = (
+                    "This time was recorded twice, probably because the clock was set back. "
+                    "The later recording is used."
+                )
+                return replace(moment, notes=(*moment.notes, note))
+        return moment
+
+    def _series_at(self, time: float) -> list[tuple[Period, int]]:
+        """Return the period and the position of each series that covers `time`. If no series does,
+        return the series that are followed by a restorable pause that covers it."""
         inside = []
         between = []
         for period in self.periods:
@@ -443,22 +493,7 @@ class Catalog:
                     and all(time < later.start for later in self._series_after(period, position))
                 ):
                     between.append((period, position))
-        found = inside or between
-        if not found or time > self.newest().end:
-            raise NotRestorable(self._outside(time))
-        _require_one_timeline([period for period, _ in found], f"{time_text(time)} is in")
-        *others, (period, position) = found
-        moment = period.at_time(time, position)
-        series = period.series[position]
-        if _has_step_back([series, *self._series_after(period, position)]):
-            note = "The clock was set back after this was recorded, so the time may be wrong."
-            return replace(
-                moment, time=min(moment.time, series.end.time), notes=(*moment.notes, note)
-            )
-        if any(other.at_time(time, at).revision != moment.revision for other, at in others[-1:]):
-            note = "This time was recorded twice, as after a clock was set back. This is the later."
-            return replace(moment, notes=(*moment.notes, note))
-        return moment
+        return inside or between
 
     def _series_after(self, period: Period, position: int) -> Iterator[Series]:
         """Yield the series that follow `period.series[position]`, also those of later periods."""
@@ -466,15 +501,21 @@ class Catalog:
         last = period.series[-1].name
         for later in self.periods[self.periods.index(period) + 1 :]:
             if later.target == period.target:
-                yield from (one for one in later.series if one.origin and one.name > last)
+                yield from (
+                    series for series in later.series if series.origin and series.name > last
+                )
 
     def _outside(self, time: float) -> str:
+        """Return the error message for a time that can't be restored."""
         text = f"{time_text(time)} is not in the backup, which"
-        if time > (end := self.periods[-1].end):
+        end = self.periods[-1].end
+        if time > end:
             return f"{text} ends at {time_text(end)}"
-        edges = [
-            edge for p in self.periods for span in [(p.start, p.end), *p.gaps] for edge in span
-        ]
+        edges: list[float] = []
+        for period in self.periods:
+            edges += [period.start, period.end]
+            for gap in period.gaps:
+                edges += gap
         before = max((edge for edge in edges if edge < time), default=None)
         after = min(edge for edge in edges if edge >= time)
         if before is None:
@@ -482,7 +523,10 @@ class Catalog:
         return f"{text} has a gap from {time_text(before)} to {time_text(after)}"
 
     def _near(self, revision: int) -> str:
-        ends = [end for p in self.periods for end in (p.first_revision, p.last_revision)]
+        """Return the end of the error message for a revision that can't be restored."""
+        ends = [
+            end for period in self.periods for end in (period.first_revision, period.last_revision)
+        ]
         before = max((end for end in ends if end < revision), default=0)
         after = min((end for end in ends if end > revision), default=0)
         if before and after:
@@ -504,7 +548,7 @@ class SeveralTimelines(NotRestorable):
             f"{time_text(period.end)}"
             for period in periods
         )
-        super().__init__(f"{self.summary} ({ends}): choose a time that only one has")
+        super().__init__(f"{self.summary} ({ends}): choose a time that only one timeline has")
 
 
 def _last_of_each_timeline(periods: Sequence[Period]) -> list[Period]:
@@ -536,19 +580,19 @@ def read_catalog(target: Target) -> Catalog:
         return _read_series(target, name, origins.get(name), snapshots.get(name, {}))
 
     with ThreadPoolExecutor(PARALLEL_READS) as pool:
-        series = {found.name: found for found in pool.map(read, sorted(names))}
+        series = {stored.name: stored for stored in pool.map(read, sorted(names))}
     return catalog_of(target, series)
 
 
 def catalog_of(target: Target, series: Mapping[str, Series]) -> Catalog:
     """Join series, in the order of their numbers, to periods."""
-    continued = {
-        origin.parent
-        for origin in (one.origin for one in series.values())
-        if origin and origin.parent in series and series[origin.parent].end <= origin.parent_end
-    }
-    found = (period_up_to(target, series, name) for name in series if name not in continued)
-    paths = list(filter(None, found))
+    continued = set()
+    for child in series.values():
+        origin = child.origin
+        if origin and origin.parent in series and series[origin.parent].end <= origin.parent_end:
+            continued.add(origin.parent)
+    candidates = [period_up_to(target, series, name) for name in series if name not in continued]
+    paths = [period for period in candidates if period is not None]
     newest = {period.timeline: period.series[-1].name for period in paths}
     periods = sorted(paths, key=lambda period: (newest[period.timeline], period.last_revision))
     return Catalog(target, tuple(periods), series)
@@ -556,13 +600,20 @@ def catalog_of(target: Target, series: Mapping[str, Series]) -> Catalog:
 
 def period_up_to(target: Target, series: Mapping[str, Series], name: str) -> Period | None:
     """Return the period that ends with the series `name`, or None if it has no snapshot."""
-    path = [series[name]] if name in series else []
-    while path and (origin := path[-1].origin) and (parent := series.get(origin.parent)):
+    if name not in series:
+        return None
+    path = [series[name]]
+    while origin := path[-1].origin:
+        parent = series.get(origin.parent)
+        if parent is None:
+            break
         end = origin.parent_end
         if parent.end != end:  # another runner has recorded more of it
             head = replace(parent.head, revision=end.revision, time=end.time)
             kept = (
-                s for s in parent.snapshots if s.revision <= end.revision and s.time <= end.time
+                snapshot
+                for snapshot in parent.snapshots
+                if snapshot.revision <= end.revision and snapshot.time <= end.time
             )
             parent = replace(parent, head=head, snapshots=tuple(kept))
         path.append(parent)
@@ -574,6 +625,7 @@ def period_up_to(target: Target, series: Mapping[str, Series], name: str) -> Per
 def _read_series(
     target: Target, name: str, origin: Origin | None, snapshots: Mapping[StoredSnapshot, bool]
 ) -> Series:
+    """Read the head of a series. If it is missing or damaged, derive it from the listings."""
     whole = tuple(snapshot for snapshot, is_whole in snapshots.items() if is_whole)
     problems = [f"{s.name} is damaged: its size is wrong" for s in snapshots if s not in whole]
     try:

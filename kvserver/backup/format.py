@@ -17,10 +17,13 @@ another timeline. The *head* says how far a series is complete, and is the only 
 overwritten. Times in names are Unix milliseconds, except a snapshot's. A compaction has only a
 name, and so has a change of users, whose `since` and `until` are each a revision and a time.
 
-A snapshot is etcd's file, unchanged; its name has the start of the SHA-256 that ends it. The other
-objects are `MAGIC`, the format number, a newline, the SHA-256 of the object's name and the rest,
-and the rest: a line of JSON and a body, compressed with zlib. The body of changes is a
-`WatchResponse` with the events of whole, consecutive revisions.
+A snapshot is etcd's file, unchanged. That file ends with a SHA-256, whose first bytes are in the
+name. Every other object has three parts:
+
+1. `MAGIC`, the format number and a newline.
+2. The SHA-256 of the object's name and of part 3.
+3. A line of JSON and a body, compressed together with zlib. The body of changes is a
+   `WatchResponse` with the events of whole, consecutive revisions.
 
 Objects with other names are not ours, and are neither read nor deleted.
 """
@@ -119,7 +122,7 @@ def write_reason(target: Target, timeline: int, reason: str) -> None:
 
 
 def read_reason(target: Target, timeline: int) -> str:
-    """Read why a timeline began. The first has no such object. Raises `Damaged` or
+    """Read why a timeline began. The first timeline has no such object. Raises `Damaged` or
     `TargetError`."""
     header, _ = _read(target, timeline_name(timeline))
     return str(header["reason"])
@@ -150,7 +153,7 @@ class StoredSnapshot:
 
 def list_snapshots(target: Target, number_min: int = 0) -> dict[StoredSnapshot, bool]:
     """Return the snapshots from a series on, oldest first, and whether each has its full size."""
-    found = {}
+    is_whole = {}
     for name, stored_bytes in target.list(SNAPSHOTS, after=f"{SNAPSHOTS}/{number_min:08}"):
         if parts := _SNAPSHOT.fullmatch(name):
             series, index, text, *numbers, digest = parts.groups()
@@ -160,8 +163,8 @@ def list_snapshots(target: Target, number_min: int = 0) -> dict[StoredSnapshot, 
                 continue
             compacted, revision, size = map(int, numbers)
             snapshot = StoredSnapshot(series, int(index), time, compacted, revision, size, digest)
-            found[snapshot] = size == stored_bytes
-    return dict(sorted(found.items()))
+            is_whole[snapshot] = size == stored_bytes
+    return dict(sorted(is_whole.items()))
 
 
 # Heads
@@ -208,13 +211,14 @@ class Head:
 
 
 def list_origins(target: Target, number_min: int = 0) -> list[Origin]:
-    found = []
+    origins = []
     for name, _ in target.list(HEADS, after=f"{HEADS}/{number_min:08}"):
         if parts := _HEAD.fullmatch(name):
-            series, revision, time_ms, parent, *end = parts.groups()
+            series, revision, time_ms, parent, end_revision, end_time_ms = parts.groups()
             start = Point(int(revision), int(time_ms))
-            found.append(Origin(series, start, parent or "", Point(*(int(n or 0) for n in end))))
-    return found
+            parent_end = Point(int(end_revision), int(end_time_ms)) if parent else BEGINNING
+            origins.append(Origin(series, start, parent or "", parent_end))
+    return origins
 
 
 def write_head(target: Target, origin: Origin, head: Head) -> None:
@@ -223,7 +227,7 @@ def write_head(target: Target, origin: Origin, head: Head) -> None:
 
 def read_head(target: Target, origin: Origin) -> Head:
     """Read the head of a series. Raises `Damaged` or `TargetError`."""
-    stored = _read(target, origin.name)[0]
+    stored, _ = _read(target, origin.name)
     return Head(**{field.name: stored.get(field.name, field.default) for field in fields(Head)})
 
 
@@ -314,7 +318,8 @@ class Compaction(NamedTuple):
 def list_compactions(target: Target, series: str) -> Iterator[Compaction]:
     for name, _ in target.list(f"{COMPACTIONS}/{series}"):
         if parts := _COMPACTION.fullmatch(name):
-            yield Compaction(series, Point(int(parts[2]), int(parts[3])), int(parts[4]))
+            _, revision, time_ms, compacted = parts.groups()
+            yield Compaction(series, Point(int(revision), int(time_ms)), int(compacted))
 
 
 def write_compaction(target: Target, compaction: Compaction) -> None:
@@ -352,22 +357,26 @@ class UsersFile:
 
 
 def list_users(target: Target, series: str) -> list[UsersFile]:
-    found = []
+    files = []
     for name, _ in target.list(f"{USERS}/{series}"):
         if parts := _USERS.fullmatch(name):
-            index, count, revision, is_enabled, *points = (int(n or 0) for n in parts.groups()[1:])
-            state = UsersState(series, count, AuthVersion(revision, bool(is_enabled)))
-            since = Point(*points[:2])
-            until = Point(*points[2:])
-            found.append(UsersFile(index, state, since, until, is_copy=not parts[6]))
-    return found
+            _, index, generation, revision, enabled, *points = parts.groups()
+            state = UsersState(series, int(generation), AuthVersion(int(revision), enabled == "1"))
+            if any(points):
+                since_revision, since_ms, until_revision, until_ms = map(int, points)
+                since = Point(since_revision, since_ms)
+                until = Point(until_revision, until_ms)
+                files.append(UsersFile(int(index), state, since, until))
+            else:
+                files.append(UsersFile(int(index), state, is_copy=True))
+    return files
 
 
 def list_recorded_series(target: Target) -> set[str]:
-    """Return the series that have users, which all but single snapshots do. A directory lists the
-    folders, and an object store their files."""
-    found = (re.match(rf"{USERS}/{_SERIES}(/|$)", name) for name, _ in target.list(USERS))
-    return {parts[1] for parts in found if parts}
+    """Return the names of the series that have users files, which are all series except single
+    snapshots. A directory lists the folders, and an object store lists the files in them."""
+    matches = (re.match(rf"{USERS}/{_SERIES}(/|$)", name) for name, _ in target.list(USERS))
+    return {parts[1] for parts in matches if parts}
 
 
 def write_users(target: Target, file: UsersFile, users: Users) -> None:
@@ -415,5 +424,5 @@ def _read(target: Target, name: str) -> tuple[dict[str, Any], bytes]:
 
 
 def _digest(name: str, data: bytes) -> bytes:
-    """The checksum covers the name, so that an object of another series or place is rejected."""
+    """Return an object's checksum. It covers the name, so that a moved object is rejected."""
     return hashlib.sha256(name.encode() + data).digest()

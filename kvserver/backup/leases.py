@@ -20,13 +20,14 @@ if the lease wasn't found."""
 
 
 def known(revisions: Iterable[Ttls]) -> dict[int, int]:
-    """Merge the TTLs that have been read. A reused ID gets the longest, which keeps its keys."""
-    found: dict[int, int] = {}
+    """Merge the TTLs that have been read. A reused ID gets its longest TTL, so that its keys don't
+    expire too early."""
+    longest: dict[int, int] = {}
     for ttls in revisions:
         for lease, ttl in ttls.items():
-            if ttl and ttl > found.get(lease, 0):
-                found[lease] = ttl
-    return found
+            if ttl and ttl > longest.get(lease, 0):
+                longest[lease] = ttl
+    return longest
 
 
 def is_read(revisions: Iterable[Ttls]) -> bool:
@@ -43,7 +44,8 @@ class LeaseReader:
         self._waiting: dict[int, list[tuple[Ttls, int]]] = {}
 
     def request(self, leases: Iterable[int], revision: int) -> Ttls:
-        """Return a dictionary that is filled later, by a member that has `revision`."""
+        """Request the TTLs of `leases`. `read_some` fills the returned dictionary later, when a
+        member that has reached `revision` answers."""
         ttls: Ttls = dict.fromkeys(leases)
         with self._lock:
             if ttls and not self._waiting:
@@ -70,10 +72,13 @@ class LeaseReader:
         answered = 0
         with ThreadPoolExecutor(PARALLEL_CALLS) as pool:
             for lease, response in zip(leases, pool.map(get_lease, leases), strict=True):
-                answered += self._answer(lease, response.grantedTTL, response.header.revision)
+                if self._answer(lease, response.grantedTTL, response.header.revision):
+                    answered += 1
         return answered == CALLS_PER_ROUND
 
     def _answer(self, lease: int, ttl_seconds: int, member_revision: int) -> bool:
+        """Fill in the TTL for the requests up to `member_revision`. Return whether all requests for
+        this lease are now answered."""
         with self._lock:
             for ttls, revision in self._waiting.pop(lease, ()):
                 if revision <= member_revision:

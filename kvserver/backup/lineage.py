@@ -81,10 +81,10 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
     period = catalog.newest()
     if sample.revision < period.last_revision:
         return Place(catalog.next_number, reason=OTHER_DATA)
-    found = _compare_cluster(source, period, sample)
-    if reason := _why_timeline_ends(catalog, sample, found):
+    comparison = _compare_cluster(source, period, sample)
+    if reason := _why_timeline_ends(catalog, sample, comparison):
         return Place(catalog.next_number, reason=reason)
-    if found.is_compacted:
+    if comparison.is_compacted:
         reason = f"the cluster has compacted the changes after revision {period.last_revision}"
         return Place(period.timeline, reason=reason)
     if _is_clock_in_doubt(catalog, sample.answered):
@@ -100,17 +100,17 @@ def _compare_cluster(source: Source, period: Period, sample: Sample) -> Comparis
         return compare(source.download(file, sample.revision), file, period)
 
 
-def _why_timeline_ends(catalog: Catalog, sample: Sample, found: Comparison) -> str:
+def _why_timeline_ends(catalog: Catalog, sample: Sample, comparison: Comparison) -> str:
     """Return why the cluster doesn't continue the newest timeline, or "" if it does."""
     period = catalog.newest()
     last = period.series[-1]
-    if found.differs:
+    if comparison.differs:
         return OTHER_DATA
-    if found.is_damaged:
+    if comparison.is_damaged:
         return DAMAGED
-    if found.is_compacted and (found.has_new_log or _has_log_gone_back(last, sample)):
+    if comparison.is_compacted and (comparison.has_new_log or _has_log_gone_back(last, sample)):
         return OTHER_DATA
-    if found.lacks_many_keys:
+    if comparison.lacks_many_keys:
         return KEYS_GONE
     for series in catalog.cut_off:
         if series.name > last.name and format.timeline_of(series.name) == period.timeline:
@@ -154,8 +154,8 @@ def has_equal_hash(source: Source, period: Period) -> bool:
     """Whether HashKV proves that the cluster has had the period's newest state."""
     with suppress(Damaged, CallFailed):
         moment = period.at_revision(period.last_revision)
-        found = source.hash_kv(moment.revision)
-        return bool(found.hash == hash_kv(moment, found.compact_revision))
+        response = source.hash_kv(moment.revision)
+        return bool(response.hash == hash_kv(moment, response.compact_revision))
     return False
 
 
@@ -165,10 +165,14 @@ def _is_clock_in_doubt(catalog: Catalog, now: float) -> bool:
     newest = catalog.periods[-1]
     ends = (period.end for period in catalog.periods[:-1])
     step = CLOCK_STEP_SECONDS_MAX  # also covers that the time of a snapshot is rounded up
-    return now + step < newest.end or any(newest.end + step < end <= now + step for end in ends)
+    was_set_back = now + step < newest.end
+    was_corrected = any(newest.end + step < end <= now + step for end in ends)
+    return was_set_back or was_corrected
 
 
 class Comparison(NamedTuple):
+    """The result of comparing a cluster with the newest state of its backup."""
+
     is_damaged: bool = False
     """The backup is damaged, so no keys were compared."""
     differs: bool = False
@@ -204,12 +208,8 @@ def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Compari
         except Damaged:
             return Comparison(is_damaged=True, differs=snapshot.revision < last)
         differs = is_readable and live.count() != stored.count()
-        for key, theirs in live.items():
-            created, modified, _, _ = SUMMARY.unpack(theirs)
-            ours = stored.get(key)
-            if ours == theirs:
-                continue
-            if not ours or modified <= last or SUMMARY.unpack(ours)[0] != created:
+        for key, live_summary in live.items():
+            if _contradicts(live_summary, stored.get(key), last):
                 differs = True
         lacks_many_keys = not is_readable and _lacks_many_keys(live, stored)
     return Comparison(
@@ -218,6 +218,18 @@ def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Compari
         is_compacted=snapshot.compact_revision > last,
         lacks_many_keys=lacks_many_keys,
     )
+
+
+def _contradicts(live_summary: bytes, stored_summary: bytes | None, last_revision: int) -> bool:
+    """Whether a key of the cluster differs from the backup in a way that no update after the
+    backup's `last_revision` explains."""
+    if stored_summary == live_summary:
+        return False
+    if not stored_summary:
+        return True
+    created, modified, _, _ = SUMMARY.unpack(live_summary)
+    stored_created, _, _, _ = SUMMARY.unpack(stored_summary)
+    return bool(modified <= last_revision or created != stored_created)
 
 
 def _lacks_many_keys(live: KeyTable[bytes], stored: KeyTable[bytes]) -> bool:
@@ -240,7 +252,7 @@ def _raft_index(image: Image) -> int:
 
 
 def _summary(position: bytes, kv: kv_pb2.KeyValue) -> bytes | None:
-    """Return None for a deletion, and for the empty record of a bumped revision."""
+    """Return a record's `SUMMARY`; None for a deletion or the empty record of a bumped revision."""
     if is_tombstone(position) or not kv.key:
         return None
     return SUMMARY.pack(kv.create_revision, kv.mod_revision, kv.lease, hash(kv.SerializeToString()))

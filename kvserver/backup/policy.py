@@ -20,7 +20,7 @@ class Policy:
     upload_seconds: float = 2.0
     """The time between two uploads of changes. The revision is sampled twice as often."""
     unobserved_seconds_max: float = 10.0
-    """A longer time in which the cluster doesn't answer ends the series."""
+    """The series ends if the cluster doesn't answer for longer than this."""
     check_seconds: float = 60.0
     """How often the target is checked and retention is applied; also the longest retry delay."""
     stop_seconds: float = 5.0

@@ -77,7 +77,8 @@ class Progress:
 
     @contextmanager
     def retried(self, activity: str, until: threading.Event | None = None) -> Iterator[None]:
-        """Note and suppress a failure. After `until` is set, failures are expected."""
+        """Record whether the block succeeds, and suppress its `FAILURES` so that the caller can
+        retry. Once `until` is set, failures are expected and aren't recorded."""
         try:
             yield
         except FAILURES as error:

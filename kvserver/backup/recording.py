@@ -38,7 +38,9 @@ _REVISION = attrgetter("revision")
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The cluster had no later revision at `asked`, and had `revision` at `answered`."""
+    """One reading of the cluster's position. `asked` and `answered` are the Unix times of the
+    request and the response. The cluster's revision was at most `revision` at `asked`, and at least
+    `revision` at `answered`."""
 
     cluster_id: int
     term: int
@@ -49,7 +51,7 @@ class Sample:
     """The wall clock minus the monotonic clock."""
     compact_revision: int = 0
     auth: AuthVersion = NO_USERS
-    """It was read after `revision`."""
+    """The version of the users and roles, which was read after `revision`."""
     surplus_min: int = 0
     surplus_max: int = 0
     """The Raft index minus the revision is between these two. Each revision takes an entry, so the
@@ -130,8 +132,8 @@ class Recording:
             return not self.ended.is_set()
 
     def note_data(self, now: float) -> None:
-        """Count data of a snapshot or a watch as an observation. It can crowd out the samples, but
-        a member that is still sending hasn't been restored."""
+        """Count the arrival of snapshot or watch data as an observation of the cluster. Such data
+        can delay the samples, but a member that is still sending hasn't been restored."""
         with self._changed:
             if 0 < now - self._heard <= self._unobserved_seconds_max:
                 self._heard = now
@@ -170,7 +172,8 @@ class Recording:
         """Add all events of the next revision; this waits while too much is pending. A new watch
         repeats the last revision, which shows whether the cluster still has the same history."""
         number = events[0].kv.mod_revision
-        digest = digest_of(data := encoded(events))
+        data = encoded(events)
+        digest = digest_of(data)
         with self._changed:
             self._changed.wait_for(self.has_room)
             if number == self.received and self._received_digest not in ("", digest):
@@ -186,7 +189,8 @@ class Recording:
                 self._pending_bytes += _size(self._pending[-1])
             elif number == self._stored:
                 self._stored_digest = digest
-            self.received, self._received_digest = number, digest
+            self.received = number
+            self._received_digest = digest
             self._changed.notify_all()
 
     def has_room(self) -> bool:
@@ -201,21 +205,23 @@ class Recording:
 
     def batch(self) -> list[Revision]:
         """Return the oldest revisions that aren't stored yet."""
-        found, size = [], 0
+        revisions = []
+        size = 0
         with self._changed:
             for revision in self._pending:
                 if size >= BATCH_BYTES_MAX:
                     break
-                found.append(revision)
+                revisions.append(revision)
                 size += _size(revision)
-        return found
+        return revisions
 
     def mark_stored(self, batch: Sequence[Revision]) -> None:
         with self._changed:
             for _ in batch:
                 self._pending_bytes -= _size(self._pending.popleft())
             if batch:
-                self._stored, self._stored_digest = batch[-1].number, digest_of(batch[-1].events)
+                self._stored = batch[-1].number
+                self._stored_digest = digest_of(batch[-1].events)
             del self._samples[: self._last_stored_sample()]
             self._changed.notify_all()
 
@@ -223,8 +229,14 @@ class Recording:
         """Return how far the stored changes are complete."""
         with self._changed:
             sample = self._samples[self._last_stored_sample()]
-            known = (sample.asked, sample.revision, sample.compact_revision)
-            return Head(self._stored, *known, self._stored_digest, surplus_min=sample.surplus_min)
+            return Head(
+                revision=self._stored,
+                time=sample.asked,
+                sampled_revision=sample.revision,
+                compact_revision=sample.compact_revision,
+                digest=self._stored_digest,
+                surplus_min=sample.surplus_min,
+            )
 
     def compact_revision_at(self, revision: int) -> int:
         """Return the compact revision in the first sample that has `revision`, or in the last."""

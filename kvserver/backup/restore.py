@@ -1,10 +1,9 @@
 """Rebuilds the state of a moment: as a snapshot file, or as a list of keys.
 
 Changes become the same records that the cluster has stored, and its compaction is repeated, so size
-and HashKV are the same too. What the backup doesn't know is resolved so that keys are kept and
-access is denied, and is named in a note. A snapshot is downloaded to a temporary file without a
-name, in `TMPDIR`. All functions raise `BackupError`, or `OSError` for the file that they write.
-"""
+and HashKV are the same too. If the backup lacks information, the restore keeps keys and denies
+access, and a note says so. A snapshot is downloaded to a temporary file without a name, in
+`TMPDIR`. All functions raise `BackupError`, or `OSError` for the file that they write."""
 
 from __future__ import annotations
 
@@ -105,13 +104,13 @@ def snapshot_file(moment: Moment, *, drops_history: bool = False) -> Iterator[tu
 
 def read_keys(moment: Moment, keys: KeyRange) -> list[kv_pb2.KeyValue]:
     """Return the keys of a range as they were at a moment, sorted. They are held in memory."""
-    found: dict[bytes, kv_pb2.KeyValue] = {}
+    current: dict[bytes, kv_pb2.KeyValue] = {}
     for position, kv in read_records(moment):
         if is_tombstone(position):
-            found.pop(kv.key, None)
+            current.pop(kv.key, None)
         elif kv.key and kv.key in keys:
-            found[kv.key] = kv
-    return [found[key] for key in sorted(found)]
+            current[kv.key] = kv
+    return [current[key] for key in sorted(current)]
 
 
 def read_records(moment: Moment) -> Iterator[tuple[bytes, kv_pb2.KeyValue]]:
@@ -145,7 +144,8 @@ def hash_kv(moment: Moment, compact_revision: int) -> int:
 
 @contextmanager
 def open_state(moment: Moment) -> Iterator[State]:
-    """Download the snapshot of a moment. If it is damaged, try the older ones."""
+    """Download the snapshot of a moment, and yield its state. If the snapshot is damaged, try the
+    older snapshots. Raises `Damaged` if none is usable, or `TargetError`."""
     while True:
         with temporary_file() as file, key_table() as lease_of:
             try:
@@ -221,7 +221,7 @@ class State:
         """Yield the records of the snapshot and of `files`, up to the revision `last`."""
         end = bound_after(last)
         for pairs in dict(self.image.tables()).get(tables.KEY.encode(), ()):
-            yield [pair for pair in pairs if pair[0] < end]
+            yield [(position, record) for position, record in pairs if position < end]
         reached = self.moment.snapshot.revision
         for file, changes in zip(files, self._changes(files), strict=True):
             for lease, ttl in changes.ttl_seconds.items():
@@ -260,8 +260,14 @@ class State:
             )
             end = bound_after(revision)
             for pairs in filter(None, self.records(files, self.moment.revision)):
-                kept = set(newest.values_between(pairs[0][0], pairs[-1][0]))
-                yield [pair for pair in pairs if pair[0] >= end or pair[0] in kept]
+                first_position, _ = pairs[0]
+                last_position, _ = pairs[-1]
+                kept = set(newest.values_between(first_position, last_position))
+                yield [
+                    (position, record)
+                    for position, record in pairs
+                    if position >= end or position in kept
+                ]
 
     def _note_keys(self, pairs: list[Pair]) -> list[Pair]:
         for position, record in pairs:
@@ -276,7 +282,9 @@ class State:
         """Return the snapshot's leases, and those that keys need: a key whose lease is missing
         would never expire. A checkpoint of the remaining TTL is dropped, because renewals aren't
         recorded."""
-        leases = {one.ID: one.TTL for one in map(lease_pb2.Lease.FromString, stored.values())}
+        leases = {
+            record.ID: record.TTL for record in map(lease_pb2.Lease.FromString, stored.values())
+        }
         used = {lease for _, lease in self.lease_of.items() if lease}
         sessions = {lease for key, lease in self.lease_of.items() if lock_name(key, lease)}
         unknown = []
@@ -309,7 +317,7 @@ class State:
             self.notes.append(f"These leases {text}: {_some(names)}.")
 
     def _without_alarms(self, rows: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        """Alarms belong to the old members. The new ones raise their own."""
+        """Drop all alarms, with a note. They belong to the old members."""
         for alarm in sorted({rpc_pb2.AlarmMember.FromString(key).alarm for key in rows}):
             name = rpc_pb2.AlarmType.Name(alarm)
             self.notes.append(
@@ -318,12 +326,14 @@ class State:
         return {}
 
     def _users(self) -> Users:
+        """Return the users and roles to restore, and add a note if they are uncertain. `users.py`
+        describes the rules."""
         moment = self.moment
         stored = users_in(self.image)
         try:
             changes, files = moment.users_files()
-            found = copies_around(changes, files)
-            copies = [format.read_users(moment.target, file) for file in found]
+            copy_files = copies_around(changes, files)
+            copies = [format.read_users(moment.target, file) for file in copy_files]
         except Damaged as error:
             self.notes.append(f"Authentication is on, and users have no roles, because {error}.")
             return self._usable(stored.locked(), AuthVersion(stored.version.revision, True))
@@ -333,10 +343,12 @@ class State:
         versions = [change.state.version for change in changes]
         if max(versions) > NO_USERS and head.sampled_revision < moment.revision <= head.revision:
             self.notes.append(f"Users and roles were last checked at {time_text(head.time)}.")
-        version = AuthVersion(max(versions).revision, any(one.is_enabled for one in versions))
-        if not found or found[0].state > changes[0].state:
+        version = AuthVersion(
+            max(versions).revision, any(candidate.is_enabled for candidate in versions)
+        )
+        if not copy_files or copy_files[0].state > changes[0].state:
             copies.insert(0, stored)
-        if not found or found[-1].state < changes[-1].state:
+        if not copy_files or copy_files[-1].state < changes[-1].state:
             self.notes.append(
                 "Users have lost their passwords and roles, because the backup has no snapshot "
                 "after their last change. Users, and the permissions of roles, "
@@ -352,7 +364,8 @@ class State:
         return self._usable(reduce(Users.common_with, reversed(copies)), version)
 
     def _last_known(self, files: list[UsersFile]) -> str:
-        """Name the last whole second before the moment whose users are certain."""
+        """Return a sentence that names the last time before the moment at which the users are fully
+        known, or an empty string."""
         copied = {file.state for file in files if file.is_copy}
         moment = self.moment
         text = ""
@@ -385,7 +398,8 @@ def copies_around(changes: list[UsersFile], files: list[UsersFile]) -> list[User
     if not changes:
         return []
     first = max(bisect_right(states, changes[0].state) - 1, 0)
-    return [copies[state] for state in states[first : bisect_left(states, changes[-1].state) + 1]]
+    last = bisect_left(states, changes[-1].state)
+    return [copies[state] for state in states[first : last + 1]]
 
 
 def _some(names: list[str]) -> str:

@@ -30,7 +30,7 @@ class Retention:
     """What to keep; 0 means no limit. The last state of each timeline is always kept."""
 
     seconds: float = 0.0
-    """Every moment of this recent time stays restorable, unless `snapshots` is exceeded."""
+    """How far back every moment stays restorable, unless that needs more than `snapshots`."""
     snapshots: int = 0
     """The maximum number of snapshots."""
 
@@ -43,7 +43,8 @@ def _latest_times(catalog: Catalog, now: float) -> dict[str, float]:
     latest: dict[str, float] = {}
     floor = 0.0
     for name, series in catalog.series.items():
-        for key, time in [*((s.name, s.time) for s in series.snapshots), (name, series.end.time)]:
+        snapshot_times = [(snapshot.name, snapshot.time) for snapshot in series.snapshots]
+        for key, time in [*snapshot_times, (name, series.end.time)]:
             latest[key] = max(floor, time)
             if time <= now + 1:  # a snapshot's time is rounded up
                 floor = latest[key]
@@ -57,7 +58,7 @@ def _held_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[i
     held = set()
     for series in catalog.cut_off:
         timeline = format.timeline_of(series.name)
-        later = (p for p in catalog.periods if p.series[-1].name > series.name)
+        later = (period for period in catalog.periods if period.series[-1].name > series.name)
         if is_recent(series.name) or all(period.timeline != timeline for period in later):
             held.add(timeline)
     for period in catalog.periods:
@@ -74,8 +75,8 @@ def _held_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[i
 
 @lru_cache
 def _is_intact(target: Target, snapshot: StoredSnapshot, _hour: float) -> bool:
-    """Check a snapshot's digest without a file, because the disk may be full. The result lasts for
-    the hour, because retention may run every minute."""
+    """Check a snapshot's digest without a temporary file, because the disk may be full. `_hour` is
+    part of the cache key: retention may run every minute, but the check runs once an hour."""
     digest = hashlib.sha256()
     stored = b""
     for chunk in target.chunks(snapshot.name):
@@ -98,11 +99,9 @@ def apply_retention(
     def is_recent(name: str) -> bool:
         return not retention.seconds or latest[name] >= now - retention.seconds
 
-    needed = set()
-    for period in catalog.periods:
-        ends = [*(s.name for s in period.snapshots[1:]), period.series[-1].name]
-        needed |= {s for s, end in zip(period.snapshots, ends, strict=True) if is_recent(end)}
-    needed &= set(catalog.snapshots[-retention.snapshots :])
+    needed = _recent_snapshots(catalog, is_recent)
+    if retention.snapshots:
+        needed &= set(catalog.snapshots[-retention.snapshots :])
     last_periods = {period.timeline: period for period in catalog.periods}
     needed.update(period.snapshots[-1] for period in last_periods.values())
     held = _held_timelines(catalog, is_recent)
@@ -112,13 +111,7 @@ def apply_retention(
         log.warning("nothing of timeline %d is deleted, because an object is missing", timeline)
     for timeline in (expiring - held) & last_periods.keys():
         # Check the snapshots that stay: if one is damaged, a restore needs its predecessor.
-        pairs = (
-            pair
-            for p in catalog.periods
-            if p.timeline == timeline
-            for pair in pairwise(p.snapshots)
-        )
-        bases = [later for earlier, later in pairs if earlier not in needed and later in needed]
+        bases = _kept_after_deleted(catalog, timeline, needed)
         try:
             for kept in (*bases, last_periods[timeline].snapshots[-1]):
                 if not _is_intact(target, kept, now // 3600):
@@ -126,16 +119,54 @@ def apply_retention(
         except BackupError as error:
             log.warning("nothing of timeline %d is deleted: %s", timeline, error)
             held.add(timeline)
-    old = [s for s in old if format.timeline_of(s.series) not in held][:count_max]
+    deletable = [snapshot for snapshot in old if format.timeline_of(snapshot.series) not in held]
+    old = deletable[:count_max]
     for snapshot in old:
         target.delete(snapshot.name)
         when = time_text(snapshot.time)
         log.info("deleted the snapshot of revision %d from %s", snapshot.revision, when)
-    remaining = {
-        name: replace(series, snapshots=tuple(s for s in series.snapshots if s not in old))
-        for name, series in catalog.series.items()
-        if format.timeline_of(name) not in held
-    }
+    _delete_unneeded_objects(catalog, old, held, now)
+    return old
+
+
+def _recent_snapshots(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[StoredSnapshot]:
+    """Return the snapshots on which recent moments build. A snapshot serves the time until the next
+    snapshot, or until the end of its period."""
+    recent = set()
+    for period in catalog.periods:
+        ends = [snapshot.name for snapshot in period.snapshots[1:]]
+        ends.append(period.series[-1].name)
+        for snapshot, end in zip(period.snapshots, ends, strict=True):
+            if is_recent(end):
+                recent.add(snapshot)
+    return recent
+
+
+def _kept_after_deleted(
+    catalog: Catalog, timeline: int, needed: set[StoredSnapshot]
+) -> list[StoredSnapshot]:
+    """Return the `needed` snapshots of a timeline whose predecessors will be deleted."""
+    snapshots = []
+    for period in catalog.periods:
+        if period.timeline == timeline:
+            for earlier, later in pairwise(period.snapshots):
+                if earlier not in needed and later in needed:
+                    snapshots.append(later)
+    return snapshots
+
+
+def _delete_unneeded_objects(
+    catalog: Catalog, deleted: list[StoredSnapshot], held: set[int], now: float
+) -> None:
+    """Delete abandoned objects, and the objects that only the `deleted` snapshots needed. The
+    `held` timelines are skipped."""
+    target = catalog.target
+    remaining: dict[str, Series] = {}
+    for name, series in catalog.series.items():
+        if format.timeline_of(name) not in held:
+            kept = tuple(snapshot for snapshot in series.snapshots if snapshot not in deleted)
+            remaining[name] = replace(series, snapshots=kept)
+    # For each series: the revision and compact revision of the oldest snapshot that needs it.
     needed_after: dict[str, tuple[int, int]] = {}
     for period in catalog_of(target, remaining).periods:
         for series in period.series:
@@ -143,13 +174,13 @@ def apply_retention(
             needed_after[series.name] = min(first, needed_after.get(series.name, first))
     listed = {series.name for period in catalog.periods for series in period.series}
     for name, series in remaining.items():
+        is_abandoned = series.head.time < now - ABANDONED_SECONDS and not series.problems
         if name in needed_after:
             _delete_before(target, name, *needed_after[name])
-        elif name in listed or (series.head.time < now - ABANDONED_SECONDS and not series.problems):
+        elif name in listed or is_abandoned:
             delete_series(target, series)
     for folder in (format.SNAPSHOTS, format.HEADS):
         _delete_partial_files(target, folder, before=now - ABANDONED_SECONDS)
-    return old
 
 
 def _is_being_recorded(catalog: Catalog, now: float) -> bool:
@@ -163,7 +194,7 @@ def delete_timeline(target: Target, timeline: int, now: float) -> None:
     """Delete all objects of a timeline, unless it is the only one or is being recorded at the Unix
     time `now`. Raises `NotRestorable` or `TargetError`."""
     catalog = read_catalog(target)
-    found = catalog.of_timeline(timeline).series.values()
+    timeline_series = catalog.of_timeline(timeline).series.values()
     if {period.timeline for period in catalog.periods} <= {timeline}:
         raise NotRestorable(
             f"timeline {timeline} is the only one in {target.url}, and wasn't deleted"
@@ -172,7 +203,7 @@ def delete_timeline(target: Target, timeline: int, now: float) -> None:
         raise NotRestorable(
             f"timeline {timeline} is still being recorded: stop its backup, and wait a minute"
         )
-    for series in found:
+    for series in timeline_series:
         delete_series(target, series)
     target.delete(format.timeline_name(timeline))
 
@@ -220,5 +251,6 @@ def _users_before(target: Target, series: str, revision: float) -> list[UsersFil
 
 def _delete_partial_files(target: Target, folder: str, before: float) -> None:
     for name, _ in list(target.list(folder)):
-        if (found := PARTIAL.fullmatch(name)) and int(found[1]) < before:
+        parts = PARTIAL.fullmatch(name)
+        if parts and int(parts["time"]) < before:
             target.delete(name)

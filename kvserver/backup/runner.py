@@ -49,6 +49,7 @@ class Runner:
         self._own_series: set[str] = set()
         self._clock_offset = self.source.clock.wall() - self.source.clock.monotonic()
         self._leaps: list[tuple[float, float]] = []
+        """Forward leaps of the clock: (seconds, monotonic time until which it is ignored)."""
         self._is_expiring = False
         self._thread = threading.Thread(target=self._run_in_thread, name="backup", daemon=True)
 
@@ -174,23 +175,25 @@ class Runner:
 
     def _unread(self, catalog: Catalog, place: lineage.Place) -> UnreadLeases:
         """Ask for the TTLs that the previous runner hasn't stored."""
-        found: UnreadLeases = []
-        if place.parent and (first := place.parent.head.unread_revision):
+        requests: UnreadLeases = []
+        first = place.parent.head.unread_revision if place.parent else 0
+        if first:
             for file in catalog.newest().changes_after(first - 1):
                 with suppress(Damaged):
                     changes = format.read_changes(self.target, file)
                     leases = {event.kv.lease for event in changes.events}
                     if unread := leases - {0, *changes.ttl_seconds}:
-                        found.append((file, [self._leases.request(unread, file.last)]))
-        return found
+                        requests.append((file, [self._leases.request(unread, file.last)]))
+        return requests
 
     async def _refuse_second_writer(self, catalog: Catalog) -> None:
         """Raise `BackupError` if another runner is writing. A stalled runner is replaced instead:
         that runner sees the new series before its next upload, and then fails this check."""
-        last = next((one for one in reversed([*catalog.series.values()]) if one.origin), None)
+        recorded = [series for series in catalog.series.values() if series.origin]
+        last = recorded[-1] if recorded else None
         if not (last and last.origin) or last.head.is_stopped or last.name in self._own_series:
             return
-        self._writer = None  # the other's retention applies
+        self._writer = None  # the other runner's retention applies
         await self._pause(2.5 * self.policy.upload_seconds)
         with suppress(Damaged):
             if await in_thread(format.read_head, self.target, last.origin) != last.head:
@@ -235,11 +238,14 @@ class Runner:
         return now - sum(seconds for seconds, until in self._leaps if monotonic < until)
 
     def _note_earlier_leaps(self, catalog: Catalog) -> None:
-        """Count every time between two series as a possible leap of the clock."""
+        """Delay expiry after each pause in the backup, because the clock may have jumped forward
+        instead."""
         now = self.source.clock.wall()
         self._note_leap(now - catalog.newest().end)
-        series = [one for one in catalog.series.values() if one.origin or one.snapshots]
-        for before, after in pairwise(series):
+        recorded = [
+            series for series in catalog.series.values() if series.origin or series.snapshots
+        ]
+        for before, after in pairwise(recorded):
             self._note_leap(after.start - before.end.time, now - after.start)
 
     def _note_leap(self, seconds: float, ago_seconds: float = 0.0) -> None:

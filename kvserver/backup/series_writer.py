@@ -141,7 +141,7 @@ class SeriesWriter:
             # head that claims nothing new are written before them.
             users_files = len(self._users.unstored)
             start = parent.end if parent else self._origin.start
-            head = parent.head if parent else Head(0, start.time, start.revision)
+            head = parent.head if parent else Head(time=start.time, sampled_revision=start.revision)
             head = replace(head, revision=start.revision, digest="", users_files=users_files)
             head = replace(head, has_snapshot=False, is_stopped=False)
             for _ in range(users_files):
@@ -280,7 +280,7 @@ class SeriesWriter:
                 with self._progress.retried("users", self._recording.ended):
                     await self._snapshot(index=None)
                     user_pauses = backoff(seconds_max)
-                    # Users that change all the time keep the member busy for a quarter of the time.
+                    # If users change constantly, download for only a quarter of the time.
                     pause = min(3 * (self._clock.monotonic() - started), seconds_max)
             else:
                 self._progress.note_success("users")
@@ -306,8 +306,11 @@ class SeriesWriter:
             age_seconds = self._clock.wall() - period.snapshots[-1].time
             if -2 < age_seconds < self._policy.snapshot_seconds:  # its time is rounded up
                 return self._policy.snapshot_seconds - age_seconds
-        ours = series.get(self._origin.series)
-        await self._snapshot(index=ours.snapshots[-1].index + 1 if ours and ours.snapshots else 0)
+        own_series = series.get(self._origin.series)
+        index = 0
+        if own_series and own_series.snapshots:
+            index = own_series.snapshots[-1].index + 1
+        await self._snapshot(index=index)
         return self._policy.snapshot_seconds
 
     async def _compare_after_removal(self, period: Period | None) -> None:
@@ -406,7 +409,8 @@ class SeriesWriter:
             _, ttls = self.unread_leases[-1]
             await self._wait(partial(leases.is_read, ttls), seconds)
             await self._upload()
-        if (stored := recording.head().revision) < last:
+        stored = recording.head().revision
+        if stored < last:
             log.warning("the backup ends at revision %d, but the cluster has %d", stored, last)
         if not (self._has_snapshot or self._origin.parent):
             log.warning("the backup is stopped before its first snapshot is stored")
@@ -430,8 +434,11 @@ class SeriesWriter:
             self._batch = []
             await self._write_head()
         await self._write_head()
-        while self.unread_leases and leases.is_read(self.unread_leases[0][1]):
-            await in_thread(_add_ttls, self._target, *self.unread_leases[0])
+        while self.unread_leases:
+            file, ttls = self.unread_leases[0]
+            if not leases.is_read(ttls):
+                break
+            await in_thread(_add_ttls, self._target, file, ttls)
             del self.unread_leases[0]
 
     async def _upload_batch(self, batch: list[Revision], ttls_due: float) -> None:
@@ -462,11 +469,15 @@ class SeriesWriter:
         while self._unstored_compactions:
             await in_thread(format.write_compaction, self._target, self._unstored_compactions[0])
             self._unstored_compactions.popleft()
+        unread_revision = 0
+        if self.unread_leases:
+            oldest_file, _ = self.unread_leases[0]
+            unread_revision = oldest_file.first
         head = replace(
             head,
             users_files=self._users.stored_count,
             has_snapshot=self._has_snapshot,
-            unread_revision=self.unread_leases[0][0].first if self.unread_leases else 0,
+            unread_revision=unread_revision,
         )
         if head != self._head:
             await in_thread(format.write_head, self._target, self._origin, head)
@@ -484,7 +495,9 @@ def _is_replaced(target: Target, series: str) -> bool:
     if any(origin.series != series for origin in format.list_origins(target, number)):
         return True
     later = format.list_snapshots(target, number)
-    return any(format.timeline_of(one.series) != format.timeline_of(series) for one in later)
+    return any(
+        format.timeline_of(snapshot.series) != format.timeline_of(series) for snapshot in later
+    )
 
 
 def _is_restorable(period: Period) -> bool:

@@ -14,7 +14,7 @@ from kvserver.client import Client
 
 
 def save_snapshot(client: Client, target: Target) -> StoredSnapshot:
-    """Store one snapshot of a cluster. Also raises `CallFailed`."""
+    """Store one snapshot of a cluster. Raises `BackupError` or `CallFailed`."""
     source = Source(client)
     with temporary_file() as file:
         snapshot = source.download(file, source.revision())
@@ -30,16 +30,18 @@ def store_snapshot(target: Target, file: BinaryIO, cluster_id: int, time: float)
 def _store(
     target: Target, snapshot: StoredSnapshot, file: BinaryIO, cluster_id: int
 ) -> StoredSnapshot:
-    """Other data begins a timeline, so that retention keeps the last snapshot of the old one.
-    Raises `ForeignBackup` for another cluster ID."""
+    """Store a snapshot as a new series. Raises `ForeignBackup` for another cluster ID.
+
+    If its data doesn't continue the backup, it begins a new timeline, so that retention keeps the
+    last snapshot of the old timeline."""
     catalog = read_catalog(target)
     lineage.check_cluster_id(catalog, cluster_id)
     number = timeline = catalog.next_number
     if catalog.periods:
-        found = lineage.compare(snapshot, file, catalog.newest())
-        if found.differs or found.has_new_log:
+        comparison = lineage.compare(snapshot, file, catalog.newest())
+        if comparison.differs or comparison.has_new_log:
             lineage.begin_timeline(catalog, lineage.OTHER_DATA)
-        elif found.is_damaged:
+        elif comparison.is_damaged:
             lineage.begin_timeline(catalog, lineage.DAMAGED)
         else:
             timeline = catalog.newest().timeline

@@ -99,7 +99,8 @@ class Source:
         answered = self.clock.wall()
         oldest = min(max(compacted, 1), header.revision)
         if not self._is_readable(oldest):
-            compacted = bisect_left(range(header.revision), True, oldest, key=self._is_readable)
+            # Search for the first readable revision, which is the compact revision.
+            compacted = bisect_left(range(header.revision), True, lo=oldest, key=self._is_readable)
         auth = users.read_version(client)
         status = client.status()  # behind a load balancer, its member may be behind
         if any("CORRUPT" in text for text in status.errors):
@@ -160,7 +161,8 @@ class Source:
     def _chunks(self, endpoint: Endpoint) -> Generator[bytes, None, None]:
         """Yield a member's snapshot, from a separate connection: on a slow link, samples would wait
         behind its data."""
-        due = self._client.status().dbSize / PREPARED_BYTES_PER_SECOND_MIN + self.clock.monotonic()
+        preparation_seconds = self._client.status().dbSize / PREPARED_BYTES_PER_SECOND_MIN
+        due = self.clock.monotonic() + preparation_seconds
         has_ended = threading.Event()
         has_stalled = threading.Event()
 
@@ -168,13 +170,13 @@ class Source:
             while not has_ended.wait(self._stall_seconds / 10):
                 if self.clock.monotonic() - due > self._stall_seconds:
                     has_stalled.set()
-                    own.close()
+                    own_client.close()
                     return
 
-        with Client(self._client.config) as own:
+        with Client(self._client.config) as own_client:
             threading.Thread(target=close_if_stalled, name="backup_stall", daemon=True).start()
             try:
-                for chunk in SnapshotDownload(own.transport, endpoint, DOWNLOAD_SECONDS):
+                for chunk in SnapshotDownload(own_client.transport, endpoint, DOWNLOAD_SECONDS):
                     due = self.clock.monotonic()
                     yield chunk
             except CallFailed:

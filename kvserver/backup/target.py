@@ -20,7 +20,7 @@ from kvserver.platform import system
 from kvserver.platform.clock import SystemClock
 
 URL_OPTIONS = ("endpoint", "region")
-PARTIAL = re.compile(r".*/\.keydeck-partial-(\d+)-\w+")
+PARTIAL = re.compile(r".*/\.keydeck-partial-(?P<time>\d+)-\w+")
 """The name of a file that is still being written, or was left by a crash, with its Unix time."""
 
 
@@ -33,7 +33,7 @@ class Target(Hashable, Protocol):
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
         """Yield the full name and the size in bytes of each object in `folder` whose full name
-        sorts after `after`, in order. An object store is listed only as far as that is used."""
+        sorts after `after`, in order. An object store is listed only as far as the caller reads."""
 
     def read(self, name: str, file: BinaryIO) -> None:
         """Copy an object to `file`. Raises `Damaged` if it doesn't exist, and `OSError` if `file`
@@ -62,7 +62,9 @@ def open_target(url: str, options: Mapping[str, str] | None = None) -> Target:
     except ValueError:
         parts = urlsplit("")
     query = dict(parse_qsl(parts.query, keep_blank_values=True))
-    if "@" in parts.netloc + query.get("endpoint", "") or not set(query) <= set(URL_OPTIONS):
+    has_credentials = "@" in parts.netloc or "@" in query.get("endpoint", "")
+    has_unknown_option = any(name not in URL_OPTIONS for name in query)
+    if has_credentials or has_unknown_option:
         raise TargetError(
             "a backup URL can only have the options endpoint and region; credentials belong in "
             "environment variables"
@@ -70,7 +72,7 @@ def open_target(url: str, options: Mapping[str, str] | None = None) -> Target:
     if parts.scheme == "file" and parts.path and not parts.netloc and not query:
         return Directory(Path(unquote(parts.path)))
     if parts.scheme != "s3" or not parts.netloc or ":" in parts.netloc:
-        raise TargetError("a backup URL is a directory or s3://BUCKET/PREFIX")
+        raise TargetError("a backup URL must be a directory or s3://BUCKET/PREFIX")
     try:
         from kvserver.backup.bucket import Bucket  # obstore is optional
     except ImportError:
@@ -144,7 +146,8 @@ class Directory:
             _sync(path.parent)
 
     def _hand_over(self, descriptor: int, folder: Path) -> None:
-        """Give a new file to the owner of its folder, who couldn't read what root has written."""
+        """Make the folder's owner the owner of a new file. Otherwise that user couldn't read a file
+        that root has written."""
         owner = folder.stat()
         if os.fstat(descriptor).st_uid != owner.st_uid:
             try:
@@ -155,7 +158,8 @@ class Directory:
                     raise TargetError(text) from None
 
     def _check_root(self) -> None:
-        """Fail if the root isn't the one that was written to. Another mount of it has its files."""
+        """Raise `TargetError` if the root directory was replaced since the last write. A directory
+        that was only mounted again is accepted, because it has the last written file."""
         if written := self._written:
             root, file = written
             is_same = self._root.exists() and os.path.samestat(root, self._root.stat())
@@ -199,7 +203,8 @@ def temporary_space() -> Iterator[None]:
 
 @contextmanager
 def temporary_file() -> Iterator[BinaryIO]:
-    """Yield a file without a name in `TMPDIR`. Errors of the caller's other files pass."""
+    """Yield a file without a name in `TMPDIR`. Raises `BackupError` if there is no space for this
+    file. Errors of the caller's other files aren't converted."""
     with temporary_space():
         raw = _TemporaryFile(_unnamed_descriptor(), "r+b")
     with io.BufferedRandom(raw) as file:

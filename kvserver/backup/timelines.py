@@ -25,8 +25,12 @@ class Timeline:
     """The number of keys at its end; None if that state is damaged."""
 
     def __str__(self) -> str:
-        special = {None: "damaged data", 1: "1 key"}
-        content = special.get(self.keys, f"{self.keys} keys")
+        if self.keys is None:
+            content = "damaged data"
+        elif self.keys == 1:
+            content = "1 key"
+        else:
+            content = f"{self.keys} keys"
         return (
             f"Timeline {self.number}: {time_text(self.start)} to {time_text(self.end)}, ends with "
             f"{content} at revision {self.last_revision}. It began because {self.reason}."

@@ -5,8 +5,9 @@ their version, and a snapshot is downloaded when that has changed. A restored cl
 versions. So a series inherits its parent's users only if the Raft log goes on, and only until it
 has downloaded a snapshot.
 
-A moment has the users of a snapshot with its version. Without one, it has the access that the
-snapshots before and after it have in common; without a later snapshot, it has none.
+A restore takes the users from a snapshot that has the same version as the restored moment. If there
+is no such snapshot, it grants only the access that the snapshots before and after the moment have
+in common. If there is no later snapshot either, the users lose their passwords and roles.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ ROOT = b"root"
 
 
 class AuthVersion(NamedTuple):
-    """It only grows: every change raises `revision`, except that authentication is turned on."""
+    """The version of a cluster's users and roles, which only grows. Turning authentication on sets
+    `is_enabled`; every other change raises `revision`."""
 
     revision: int
     is_enabled: bool
@@ -79,7 +81,8 @@ class Users:
 
     def common_with(self, other: Users) -> Users:
         """Return only the users, passwords, roles and permissions that both have."""
-        their_users, their_roles = other.users, other.roles
+        their_users = other.users
+        their_roles = other.roles
         users = [user for name, user in self.users.items() if name in their_users]
         for user in users:
             user.roles[:] = [name for name in user.roles if name in their_users[user.name].roles]
@@ -88,35 +91,43 @@ class Users:
         roles = []
         for name, role in self.roles.items():
             if name in their_roles:
-                kept = [one for one in role.keyPermission if one in their_roles[name].keyPermission]
+                kept = [
+                    permission
+                    for permission in role.keyPermission
+                    if permission in their_roles[name].keyPermission
+                ]
                 roles.append(Role(name=name, keyPermission=kept))
         return Users.of(self.version, users, roles)
 
     def usable(self, version: AuthVersion) -> tuple[Users, str]:
-        """Return these users with `version`. If that needs root and it has no password, it gets a
-        random one, which is returned too."""
-        users, password = self.users, ""
+        """Return these users with `version`, and root's new password or an empty string.
+
+        If authentication is on, root must be able to sign in. So root gets the root role, and a
+        random password if its password is unknown."""
+        users = self.users
+        password = ""
         if version.is_enabled:
             root = users.setdefault(ROOT, User(name=ROOT, options=UserAddOptions()))
             root.roles[:] = sorted({*root.roles, ROOT})
             if not (root.password or root.options.no_password):
-                root.password = hash_password(password := secrets.token_hex(12), COST_DEFAULT)
+                password = secrets.token_hex(12)
+                root.password = hash_password(password, COST_DEFAULT)
         return Users.of(version, users.values(), self.roles.values()), password
 
 
 def users_in(image: Image) -> Users:
     """Return the users of a snapshot. Raises `ImageError`."""
     stored = dict(image.tables())
-    return Users(
-        {
-            table: {key: value for pairs in stored.get(table.encode(), ()) for key, value in pairs}
-            for table in (AUTH, AUTH_ROLES, AUTH_USERS)
-        }
-    )
+    tables: dict[str, dict[bytes, bytes]] = {}
+    for table in (AUTH, AUTH_ROLES, AUTH_USERS):
+        tables[table] = {}
+        for pairs in stored.get(table.encode(), ()):
+            tables[table].update(pairs)
+    return Users(tables)
 
 
 def read_version(client: Client) -> AuthVersion:
-    """Raises `CallFailed`, or `BackupError` for etcd 3.4."""
+    """Read the version of the users. Raises `CallFailed`, or `BackupError` for etcd 3.4."""
     try:
         status = auth_status(client)
     except CallFailed as error:

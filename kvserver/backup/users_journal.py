@@ -17,7 +17,8 @@ from kvserver.backup.users import NO_USERS, AuthVersion, Users
 
 
 class UsersJournal:
-    """Owned by a `SeriesWriter`, which stores the files."""
+    """The changes and copies of one series' users. A `SeriesWriter` owns the journal, and stores
+    its files."""
 
     def __init__(self, series: str, version: AuthVersion, since: Point, until: Point) -> None:
         self.unstored: deque[tuple[UsersFile, Users]] = deque()

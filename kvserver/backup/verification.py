@@ -33,8 +33,9 @@ def verify(moment: Moment) -> Restored:
         temporary_space(),
         tempfile.TemporaryDirectory(prefix="keydeck-verify-") as directory,
     ):
+        layout = DataDir.at(directory)
         try:
-            restore(RealFileSystem(), path, layout := DataDir.at(directory), CLUSTER)
+            restore(RealFileSystem(), path, layout, CLUSTER)
         except ImageError as error:
             raise Damaged(f"{moment.snapshot.name} can't be restored: {error}") from None
         return replace(restored, size_bytes=os.path.getsize(layout.database))
@@ -66,15 +67,15 @@ def find_problems(catalog: Catalog) -> Iterator[str]:
 
 def _problems(period: Period) -> Iterator[str]:
     try:
-        first, series = period.snapshots[0], period.series[0]
+        first = period.snapshots[0]
+        series = period.series[0]
         start = format.Point.at(first.revision, first.time)
         Moment(period, first, first.revision, first.time, (), series, start).users_files()
     except Damaged as error:
         yield str(error)
     for snapshot, later in zip(period.snapshots, [*period.snapshots[1:], None], strict=True):
-        end = min(
-            later.revision if later else period.last_revision, period.series[-1].head.revision
-        )
+        next_revision = later.revision if later else period.last_revision
+        end = min(next_revision, period.series[-1].head.revision)
         try:
             keys = _keys(period.at_revision(max(end, snapshot.revision), snapshot))
             is_comparable = later is not None and snapshot.revision <= end == later.revision
@@ -86,11 +87,11 @@ def _problems(period: Period) -> Iterator[str]:
 
 def _keys(moment: Moment) -> bytes:
     """Return a digest of the records of all keys at a moment."""
-    found = hashlib.sha256()
+    total = hashlib.sha256()
     with key_table() as digests:
         for position, kv in read_records(replace(moment, may_fall_back=False)):
             exists = kv.key and not is_tombstone(position)
             digests.set(kv.key, hashlib.sha256(kv.SerializeToString()).digest() if exists else None)
         for _, digest in digests.items():
-            found.update(digest)
-    return found.digest()
+            total.update(digest)
+    return total.digest()

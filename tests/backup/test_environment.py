@@ -221,7 +221,7 @@ def test_interrupted_restore_leaves_nothing_and_can_be_repeated(url: str, monkey
 
 def test_endpoint_that_a_variable_would_override_is_refused(monkeypatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:1")
-    with pytest.raises(TargetError, match="AWS_ENDPOINT_URL_S3 names another server"):
+    with pytest.raises(TargetError, match="AWS_ENDPOINT_URL_S3 differs from"):
         open_target("s3://bucket?endpoint=http://127.0.0.1:2")
 
 
