@@ -41,7 +41,8 @@ class PasswordForm(Form):
     def clean(self) -> None:
         if self.errors:
             return
-        account, data = self.request.user, self.cleaned_data
+        account = self.request.user
+        data = self.cleaned_data
         if "current" in self.fields:
             self._check_current(account)
         if data["new"] != data["again"]:
@@ -100,7 +101,7 @@ class LinkForm(Form):
         return subject
 
     def save(self) -> None:
-        """Link the account, and end the access of its previous password or identity."""
+        """Link the account, and invalidate its sessions and its previous password or identity."""
         account = self.account
         account.identity = identity_of(self.cleaned_data["subject"])
         account.save(update_fields=["identity"])
@@ -128,7 +129,8 @@ class AccountForm(NameForm):
         del self.fields["username" if account.pk else "is_active"]
         self.initial = {"is_active": account.is_active, "is_admin": account.is_admin}
         if account.pk:
-            self.initial |= {f"role-{g.cluster_id}": g.role for g in account.grants.all()}
+            for grant in account.grants.all():
+                self.initial[f"role-{grant.cluster_id}"] = grant.role
         self.initial["shown"] = urlencode(sorted(self.initial.items()))
         choices = [("", "no role"), *((role.value, role.label) for role in Role)]
         self.grants = []
@@ -145,8 +147,10 @@ class AccountForm(NameForm):
             self.add_error("is_admin", "This account has changed. Open it again from Accounts.")
 
     def save(self) -> None:
-        account, data = self.account, self.cleaned_data
-        account.is_admin, account.is_active = data["is_admin"], data.get("is_active", True)
+        account = self.account
+        data = self.cleaned_data
+        account.is_admin = data["is_admin"]
+        account.is_active = data.get("is_active", True)
         account.save(update_fields=["is_admin", "is_active"] if account.pk else None)
         if "is_active" in self.changed_data:
             end_sessions(account)

@@ -23,7 +23,7 @@ from console.domain.accounts.group_roles import EVERYBODY
 
 REQUEST_SECONDS = 30
 STARTED_SIGN_INS_MAX = 20
-"""A browser can start one in each tab. authlib stores them in the session, without a limit."""
+"""The most unfinished sign-ins in a session. Each tab can start one, and authlib sets no limit."""
 
 
 class ProviderError(Exception):
@@ -50,12 +50,13 @@ def claims_of(request: HttpRequest) -> dict[str, Any]:
         token = client.authorize_access_token(request)
         claims: dict[str, Any] = token["userinfo"]  # only the ID token's claims
         audience = claims["aud"]
-        if client.client_id not in (audience if isinstance(audience, list) else [audience]):
+        audiences = audience if isinstance(audience, list) else [audience]
+        if client.client_id not in audiences:
             raise ProviderError("the ID token is for another application")
         needs_groups = any(rule.group != EVERYBODY for rule in settings.OIDC_ROLES)
         has_endpoint = "userinfo_endpoint" in client.load_server_metadata()
         if needs_groups and has_endpoint and settings.OIDC_GROUPS_CLAIM not in claims:
-            # Without its lifetime: authlib regards a token as expired a minute early.
+            # Omit the expiry time, because authlib regards a token as expired a minute early.
             user_info = client.userinfo(token={"access_token": token["access_token"]})
             if user_info["sub"] != claims["sub"]:
                 raise ProviderError("the UserInfo response is for another user")

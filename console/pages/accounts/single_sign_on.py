@@ -44,7 +44,9 @@ def _provider() -> ModuleType:
 
 @allow(Who.ANYONE)
 def sso_start(request: HttpRequest) -> HttpResponse:
-    """Redirect to the provider's sign-in page."""
+    """Redirect to the provider's sign-in page.
+
+    Raises `Http404` if single sign-on is off, and `BadRequest` if the Host header is too long."""
     provider = _provider()
     # Any visitor can create this session. It stores the host, whose port may have any length.
     if len(request.get_host()) > HOST_CHARACTERS_MAX:
@@ -80,7 +82,8 @@ def sso_end(request: HttpRequest) -> HttpResponse:
 
 
 def _sign_in_error(request: HttpRequest, username: str, text: str, status: int) -> HttpResponse:
-    if username:  # any visitor can cause the other errors, without throttling
+    # Errors without a name aren't audited, because any visitor could flood the log with them.
+    if username:
         note(request, "sign in", username, outcome=Outcome.REFUSED, detail=text)
     context = {"title": "Sign in", "next": "/", "error": text, "form": SignInForm(request)}
     return render(request, "accounts/login.html", context, status=status)
@@ -93,7 +96,9 @@ def name_of(claims: Mapping[str, Any]) -> str:
 
 
 def account_of(claims: Mapping[str, Any]) -> Account:
-    """Return the account for these claims, creating it if needed, and update its roles."""
+    """Return the account for these claims, creating it if needed, and update its roles.
+
+    Raises `NotAllowed` if the user may not sign in."""
     groups = claims.get(settings.OIDC_GROUPS_CLAIM) or []
     if not claims["sub"]:
         raise NotAllowed("The identity provider has sent no user ID. Contact a console admin.")
@@ -124,7 +129,9 @@ def account_of(claims: Mapping[str, Any]) -> Account:
 
 
 def _check_new_name(name: str, identity: str, email: str) -> None:
-    """Raise NotAllowed if a new account can't have this name. If it is taken, ask the admins."""
+    """Raise `NotAllowed` if a new account can't have this name.
+
+    If the name is taken, also store a request to link the existing account to `identity`."""
     try:
         Account().check_name(name)
     except ValidationError as error:

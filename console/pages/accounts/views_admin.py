@@ -43,93 +43,97 @@ def new_account(request: HttpRequest) -> HttpResponse:
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def account(request: HttpRequest, pk: int) -> HttpResponse:
-    found = get_object_or_404(Account, pk=pk)
-    form = AccountForm.posted(request, account=found)
+    edited = get_object_or_404(Account, pk=pk)
+    form = AccountForm.posted(request, account=edited)
     if not form.is_valid():
         return _form(form)
     with as_console_admin(request):
         form.save()
-    note(request, "change account", found.username, detail=_roles_text(found))
-    messages.success(request, f"Account {found.username} was saved.")
+    note(request, "change account", edited.username, detail=_roles_text(edited))
+    messages.success(request, f"Account {edited.username} was saved.")
     return redirect("accounts")
 
 
 @allow(Who.CONSOLE_ADMIN, "POST")
 def reset_password(request: HttpRequest, pk: int) -> HttpResponse:
-    found = get_object_or_404(Account, pk=pk)
-    if found.identity:
+    """Set a temporary password. Raises `PermissionDenied` if the account uses single sign-on."""
+    account = get_object_or_404(Account, pk=pk)
+    if account.identity:
         raise PermissionDenied("This account uses single sign-on, so it can't have a password.")
-    password = found.set_temporary_password()
+    password = account.set_temporary_password()
     with as_console_admin(request):
-        found.save_password()
-    note(request, "reset password", found.username)
-    return _show_password(request, found, password)
+        account.save_password()
+    note(request, "reset password", account.username)
+    return _show_password(request, account, password)
 
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def rename_account(request: HttpRequest, pk: int) -> HttpResponse:
-    found = get_object_or_404(Account, pk=pk)
-    form = NameForm.posted(request, account=found)
+    account = get_object_or_404(Account, pk=pk)
+    form = NameForm.posted(request, account=account)
     if not form.is_valid():
-        context = page_context("accounts", found.username) | {"form": form, "account": found}
+        context = page_context("accounts", account.username) | {"form": form, "account": account}
         return render(request, "accounts/rename.html", context, status=form.status)
     if form.has_changed():
-        old_name, found.username = found.username, form.cleaned_data["username"]
+        old_name = account.username
+        account.username = form.cleaned_data["username"]
         with as_console_admin(request):
-            found.save(update_fields=["username"])
-            found.link_requests.all().delete()
-            note(request, "rename account", f"{old_name} → {found.username}")
-        messages.success(request, f"Account {old_name} was renamed to {found.username}.")
+            account.save(update_fields=["username"])
+            account.link_requests.all().delete()
+            note(request, "rename account", f"{old_name} → {account.username}")
+        messages.success(request, f"Account {old_name} was renamed to {account.username}.")
     return redirect("accounts")
 
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def link_account(request: HttpRequest, pk: int) -> HttpResponse:
-    found = get_object_or_404(Account, pk=pk)
-    requests = _link_requests().filter(account=found)
+    account = get_object_or_404(Account, pk=pk)
+    requests = _link_requests().filter(account=account)
     if subject := request.GET.get("subject"):
         requests = requests.filter(identity=identity_of(subject))
     waiting = requests.first()
     initial = {"subject": waiting.subject} if waiting else {}
-    form = LinkForm.posted(request, account=found, initial=initial)
+    form = LinkForm.posted(request, account=account, initial=initial)
     # An admin who links their own account to the wrong ID could lock out the last admin.
-    is_possible = bool(settings.OIDC_ISSUER) and found != request.user
+    is_possible = bool(settings.OIDC_ISSUER) and account != request.user
     if not (is_possible and form.is_valid()):
-        context = page_context("accounts", found.username) | {
+        context = page_context("accounts", account.username) | {
             "form": form,
-            "account": found,
+            "account": account,
             "issuer": settings.OIDC_ISSUER,
             "is_possible": is_possible,
             "waiting": waiting,
         }
         return render(request, "accounts/link.html", context, status=form.status)
-    before = found.identity or "a password"
+    before = account.identity or "a password"
     with as_console_admin(request):
         form.save()
-        note(request, "link account", found.username, detail=f"from {before} to {found.identity}")
-    messages.success(request, f"Account {found.username} now uses single sign-on.")
+        note(
+            request, "link account", account.username, detail=f"from {before} to {account.identity}"
+        )
+    messages.success(request, f"Account {account.username} now uses single sign-on.")
     return redirect("accounts")
 
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def delete_account(request: HttpRequest, pk: int) -> HttpResponse:
-    """Admins can't delete their own account, so one admin always remains."""
-    found = get_object_or_404(Account, pk=pk)
-    if request.method != "POST" or found == request.user:
-        context = page_context("accounts", found.username) | {"account": found}
+    """Delete an account. Admins can't delete their own, so one admin always remains."""
+    account = get_object_or_404(Account, pk=pk)
+    if request.method != "POST" or account == request.user:
+        context = page_context("accounts", account.username) | {"account": account}
         return render(request, "accounts/delete.html", context)
     with as_console_admin(request):
-        note(request, "delete account", found.username, detail=_roles_text(found))
-        end_sessions(found)
-        found.delete()
-    messages.success(request, f"Account {found.username} was deleted.")
+        note(request, "delete account", account.username, detail=_roles_text(account))
+        end_sessions(account)
+        account.delete()
+    messages.success(request, f"Account {account.username} was deleted.")
     return redirect("accounts")
 
 
 def _link_requests() -> QuerySet[LinkRequest]:
     """The requests that came from the configured provider, newest first."""
-    found = LinkRequest.objects.filter(identity__startswith=identity_of(""))
-    return found.select_related("account").order_by("-at")
+    requests = LinkRequest.objects.filter(identity__startswith=identity_of(""))
+    return requests.select_related("account").order_by("-at")
 
 
 def _roles_text(account: Account) -> str:
@@ -138,7 +142,9 @@ def _roles_text(account: Account) -> str:
     if account.is_admin:
         return "admin of the console"
     grants = account.grants.select_related("cluster")
-    return ", ".join(f"{Role(g.role).label} on {g.cluster}" for g in grants) or "no role"
+    return (
+        ", ".join(f"{Role(grant.role).label} on {grant.cluster}" for grant in grants) or "no role"
+    )
 
 
 def _form(form: AccountForm) -> HttpResponse:

@@ -34,18 +34,27 @@ def alerts(request: ConsoleRequest) -> HttpResponse:
 
 def _list(request: ConsoleRequest) -> HttpResponse:
     account = request.user
-    visible, targets = Alert.objects.visible_to(account), _targets(account)
-    silences = [s for s in Silence.active() if _has_role(account, s.cluster, Role.VIEWER)]
+    visible = Alert.objects.visible_to(account)
+    targets = _targets(account)
+    silences = [
+        silence for silence in Silence.active() if _has_role(account, silence.cluster, Role.VIEWER)
+    ]
     firing = visible.firing().order_by("-severity", "-pk")
     failing = Delivery.objects.filter(state=Delivery.State.PENDING).exclude(error="")
     context = {
         **page_context("alerts"),
         "firing": [
-            (alert, any(s.covers(alert) for s in silences), f"alert-{alert.pk}" in targets)
+            (
+                alert,
+                any(silence.covers(alert) for silence in silences),
+                f"alert-{alert.pk}" in targets,
+            )
             for alert in firing
         ],
         "resolved": visible.exclude(resolved_at=None).order_by("-resolved_at")[:RESOLVED_SHOWN],
-        "silences": [(s, _has_role(account, s.cluster, Role.OPERATOR)) for s in silences],
+        "silences": [
+            (silence, _has_role(account, silence.cluster, Role.OPERATOR)) for silence in silences
+        ],
         "may_silence": bool(targets),
         "has_recipients": NotificationTarget.objects.exists(),
         "failing_count": failing.count(),
@@ -74,18 +83,21 @@ def silence(request: ConsoleRequest) -> HttpResponse:
     if not form.is_valid():
         context = {**page_context("alerts", "Silence alerts"), "form": form, "targets": targets}
         return render(request, "alerts/silence.html", context, status=form.status)
-    new, hours = targets[form.cleaned_data["target"]], form.cleaned_data["hours"]
-    new.ends_at = now() + timedelta(hours=hours)
-    new.reason, new.account_name = form.cleaned_data["reason"], request.user.username
-    new.save()
-    detail = " · ".join(filter(None, [f"for {DURATIONS[hours]}", new.reason]))
-    note(request, "silence alerts", str(new), detail=detail, cluster=new.cluster)
+    new_silence = targets[form.cleaned_data["target"]]
+    hours = form.cleaned_data["hours"]
+    new_silence.ends_at = now() + timedelta(hours=hours)
+    new_silence.reason = form.cleaned_data["reason"]
+    new_silence.account_name = request.user.username
+    new_silence.save()
+    detail = " · ".join(filter(None, [f"for {DURATIONS[hours]}", new_silence.reason]))
+    note(request, "silence alerts", str(new_silence), detail=detail, cluster=new_silence.cluster)
     messages.success(request, f"Silenced for {DURATIONS[hours]}.")
     return redirect("alerts")
 
 
 @allow(Who.SIGNED_IN, "POST")
 def end_silence(request: ConsoleRequest) -> HttpResponse:
+    """Delete a silence. Raises `Http404` or `PermissionDenied`."""
     ended = posted_row(request, Silence.objects.all())
     if not _has_role(request.user, ended.cluster, Role.OPERATOR):
         raise PermissionDenied("Ending a silence requires the operator role.")
@@ -109,5 +121,11 @@ def _targets(account: Account) -> dict[str, Silence]:
         f"alert-{alert.pk}": Silence(cluster=alert.cluster, kind=alert.kind, title=alert.title)
         for alert in Alert.objects.visible_to(account).firing()
     }
-    targets |= {f"cluster-{c.slug}": Silence(cluster=c) for c in account.clusters()}
-    return {v: s for v, s in targets.items() if _has_role(account, s.cluster, Role.OPERATOR)}
+    targets |= {
+        f"cluster-{cluster.slug}": Silence(cluster=cluster) for cluster in account.clusters()
+    }
+    return {
+        value: target
+        for value, target in targets.items()
+        if _has_role(account, target.cluster, Role.OPERATOR)
+    }

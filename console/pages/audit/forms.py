@@ -60,7 +60,8 @@ class FilterForm(Form):
     def rows(self) -> QuerySet[AuditRow]:
         """The rows that match the valid fields, newest first."""
         self.is_valid()
-        given, rows = self.cleaned_data, AuditRow.objects.all()
+        given = self.cleaned_data
+        rows = AuditRow.objects.all()
         if text := given.get("q"):
             rows = rows.filter(
                 Q(account_name__icontains=text)

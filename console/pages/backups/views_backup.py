@@ -53,7 +53,8 @@ def browse(request: ConsoleRequest) -> HttpResponse:
         if request.method == "POST":
             return _open(request, name)
         prefix_text = request.GET.get("prefix", "")
-        prefix, after = bytes_of(prefix_text), bytes_of(request.GET.get("after", ""))
+        prefix = bytes_of(prefix_text)
+        after = bytes_of(request.GET.get("after", ""))
         seen = number_of(request.GET.get("seen", "")) if after else 0
     except (ArchiveError, BadAddress) as error:
         return plain(request, CANNOT_OPEN, f"{error}.", 404)
@@ -68,21 +69,18 @@ def browse(request: ConsoleRequest) -> HttpResponse:
         return render(request, "backups/backup.html", context)
     entries, count = backup_index.page_of(index, prefix_range(prefix), after or None, PAGE_KEYS)
     base_url = reverse("browse_snapshot", args=[request.cluster.slug])
+    last = seen + len(entries)
+    next_url = None
+    if entries and last < count:
+        last_key = show(entries[-1].key)
+        next_url = query_url(base_url, file=name, prefix=prefix_text, after=last_key, seen=last)
     context |= {
         "facts": backup_index.facts(index),
         "entries": [(entry, _key_url(request, name, entry.key)) for entry in entries],
         "count": count,
         "first": seen + 1,
-        "last": seen + len(entries),
-        "next_url": query_url(
-            base_url,
-            file=name,
-            prefix=prefix_text,
-            after=show(entries[-1].key),
-            seen=seen + len(entries),
-        )
-        if entries and seen + len(entries) < count
-        else None,
+        "last": last,
+        "next_url": next_url,
     }
     return render(request, "backups/backup.html", context)
 
@@ -112,7 +110,8 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     changed since the comparison."""
     name = request.GET.get("file", "")
     try:
-        path, key = file_of(request.cluster, name), key_of(request)
+        path = file_of(request.cluster, name)
+        key = key_of(request)
         saved = _read_saved_key(path, key)
     except (ArchiveError, BadAddress, BackupError, OSError) as error:
         return plain(request, CANNOT_OPEN, f"{error}.", 404)
@@ -152,7 +151,8 @@ def _render_preview(
 def _put(
     request: WriteRequest, saved: Key, base: int, file: str, context: dict[str, Any]
 ) -> HttpResponse:
-    put, target = restoring_put(request, saved, base), f"{show(saved.key)} from {file}"
+    put = restoring_put(request, saved, base)
+    target = f"{show(saved.key)} from {file}"
     if put is None:
         return _render_preview(request, saved, context)
     written = put_key(request, "take key out of snapshot", put, base=base, target=target)

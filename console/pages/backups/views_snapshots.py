@@ -42,8 +42,9 @@ def snapshots(request: ConsoleRequest) -> HttpResponse:
 
 
 def _page(request: ConsoleRequest, **rejected: Form) -> HttpResponse:
-    """Render the page, with a `rejected` form instead of the unbound one of that name."""
-    continuous, schedule = backup_state(request.cluster), _schedule(request)
+    """Render the page. `rejected` passes an invalid form by name, such as `schedule_form=form`."""
+    continuous = backup_state(request.cluster)
+    schedule = _schedule(request)
     initial = _fields(schedule, continuous.setting)
     health = sampler.poll(request.cluster).health
     rows = request.cluster.snapshots.all()[:SNAPSHOTS_SHOWN]
@@ -53,6 +54,7 @@ def _page(request: ConsoleRequest, **rejected: Form) -> HttpResponse:
     archive = snapshot_job.archive()
     member = None if health.is_corrupt else snapshot_job.source(health)
     etcdctl = etcdctl_for(request.cluster)
+    command = etcdctl.at(member.reached_at).line("snapshot save", "backup.db") if member else ""
     context = page_context("snapshots") | {
         "rows": [(row, LEVELS.get(row.state, ""), _file_exists(row), row.name) for row in rows],
         "running": running,
@@ -68,9 +70,7 @@ def _page(request: ConsoleRequest, **rejected: Form) -> HttpResponse:
         "sources": [row.member for row in health.rows if row.member.reached_at],
         "chosen": member,
         "last": _verified(request).first(),
-        "command": etcdctl.at(member.reached_at).line("snapshot save", "backup.db")
-        if member
-        else "",
+        "command": command,
     }
     return render(
         request, "backups/snapshots.html", context | rejected, status=422 if rejected else 200
@@ -90,9 +90,9 @@ def _other_files(
     if not directory.is_dir():
         return []
     names = sorted(
-        p.name
-        for p in directory.glob("*.db")
-        if p.is_file() and p.name not in known and p.name[0] != "."
+        path.name
+        for path in directory.glob("*.db")
+        if path.is_file() and path.name not in known and not path.name.startswith(".")
     )
     return [
         (
@@ -134,16 +134,25 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
     if not form.is_valid():
         return _page(request, schedule_form=form)
     fields = form.cleaned_data
-    every, count, days = fields["every_minutes"], fields["keep_count"], fields["keep_days"] or 0
+    every = fields["every_minutes"]
+    count = fields["keep_count"]
+    days = fields["keep_days"] or 0
     schedule = _schedule(request)
     schedule.is_on = fields["is_on"]
-    schedule.every_minutes, schedule.keep_count, schedule.keep_days = every, count, days
+    schedule.every_minutes = every
+    schedule.keep_count = count
+    schedule.keep_days = days
     schedule.next_at = _next_due(request, every) if schedule.is_on else None
-    schedule.account, schedule.account_name = request.user, request.user.username
+    schedule.account = request.user
+    schedule.account_name = request.user.username
     schedule.save()
-    period = f"{fields['every']} {fields['unit']}" if fields["every"] > 1 else fields["unit"][:-1]
+    if fields["every"] > 1:
+        period = f"{fields['every']} {fields['unit']}"
+    else:
+        period = fields["unit"].removesuffix("s")
     detail = f"every {period}, keep {count}"
-    detail += f", {days} days" if days else ""
+    if days:
+        detail += f", {days} days"
     action = "schedule snapshots" if schedule.is_on else "stop scheduled snapshots"
     note(request, action, request.cluster.name, detail=detail, cluster=request.cluster)
     messages.success(
@@ -159,7 +168,8 @@ def continuous_backup(request: ConsoleRequest) -> HttpResponse:
     form = ContinuousForm.posted(request)
     if not form.is_valid():
         return _page(request, continuous_form=form)
-    is_on, days = form.cleaned_data["is_continuous"], form.cleaned_data["days"]
+    is_on = form.cleaned_data["is_continuous"]
+    days = form.cleaned_data["days"]
     values = {"is_on": is_on, "keep_days": days, "error": ""}
     ContinuousBackup.objects.update_or_create(cluster=request.cluster, defaults=values)
     action = "start continuous backup" if is_on else "stop continuous backup"
@@ -215,7 +225,7 @@ def download_snapshot(request: ConsoleRequest) -> HttpResponseBase:
 
 @allow(Role.OPERATOR, "POST", all_keys=True)
 def download_saved(request: ConsoleRequest, snapshot: int) -> HttpResponseBase:
-    """Send a saved snapshot to the browser."""
+    """Send a saved snapshot to the browser. Raises `Http404` if it no longer exists."""
     saved = Snapshot.objects.filter(cluster=request.cluster, pk=snapshot).first()
     if saved is None or not _file_exists(saved):
         raise Http404("The snapshot or its file was not found.")
@@ -223,7 +233,8 @@ def download_saved(request: ConsoleRequest, snapshot: int) -> HttpResponseBase:
     row = start_row(request, "download saved snapshot", saved.name)
 
     def on_finish(failure: str) -> None:
-        row.outcome, row.detail = (Outcome.FAILED, failure) if failure else (Outcome.DONE, "")
+        row.outcome = Outcome.FAILED if failure else Outcome.DONE
+        row.detail = failure
         row.save()
 
     chunks: Iterator[bytes] = read_file(path)

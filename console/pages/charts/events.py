@@ -1,4 +1,4 @@
-"""Finds what the charts mark and name: outages, maintenance and leader changes."""
+"""Finds the events that are marked on the charts: outages, maintenance and leader changes."""
 
 from __future__ import annotations
 
@@ -57,14 +57,15 @@ def alert_events(cluster: Cluster, first: int, until: int) -> list[Event]:
 def sample_events(samples: Sequence[SlotSample], span: Span, alerts: list[Event]) -> list[Event]:
     """The outages that were too short for an alert, and the times without samples."""
     names = {sample.member: sample.name for sample in samples if sample.is_up}
-    outages = [
-        Event(first, until, "warn", f"No response from {name}")
-        for member, name in names.items()
-        for first, until in runs(
-            (s.second for s in samples if s.member == member and s.was_down), span.slot_seconds
+    outages = []
+    for member, name in names.items():
+        down_at = (
+            sample.second for sample in samples if sample.member == member and sample.was_down
         )
-        if not any(abs(alert.first - first) <= 2 * span.slot_seconds for alert in alerts)
-    ]
+        for first, until in runs(down_at, span.slot_seconds):
+            has_alert = any(abs(alert.first - first) <= 2 * span.slot_seconds for alert in alerts)
+            if not has_alert:
+                outages.append(Event(first, until, "warn", f"No response from {name}"))
     missing = set(span.slots[1:-1]) - {sample.second for sample in samples}
     gaps = [Event(*run, "gap", "Not measured") for run in runs(missing, span.slot_seconds)]
     return outages[-EVENTS_MAX:] + gaps[-EVENTS_MAX:]
@@ -75,15 +76,15 @@ def change_events(cluster: Cluster, span: Span) -> list[Event]:
     period = _time(span.first), _time(span.until)
     rows = AuditRow.objects.filter(MAINTENANCE, cluster=cluster, at__range=period)
     changes = LeaderChange.objects.filter(cluster=cluster, second__range=(span.first, span.until))
-    events = [
-        Event(at, at, "info", f"{row.action.capitalize()} {row.target[:60]}", row.account_name)
-        for row in rows[:EVENTS_MAX]
-        for at in [int(row.at.timestamp())]
-    ]
-    return events + [
-        Event(c.second, c.second, "leader", f"Leader {c.before} → {c.after}", f"term {c.term}")
-        for c in changes.exclude(before="").order_by("-second")[:EVENTS_MAX]
-    ]
+    events = []
+    for row in rows[:EVENTS_MAX]:
+        second = int(row.at.timestamp())
+        name = f"{row.action.capitalize()} {row.target[:60]}"
+        events.append(Event(second, second, "info", name, row.account_name))
+    for change in changes.exclude(before="").order_by("-second")[:EVENTS_MAX]:
+        name = f"Leader {change.before} → {change.after}"
+        events.append(Event(change.second, change.second, "leader", name, f"term {change.term}"))
+    return events
 
 
 def _time(second: int) -> datetime:

@@ -52,7 +52,7 @@ SLOW = {name: (("Slow if sustained", 1000 * limit),) for name, limit in SLOW_SEC
 
 
 class PeriodForm(Form):
-    """The last `span`, or after zooming the Unix times `first` to `until`."""
+    """The period to show: a `span` that ends now or, after zooming, two Unix times."""
 
     span = forms.ChoiceField(choices=[(name, name) for name in SPANS], required=False)
     first = forms.IntegerField(min_value=1, max_value=UNIX_SECONDS_MAX, required=False)
@@ -61,7 +61,7 @@ class PeriodForm(Form):
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """`unit` is a key of `FORMATS`, and `limits` are (name, value)."""
+    """A chart. `unit` is a key of `FORMATS`, and `limits` are thresholds as (name, value)."""
 
     title: str
     unit: str
@@ -74,20 +74,27 @@ class Chart:
 
     @property
     def as_json(self) -> str:
-        """A limit far above all values is left out, because it would flatten the lines."""
+        """The data for charts.js. A limit far above all values would flatten the lines, so it is
+        left out."""
         largest = max(line.largest for line in self.lines)
-        lines = [(line.name, [v and round(v, 2) for _, v in line.points]) for line in self.lines]
-        limits = [limit for limit in self.limits if 0 < limit[1] <= 4 * largest]
+        lines = []
+        for line in self.lines:
+            values = [None if value is None else round(value, 2) for _, value in line.points]
+            lines.append((line.name, values))
+        limits = [(name, limit) for name, limit in self.limits if 0 < limit <= 4 * largest]
         return json.dumps({"unit": self.unit, "lines": lines, "limits": limits})
 
     @property
     def rows(self) -> list[tuple[int, list[str]]]:
-        """Some points as (Unix time, a text for each line), the newest first."""
+        """Evenly spaced table rows as (Unix time, a text for each line), the newest first."""
         slots = list(zip(*(line.points for line in self.lines), strict=True))
-        return [
-            (points[0][0], ["–" if v is None else FORMATS[self.unit](v) for _, v in points])
-            for points in slots[:: -1 - len(slots) // TABLE_ROWS]
-        ]
+        stride = len(slots) // TABLE_ROWS + 1
+        rows = []
+        for points in slots[::-stride]:
+            second, _ = points[0]
+            texts = ["–" if value is None else FORMATS[self.unit](value) for _, value in points]
+            rows.append((second, texts))
+        return rows
 
 
 FORMATS: dict[str, Callable[[float], str]] = {
@@ -115,17 +122,18 @@ def over_time_live(request: ConsoleRequest) -> HttpResponse:
 
 def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     """The charts of the cluster, or of the member with this hexadecimal ID."""
-    cluster, form, now = request.cluster, PeriodForm(request, request.GET), int(time())
+    cluster = request.cluster
+    form = PeriodForm(request, request.GET)
+    now = int(time())
     chosen = form.cleaned_data if form.is_valid() else {}
     name = chosen.get("span") or DEFAULT_SPAN
     until = min(chosen.get("until") or now, now)
-    first = max(chosen.get("first") or until - SPANS[name][1], until - SPANS["90d"][1])
+    _, span_seconds = SPANS[name]
+    _, span_seconds_max = SPANS["90d"]
+    first = chosen.get("first") or until - span_seconds
+    first = max(first, until - span_seconds_max)
     is_zoomed = bool(chosen.get("first"))
-    oldest = _rows(cluster).filter(second__gte=first).aggregate(at=Min("second"))["at"]
-    is_coarse = max(first, oldest or 0) < now - FINE_KEPT_SECONDS
-    span = series.fitted_span(
-        first, until, None if is_zoomed else oldest, COARSE_SECONDS * is_coarse
-    )
+    span = _span_of(cluster, first, until, now=now, is_zoomed=is_zoomed)
     slot_samples = samples(cluster, span)
     events = alert_events(cluster, first, until)
     events += sample_events(slot_samples, span, events) + change_events(cluster, span)
@@ -140,7 +148,7 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
         *series.trend_findings(size, quota, change_ages),
     ]
     if member:
-        charts = member_charts([each for each in slot_samples if each.member == member], span)
+        charts = member_charts([sample for sample in slot_samples if sample.member == member], span)
         url = page_url(cluster, "member", member=member, span=name)
     else:
         charts = charts_of(slot_samples, span, size, quota)
@@ -152,18 +160,30 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
         "period": span,
         "spans": [(key, label) for key, (label, _) in SPANS.items()],
         "charts": [chart for chart in charts if not chart.is_empty],
-        "timeline": json.dumps({"span": asdict(span), "events": [asdict(e) for e in events]}),
+        "timeline": json.dumps(
+            {"span": asdict(span), "events": [asdict(event) for event in events]}
+        ),
         "events": events,
         "problems": list(dict.fromkeys(event.name for event in events if event.is_problem)),
         "has_gaps": any(event.kind == "gap" for event in events),
-        "findings": [(f, *LINKS.get(f.id, MEMBERS)) for f in findings if span.until > now],
+        "findings": [
+            (finding, *LINKS.get(finding.id, MEMBERS)) for finding in findings if span.until > now
+        ],
         "is_sampled": cluster.is_monitored,
         "has_samples": len({sample.second for sample in slot_samples}) > 1,
     }
 
 
+def _span_of(cluster: Cluster, first: int, until: int, *, now: int, is_zoomed: bool) -> Span:
+    """Divide a period into time slots. Unless the user has zoomed, start at the oldest sample."""
+    oldest = _rows(cluster).filter(second__gte=first).aggregate(at=Min("second"))["at"]
+    is_coarse = max(first, oldest or 0) < now - FINE_KEPT_SECONDS
+    slot_seconds_min = COARSE_SECONDS if is_coarse else 0
+    return series.fitted_span(first, until, None if is_zoomed else oldest, slot_seconds_min)
+
+
 def _rows(cluster: Cluster) -> QuerySet[Sample]:
-    # The grains let the query use the index.
+    # The condition on `grain_seconds` lets the query use the index.
     return Sample.objects.filter(cluster=cluster, grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS))
 
 
@@ -182,19 +202,21 @@ def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
     ]
 
 
-def charts_of(found: list[SlotSample], span: Span, size: Line, quota: int) -> list[Chart]:
+def charts_of(slot_samples: list[SlotSample], span: Span, size: Line, quota: int) -> list[Chart]:
     def by_member(field: str) -> list[Line]:
-        return series.by_member(found, span, lambda sample: getattr(sample, field))
+        return series.by_member(slot_samples, span, lambda sample: getattr(sample, field))
 
-    in_use = series.over_members("In use", found, span, lambda sample: sample.db_in_use_bytes)
-    revisions = series.over_members("Revisions", found, span, lambda sample: sample.revision)
+    in_use = series.over_members(
+        "In use", slot_samples, span, lambda sample: sample.db_in_use_bytes
+    )
+    revisions = series.over_members("Revisions", slot_samples, span, lambda sample: sample.revision)
     full = ("Almost full", QUOTA_SHARE_MAX * quota), ("Quota", quota)
-    free = series.by_member(found, span, series.free_percent)
+    free = series.by_member(slot_samples, span, series.free_percent)
     return [
         Chart("Requests per second", "", by_member("requests_per_second")),
         Chart("Log writes (fsync, 99th percentile)", "ms", by_member("fsync_ms"), SLOW["fsync"]),
         Chart("Largest database", "bytes", [size, in_use], full),
-        Chart("Reachable members", "", [series.answering("Members", found, span)]),
+        Chart("Reachable members", "", [series.answering("Members", slot_samples, span)]),
         Chart("Revisions per second", "", [series.rate(revisions, span.slot_seconds)]),
         Chart("Apply lag (entries)", "", by_member("applied_lag")),
         Chart("Round trip from the console", "ms", by_member("round_trip_ms")),
@@ -204,11 +226,11 @@ def charts_of(found: list[SlotSample], span: Span, size: Line, quota: int) -> li
     ]
 
 
-def member_charts(found: list[SlotSample], span: Span) -> list[Chart]:
+def member_charts(slot_samples: list[SlotSample], span: Span) -> list[Chart]:
     """The charts of one member, from its samples."""
 
     def line(name: str, field: str) -> Line:
-        values = {sample.second: getattr(sample, field) for sample in found}
+        values = {sample.second: getattr(sample, field) for sample in slot_samples}
         return Line(name, tuple((slot, values.get(slot)) for slot in span.slots))
 
     requests = [line("Requests", "requests_per_second"), line("Errors", "errors_per_second")]

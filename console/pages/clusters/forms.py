@@ -129,7 +129,9 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
         if data.get("etcd_password") or data.get("forget_secrets"):
             return False
         new_endpoints = set(data.get("endpoints", "").split()) - set(self._stored.endpoint_list)
-        return bool(new_endpoints) or any(
+        if new_endpoints:
+            return True
+        return any(
             # Ignore white space, because browsers change line endings.
             data.get(name, "").split() != getattr(self._stored, name).split()
             for name in ("tls_ca", "tls_server_name")
@@ -169,7 +171,9 @@ class EtcdSignInForm(Form):
 def free_slug(name: str) -> str:
     """Return an unused slug for `name`, with a number appended if needed."""
     stem = slugify(name)[:40] or "cluster"
-    slug, number = stem, 2
+    slug = stem
+    number = 2
     while slug in RESERVED_SLUGS or Cluster.objects.filter(slug=slug).exists():
-        slug, number = f"{stem}-{number}", number + 1
+        slug = f"{stem}-{number}"
+        number += 1
     return slug

@@ -37,7 +37,8 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         )
     except sign_in_attempts.TooManyAttempts as error:
         return _form(form, next_url, str(error), 429)
-    cluster.credentials = credentials = PersonalCredentials(name, form.cleaned_data["password"])
+    credentials = PersonalCredentials(name, form.cleaned_data["password"])
+    cluster.credentials = credentials
     try:
         auth.try_sign_in(cluster)
     except Unreachable as error:
@@ -49,7 +50,8 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         return _form(form, next_url, text, 401)
     attempt.succeeded()
     remember(request.session, cluster, credentials)
-    cluster.grants.filter(account=request.user).update(sign_in_encrypted="")  # they are replaced
+    # The new credentials replace any that were saved for this account.
+    cluster.grants.filter(account=request.user).update(sign_in_encrypted="")
     note(request, "sign in to etcd", name, cluster=cluster)
     return redirect(next_url) if next_url else redirect("keys", cluster.slug)
 

@@ -28,6 +28,7 @@ def index(request: HttpRequest) -> HttpResponse:
 
 @allow(Who.SIGNED_IN)
 def guide(request: HttpRequest, topic: str) -> HttpResponse:
+    """Show a guide. Raises `Http404` for an unknown topic."""
     path = guides.topics().get(topic)
     if path is None:
         raise Http404("There is no such guide.")
@@ -68,13 +69,16 @@ def to_html(text: str) -> SafeString:
 
 
 def _with_console_addresses(tokens: Sequence[Token]) -> Iterator[Token]:
-    """Change links and images. A link to a file that isn't installed becomes plain text."""
+    """Point links and images to the console's URLs.
+
+    A link to a file that isn't installed becomes plain text."""
     address = ""
     for token in tokens:
         if token.type == "image":
             token.attrSet("src", static(f"guides/{PurePosixPath(str(token.attrs['src'])).name}"))
         elif token.type == "link_open":
-            token.attrSet("href", address := _address(str(token.attrs["href"])))
+            address = _address(str(token.attrs["href"]))
+            token.attrSet("href", address)
         if address or token.tag != "a":
             yield token
 

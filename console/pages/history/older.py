@@ -1,9 +1,11 @@
 """Decides how far back a page replays the history, and offers to search the rest.
 
-Replaying old revisions delays etcd's writes (kvserver/admin/history/replay_limit.py), so there it
-needs the parameter `older`, which the button in history/_older.html adds. Each request searches for
-a few seconds. The browser sends the next one until something is found, so leaving the page ends the
-search. On Keydeck, a first page that has found nothing starts that search by itself."""
+Replaying old revisions delays etcd's writes (kvserver/admin/history/replay_limit.py). So on etcd,
+the user must press the button in history/_older.html, which adds the parameter `older`. On Keydeck,
+the search starts automatically if the first page is empty.
+
+Each request searches for a few seconds, and the browser sends requests until a change is found.
+Leaving the page therefore ends the search."""
 
 from __future__ import annotations
 
@@ -27,6 +29,7 @@ class OlderSearch:
 
 
 def is_asked(request: ConsoleRequest) -> bool:
+    """Whether the request asks for a search of the older history."""
     return "older" in request.GET
 
 
@@ -36,7 +39,7 @@ def replay_from(request: ConsoleRequest, newest: int, compacted: int) -> int:
 
 
 def address_of(request: ConsoleRequest, *without: str) -> Pairs:
-    """The request's parameters, except empty ones and those named."""
+    """The request's parameters, except empty ones and the names in `without`."""
     pairs = [(name, text) for name, texts in request.GET.lists() for text in texts]
     return [(name, text) for name, text in pairs if text and name not in without]
 

@@ -27,6 +27,7 @@ from kvserver.admin.history.replay_limit import RECENT_REVISIONS, UNMEASURED_REV
 from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
+FIRST_WRITE_REVISION = 2
 FILTERS = ("text", "author", "since", "until", "hide", "hide_prefix")
 PERIODS = (
     ("", "All"),
@@ -37,7 +38,7 @@ PERIODS = (
 
 
 def rows_of(cluster: Cluster, entries: Iterable[TimelineEntry], **options: object) -> list[Row]:
-    """Return a row without lines for each entry. `options` are parameters of `restore_url`."""
+    """Return a row for each entry, without its changed lines. `options` go into `restore_url`."""
     return _rows(cluster, [Fold(entry, {}, entry.revision) for entry in entries], **options)
 
 
@@ -58,17 +59,19 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
     change_filter = ChangeFilter.of(request.GET)
     search = Search(request, keys, position)
     author = request.GET.get("author", "").strip().casefold()
-    found = Timeline(ROWS_MAX, folds=change_filter.folds, folds_folders=True)
+    folded = Timeline(ROWS_MAX, folds=change_filter.folds, folds_folders=True)
     authors: set[str] = set()
     for entries in search.batches(change_filter.shows):
         if author:
             changes = changes_of(request.cluster, (entry.sample[0] for entry in entries))
             authors.update(change.author for change in changes.values())
-            entries = [one for one in entries if changes[one.revision].author.casefold() == author]
-        if left_over := found.extend(with_previous(request.reader, entries)):
+            entries = [
+                entry for entry in entries if changes[entry.revision].author.casefold() == author
+            ]
+        if left_over := folded.extend(with_previous(request.reader, entries)):
             search.unread = left_over
             break
-    rows = _rows(request.cluster, found.rows)
+    rows = _rows(request.cluster, folded.rows)
     authors.update(row.change.author for row in rows)
     any_time = address_of(request, "since", "until", "at", "older")
     return {
@@ -86,16 +89,21 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
 
 
 class Search:
-    """One request's pass through the history of a range, backwards from revision `position` (0: the
-    newest), within the period of the address. Raises `BadFilter` and `ClusterError`."""
+    """Reads the history of a range for one request, backwards from `position` (0: the newest).
+
+    The URL's `since` and `until` limit the search. Raises `BadFilter` or `ClusterError`."""
 
     def __init__(self, request: ConsoleRequest, keys: KeyRange, position: int) -> None:
-        self._request, self._keys, self._position = request, keys, position
+        self._request = request
+        self._keys = keys
+        self._position = position
         newest, compacted = request.reader.retained(keys)
-        since, until = (_bounds(request, name, newest) for name in ("since", "until"))
-        self.newest, self._compacted = newest, compacted
+        since = _bounds(request, "since", newest)
+        until = _bounds(request, "until", newest)
+        self.newest = newest
+        self._compacted = compacted
         self._is_approximate = any(bounds and not bounds.is_exact for bounds in (since, until))
-        self._first = max(since.first if since else 0, compacted + 1, 2)
+        self._first = max(since.first if since else 0, compacted + 1, FIRST_WRITE_REVISION)
         self._recent = request.reader.recent_start(newest, compacted)
         self._last = min(until.last if until else newest, position or newest, newest)
         self._size = number_of(request.GET.get("older", ""))
@@ -109,12 +117,15 @@ class Search:
         for part in windows(
             reader, self._keys, first=first, last=self._last, size=self._size, shows=shows
         ):
-            self.unread, self._size = part.start - 1, part.next_size
+            self.unread = part.start - 1
+            self._size = part.next_size
             yield part.entries
 
     def context(self, *, has_found: bool) -> dict[str, Any]:
         """The template context that says what was searched, and how to continue."""
-        request, newest, compacted = self._request, self.newest, self._compacted
+        request = self._request
+        newest = self.newest
+        compacted = self._compacted
         address = address_of(request, "at", "older")
         has_more = self.unread >= self._first
         context: dict[str, Any] = {
@@ -126,11 +137,12 @@ class Search:
             "newest_url": pairs_url(request.path, address) if self._position else "",
             "command": etcdctl_for(request.cluster).watch(self._keys, min(self.unread + 1, newest)),
         }
-        searches_on = not has_found and not request.reader.replay_delays_writes()
-        if has_more and self.unread >= self._recent and not searches_on:
+        continues_automatically = not has_found and not request.reader.replay_delays_writes()
+        if has_more and self.unread >= self._recent and not continues_automatically:
             context["earlier_url"] = pairs_url(request.path, [*address, ("at", str(self.unread))])
         elif has_more:
-            is_shortened = newest - self._recent + 1 not in (RECENT_REVISIONS, UNMEASURED_REVISIONS)
+            recent_count = newest - self._recent + 1
+            is_shortened = recent_count not in (RECENT_REVISIONS, UNMEASURED_REVISIONS)
             context["stops_at_large_change"] = is_shortened and self.unread == self._recent - 1
             context["older"] = older_search(
                 request, self.unread, newest, compacted, has_found=has_found, size=self._size
@@ -140,8 +152,10 @@ class Search:
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """A filter as revisions: `first` is the first one that may be after it, `last` the last one
-    that may be before it."""
+    """A time from the filter, converted to revisions.
+
+    `first` is the first revision that may have been written after that time, and `last` is the last
+    revision that may have been written before it."""
 
     first: int
     last: int

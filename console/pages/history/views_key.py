@@ -10,7 +10,6 @@ from django.shortcuts import render
 from console.audit_log import etcdctl_for
 from console.domain.byte_text import show
 from console.domain.history.versions import Version, versions, window
-from console.domain.records import Key
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.monitoring.authors import changes_of
@@ -91,12 +90,14 @@ def _neighbour_urls(
 def _comparison(request: ConsoleRequest, name: bytes, a: int, b: int) -> dict[str, Any]:
     """Compare the key's values at two revisions, the older one first."""
     old, new = sorted((a, b))
-    sides: list[Key | None] = [request.reader.version(name, revision)[0] for revision in (old, new)]
-    before, after = (side.value if side else None for side in sides)
+    before, _ = request.reader.version(name, old)
+    after, _ = request.reader.version(name, new)
+    old_value = before.value if before else None
+    new_value = after.value if after else None
     return {
         "old": old,
         "new": new,
-        "before": sides[0],
-        "after": sides[1],
-        "diff": compare_bytes(before, after),
+        "before": before,
+        "after": after,
+        "diff": compare_bytes(old_value, new_value),
     }

@@ -67,14 +67,14 @@ def history(request: ConsoleRequest) -> HttpResponse:
         return render(request, "history/range.html", {**page, "denied": error}, status=403)
     except ClusterError as error:
         operation = f"Reading the history of the keys {show(prefix)}"
-        more = {k: page[k] for k in ("section", "crumbs")}
-        return cluster_error(request, error, operation, **more)
+        error_context = {name: page[name] for name in ("section", "crumbs")}
+        return cluster_error(request, error, operation, **error_context)
     return render(request, "history/range.html", page | context)
 
 
 def _last_deletions(request: ConsoleRequest, keys: KeyRange) -> HttpResponse:
-    """Render the offer to restore the keys of an empty folder. It is empty if there were none, or
-    if the history can't be read."""
+    """Render the offer to restore the keys of an empty folder. The response is empty if no keys
+    were deleted, or if the history can't be read."""
     entries: list[TimelineEntry] = []
     with suppress(ClusterError):
         for batch in Search(request, keys, 0).batches():
@@ -153,25 +153,30 @@ def revision(request: ConsoleRequest, revision: int) -> HttpResponse:
     with attempt(f"Reading revision {revision}", **page):
         newest, compacted = request.reader.retained(EVERYTHING)
         is_retained = compacted < revision <= newest
-        found = None
+        replayed = None
         if is_retained and revision >= replay_from(request, newest, compacted):
-            found = request.reader.history(EVERYTHING, start=revision, until=revision)
+            replayed = request.reader.history(EVERYTHING, start=revision, until=revision)
         elif is_retained:
             page["older"] = older_search(request, revision, newest, compacted, has_found=False)
-        entries = list(entries_of(found.events)) if found else []
-        if found and found.left_out:
+        entries = list(entries_of(replayed.events)) if replayed else []
+        if replayed and replayed.left_out:
             entries = list(entries_of(request.reader.events_at(EVERYTHING, revision)))
     context = {
         **page,
         "row": next(iter(rows_of(request.cluster, entries)), None),
         "window": window(compacted, newest, (revision,)),
-        "changes": _with_diffs(found.events) if found else [],
-        "history": found,
+        "changes": _with_diffs(replayed.events) if replayed else [],
+        "history": replayed,
         "is_future": revision > newest,
         "is_compacted": revision <= compacted,
         "command": etcdctl_for(request.cluster).watch(EVERYTHING, revision),
     }
-    status = 200 if is_retained else 410 if revision <= compacted else 404
+    if is_retained:
+        status = 200
+    elif revision <= compacted:
+        status = 410
+    else:
+        status = 404
     return render(request, "history/revision.html", context, status=status)
 
 

@@ -22,7 +22,8 @@ from console.web.key_urls import key_of, key_url, number_of
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def restore_key(request: WriteRequest) -> HttpResponse:
     """Preview the restore of a key's old version; on POST, write it and offer an undo."""
-    name, revision = key_of(request), number_of(request.GET.get("rev", ""))
+    name = key_of(request)
+    revision = number_of(request.GET.get("rev", ""))
     page = key_context(name) | {"tab": "history", "revision": revision}
     operation = f"Restoring the key {show(name)} as of revision {revision}"
     more = {"newest_url": key_url(request.cluster, name)}

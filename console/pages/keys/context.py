@@ -35,8 +35,9 @@ def usual_options(request: ConsoleRequest) -> ViewOptions:
 
 
 def keep_separator(request: ConsoleRequest, view_options: ViewOptions) -> HttpResponse | None:
-    """Remember the separator in the URL of a page. If there is none, redirect to the remembered
-    one, so that the requests of an open page don't depend on other tabs."""
+    """Save the URL's separator in the session, or return a redirect that adds the saved separator.
+
+    With the separator in its URL, an open page isn't affected by a choice in another tab."""
     usual = usual_options(request)
     if request.htmx or usual.separator == view_options.separator:
         return None

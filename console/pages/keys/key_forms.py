@@ -18,14 +18,18 @@ NO_SUCH_LEASE = "No lease with this ID exists on the cluster."
 
 
 class SeenForm(Form):
-    """`base` is the mod_revision of the key that the user saw, or 0 if it didn't exist."""
+    """A form that detects concurrent changes to a key.
+
+    `base` is the mod_revision that the user saw, or 0 if the key didn't exist."""
 
     base = NumberField(required=False, widget=forms.HiddenInput)
 
 
 class LeaseChoiceForm(SeenForm):
-    """The lease of a written key (keys/_lease_choice.html): its current one, none, a new one that
-    `lasts` a number of seconds, or the existing `lease`. Fields that weren't chosen clean to 0."""
+    """Chooses the lease of a key that is written (keys/_lease_choice.html).
+
+    `choice` is "keep" (the current lease), "detach" (no lease), "ttl" (a new lease for `lasts`
+    seconds) or "attach" (the existing `lease`). A field that the choice doesn't use is set to 0."""
 
     choice = forms.ChoiceField(
         choices=[(name, name) for name in ("keep", "detach", "ttl", "attach")], required=False
@@ -34,7 +38,8 @@ class LeaseChoiceForm(SeenForm):
     lease = LeaseField(required=False, label="Lease ID in hexadecimal")
 
     def clean(self) -> None:
-        choice = self.cleaned_data["choice"] = self.cleaned_data.get("choice") or "keep"
+        choice = self.cleaned_data.get("choice") or "keep"
+        self.cleaned_data["choice"] = choice
         for name, needed_by, missing in (
             ("lasts", "ttl", "Enter a duration such as 90s, 10m, 2h or 1d."),
             ("lease", "attach", "Enter a lease ID."),
@@ -62,7 +67,8 @@ class Draft:
         return self.value.decode()
 
     def put(self, lease: int) -> Put:
-        return Put(self.key, self.value, lease, bool(self.base) and self.choice == "keep")
+        keeps_lease = bool(self.base) and self.choice == "keep"
+        return Put(self.key, self.value, lease, keeps_lease)
 
 
 class DraftForm(LeaseChoiceForm):
@@ -84,13 +90,18 @@ class DraftForm(LeaseChoiceForm):
     def __init__(self, *args: Any, key: bytes = b"", **options: Any) -> None:
         super().__init__(*args, **options)
         if key:
-            self.fields["key"].disabled, self.initial["key"] = True, show(key)
+            self.fields["key"].disabled = True
+            self.initial["key"] = show(key)
 
     def rebased(self, theirs: Key | None) -> Draft:
         """Return the draft for a key that has changed to `theirs`, and update the form's input.
-        The choice "keep" stood for the expiry that the user saw: never, or `held_lease`."""
-        draft, held = self.draft(), self.cleaned_data["held_lease"] or 0
-        if draft.choice != "keep" or held == (theirs.lease if theirs else 0):
+
+        With "keep", the user meant the lease that the key had when the edit began. If the lease
+        has changed since, "keep" becomes "attach" or "detach", which restores the earlier state."""
+        draft = self.draft()
+        held = self.cleaned_data["held_lease"] or 0
+        their_lease = theirs.lease if theirs else 0
+        if draft.choice != "keep" or held == their_lease:
             return draft
         choice = "attach" if held else "detach"
         self.data = {name: self[name].value() for name in self.fields}
@@ -115,7 +126,7 @@ class UploadForm(SeenForm):
 
 
 class CopyForm(LeaseChoiceForm):
-    """The initial value of `new` is the key's current name."""
+    """Renames or duplicates a key. The initial value of `new` is the key's current name."""
 
     new = KeyField(
         label="New name", help_text=KEY_HELP, error_messages={"required": "Enter a key."}

@@ -79,15 +79,11 @@ def read_tree(
             revision=view_options.revision or pin,
             is_out_of_time=lambda: time.monotonic() > deadline,
         )
-        above = tuple(
-            Node(
-                path,
-                path[len(base_of(path[:-1], view_options.separator)) :],
-                is_folder=True,
-                count=_count(reader, path, branch, deadline, is_level=path == prefix and not start),
-            )
-            for path in shown
-        )
+        above = []
+        for path in shown:
+            parent = base_of(path[:-1], view_options.separator)
+            count = _count(reader, path, branch, deadline, is_level=path == prefix and not start)
+            above.append(Node(path, path[len(parent) :], is_folder=True, count=count))
     except ClusterError as error:
         return Tree((), 0, None, failure=error)
     rest_url = ""
@@ -102,12 +98,15 @@ def read_tree(
     nodes = branch.nodes
     if start is None and branch.rest is None:
         nodes = tuple(sorted(nodes, key=lambda node: natural_order(node.path)))
-    return Tree(above, len(parents) - len(shown), replace(branch, nodes=nodes), rest_url)
+    return Tree(tuple(above), len(parents) - len(shown), replace(branch, nodes=nodes), rest_url)
 
 
 def _count(
     reader: Reader, path: bytes, branch: Branch, deadline: float, *, is_level: bool
 ) -> int | None:
+    """Return the number of keys in a folder, or None after the deadline.
+
+    `is_level` means that `branch` has already counted this folder."""
     if is_level:
         return branch.total
     if time.monotonic() > deadline:

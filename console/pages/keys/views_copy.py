@@ -33,24 +33,25 @@ def duplicate_key(request: WriteRequest) -> HttpResponse:
 
 
 def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
-    name, verb = key_of(request), "Rename" if is_rename else "Duplicate"
+    name = key_of(request)
+    verb = "Rename" if is_rename else "Duplicate"
     form = CopyForm.posted(request, initial={"new": name})
     page = key_context(name, usual_options(request))
     page |= {"is_rename": is_rename, "verb": verb, "form": form}
     try:
-        found, _ = request.reader.key(name)
-        if found is None:
+        original, _ = request.reader.key(name)
+        if original is None:
             return render(request, "keys/absent.html", page, status=404)
         page |= {
-            "found": found,
-            "held": found.lease_hex if found.lease else "",
-            "lease": lease_of(request, found),
+            "found": original,
+            "held": original.lease_hex if original.lease else "",
+            "lease": lease_of(request, original),
         }
         if not form.is_valid():
             return render(request, "keys/copy.html", page, status=form.status)
         if not form.cleaned_data["base"]:
             return plain(request, "This form is incomplete", "The revision is missing.", 400)
-        return _apply(request, found, form.cleaned_data, page)
+        return _apply(request, original, form.cleaned_data, page)
     except ClusterError as error:
         if error.code == "NOT_FOUND" and form["choice"].value() == "attach":  # spec/kv.md P2
             form.add_error("lease", NO_SUCH_LEASE)
@@ -61,17 +62,22 @@ def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
 
 
 def _apply(
-    request: WriteRequest, found: Key, data: dict[str, Any], page: dict[str, Any]
+    request: WriteRequest, original: Key, data: dict[str, Any], page: dict[str, Any]
 ) -> HttpResponse:
-    new, base = data["new"], data["base"]
-    lease = found.lease if data["choice"] == "keep" else data["lease"]
-    lease = new_lease(request, data["lasts"]) if data["lasts"] else lease
-    txn = copy_txn(found, new, base, lease, is_rename=page["is_rename"])
+    new = data["new"]
+    base = data["base"]
+    if data["lasts"]:
+        lease = new_lease(request, data["lasts"])
+    elif data["choice"] == "keep":
+        lease = original.lease
+    else:
+        lease = data["lease"]
+    txn = copy_txn(original, new, base, lease, is_rename=page["is_rename"])
     action = "rename key" if page["is_rename"] else "duplicate key"
     with recorded(
         request,
         action,
-        f"{show(found.key)} → {show(new)}",
+        f"{show(original.key)} → {show(new)}",
         command=etcdctl_for(request.cluster).txn(txn),
         revision_before=base,
     ) as row:
@@ -84,7 +90,7 @@ def _apply(
         context = page | {"conflict": True, "source": source, "target": target, "new": new}
         return render(request, "keys/copy.html", context, status=409)
     if page["is_rename"]:
-        text = f"Renamed {show(found.key)} to {show(new)} at revision {result.revision}."
+        text = f"Renamed {show(original.key)} to {show(new)} at revision {result.revision}."
         messages.success(request, text)
     else:
         toast(request, "Created", new, mod=result.revision, to=0)

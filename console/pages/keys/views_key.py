@@ -31,7 +31,8 @@ from console.web.visits import FAVOURITES_MAX, can_store, is_favourite, remember
 
 @allow(Role.VIEWER)
 def key(request: ConsoleRequest) -> HttpResponse:
-    name, view_options = key_of(request), ViewOptions.from_query(request.GET)
+    name = key_of(request)
+    view_options = ViewOptions.from_query(request.GET)
     if moved := keep_separator(request, view_options):
         return moved
     page = key_context(name, view_options)
@@ -40,9 +41,9 @@ def key(request: ConsoleRequest) -> HttpResponse:
     with attempt(f"Reading the key {show(name)}", **error_context):
         if not view_options.is_serializable:
             sampler.check_quorum(request.cluster)
-        found, newest = reader.key(name, view_options.revision)
+        stored, newest = reader.key(name, view_options.revision)
     if request.htmx.target == "peek":
-        value = _value_context(request, found) if found else {}
+        value = _value_context(request, stored) if stored else {}
         return render(request, "keys/_peek.html", page | value)
     page |= {
         "revision": view_options.revision,
@@ -57,28 +58,28 @@ def key(request: ConsoleRequest) -> HttpResponse:
     }
     if request.role >= Role.EDITOR and not request.cluster.is_read_only:
         page |= write_limits(request.reader, span_of(name, b""))
-    if found is None:
+    if stored is None:
         status = 200 if request.headers.get("X-Refresh") else 404
         return render(request, "keys/absent.html", page, status=status)
     if not request.headers.get("X-Refresh"):
         remember(request.user, request.cluster, name)
     page["is_favourite"] = is_favourite(request.user, request.cluster, name, is_prefix=False)
-    return render(request, "keys/key.html", {**page, **_value_context(request, found)})
+    return render(request, "keys/key.html", {**page, **_value_context(request, stored)})
 
 
-def _value_context(request: ConsoleRequest, found: Key) -> dict[str, Any]:
-    assert found.value is not None
-    decoders = fitting(found.value)
+def _value_context(request: ConsoleRequest, stored: Key) -> dict[str, Any]:
+    assert stored.value is not None
+    decoders = fitting(stored.value)
     chosen = _decoder_named(decoders, request.GET.get("as", ""))
-    editable = editable_text(found.value) is not None
+    editable = editable_text(stored.value) is not None
     return {
-        "found": found,
-        "changes": changes_of(request.cluster, [found]),
-        "lease": lease_of(request, found),
+        "found": stored,
+        "changes": changes_of(request.cluster, [stored]),
+        "lease": lease_of(request, stored),
         "decoders": decoders,
         "decoder": chosen,
-        "decoded": chosen.decode(found.value),
-        "why_not_editable": None if editable else why_not_editable(found.value),
+        "decoded": chosen.decode(stored.value),
+        "why_not_editable": None if editable else why_not_editable(stored.value),
     }
 
 
@@ -89,13 +90,14 @@ def _decoder_named(decoders: list[Decoder], name: str) -> Decoder:
 @allow(Role.VIEWER)
 def raw(request: ConsoleRequest) -> HttpResponse:
     """Send a key's value as a download. It is untrusted data, so it is never shown inline."""
-    name, view_options = key_of(request), ViewOptions.from_query(request.GET)
+    name = key_of(request)
+    view_options = ViewOptions.from_query(request.GET)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
-    found, _ = reader.key(name, view_options.revision)
-    if found is None:
+    stored, _ = reader.key(name, view_options.revision)
+    if stored is None:
         return plain(request, "Key not found", show(name), 404)
-    note_read(request, "download value", show(name), f"revision {found.mod_revision}")
-    response = HttpResponse(found.value, content_type="application/octet-stream")
+    note_read(request, "download value", show(name), f"revision {stored.mod_revision}")
+    response = HttpResponse(stored.value, content_type="application/octet-stream")
     return as_download(response, file_name(name))
 
 
@@ -107,7 +109,8 @@ def favourite(request: ConsoleRequest) -> HttpResponse:
     favourites = VisitedKey.objects.filter(
         account=request.user, cluster=request.cluster, is_favourite=True
     )
-    if not favourites.filter(key=show(name), is_prefix=is_prefix).delete()[0]:
+    removed_count, _ = favourites.filter(key=show(name), is_prefix=is_prefix).delete()
+    if not removed_count:
         if not can_store(name):
             return plain(request, "This key is too long to be a favorite", "", 400)
         if favourites.count() >= FAVOURITES_MAX:

@@ -54,32 +54,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         return render(request, "keys/list.html", context, status=_status(request, 400))
     if moved := keep_separator(request, view_options):
         return moved
-    common |= view_options_context(view_options) | {
-        "prefix": prefix,
-        "parts": path_parts(prefix, view_options.separator),
-        "range": page.range,
-        "is_first": page.is_first,
-        "newest_url": list_url(request.cluster, prefix, view_options=view_options.at(0)),
-        "is_by_change": request.GET.get("order") == "changed" and not page.revision,
-        "search_url": page_url(
-            request.cluster,
-            "key_search",
-            **({"prefix": show(prefix)} if prefix else {}),
-            **view_options.params(),
-        ),
-        "tree_here_url": list_url(request.cluster, prefix, view_options=view_options),
-        "list_here_url": list_url(request.cluster, prefix, view_options=view_options, show="list"),
-        "command": etcdctl_for(request.cluster).list(
-            prefix, PAGE_KEYS, page.revision, consistency=view_options.consistency
-        ),
-    }
-    if request.role >= Role.EDITOR and not request.cluster.is_read_only:
-        span = span_of(page.range.start, page.range.end)
-        common |= write_limits(request.reader, span, whole=False)
-    if prefix and request.role >= Role.OPERATOR:
-        common["access_url"] = page_url(
-            request.cluster, "permissions", shape="prefix", key=show(prefix)
-        )
+    common |= _prefix_context(request, view_options, prefix, page)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     try:
         if not view_options.is_serializable:
@@ -96,7 +71,8 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         roots = roots_within(request.reader, page.range)
         context = {**common, "denied": error, "shows": "list", "roots": roots}
         if roots and not page.revision:
-            context["live_key"] = roots[0][0].span.start or page.range.start
+            first_root, _ = roots[0]
+            context["live_key"] = first_root.span.start or page.range.start
         if roots:
             context |= _tree_context(request, view_options, prefix, start, page.revision)
         # If the user may only read some ranges, they are listed as starting points.
@@ -120,6 +96,34 @@ def keys(request: ConsoleRequest) -> HttpResponse:
     return render(request, "keys/list.html", common)
 
 
+def _prefix_context(
+    request: ConsoleRequest, view_options: ViewOptions, prefix: bytes, page: Page
+) -> dict[str, Any]:
+    """Return the part of the template context that doesn't depend on the listed keys."""
+    cluster = request.cluster
+    prefix_params = {"prefix": show(prefix)} if prefix else {}
+    context: dict[str, Any] = view_options_context(view_options) | {
+        "prefix": prefix,
+        "parts": path_parts(prefix, view_options.separator),
+        "range": page.range,
+        "is_first": page.is_first,
+        "newest_url": list_url(cluster, prefix, view_options=view_options.at(0)),
+        "is_by_change": request.GET.get("order") == "changed" and not page.revision,
+        "search_url": page_url(cluster, "key_search", **prefix_params, **view_options.params()),
+        "tree_here_url": list_url(cluster, prefix, view_options=view_options),
+        "list_here_url": list_url(cluster, prefix, view_options=view_options, show="list"),
+        "command": etcdctl_for(cluster).list(
+            prefix, PAGE_KEYS, page.revision, consistency=view_options.consistency
+        ),
+    }
+    if request.role >= Role.EDITOR and not cluster.is_read_only:
+        span = span_of(page.range.start, page.range.end)
+        context |= write_limits(request.reader, span, whole=False)
+    if prefix and request.role >= Role.OPERATOR:
+        context["access_url"] = page_url(cluster, "permissions", shape="prefix", key=show(prefix))
+    return context
+
+
 def _tree_context(
     request: ConsoleRequest, view_options: ViewOptions, prefix: bytes, start: bytes | None, pin: int
 ) -> dict[str, Any]:
@@ -132,8 +136,8 @@ def _tree_context(
 def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
     """Return the listing with the most recently changed keys of the range, newest first."""
     newest = reader.changed_last(page.range, PAGE_KEYS)
-    found = reader.keys_at([key.key for key in newest], listing.revision) if newest else []
-    return replace(listing, keys=tuple(key for key in found if key), has_more=False)
+    with_values = reader.keys_at([key.key for key in newest], listing.revision) if newest else []
+    return replace(listing, keys=tuple(key for key in with_values if key), has_more=False)
 
 
 def _status(request: ConsoleRequest, status: int) -> int:
@@ -145,8 +149,11 @@ def _status(request: ConsoleRequest, status: int) -> int:
 def _listing_context(
     request: ConsoleRequest, view_options: ViewOptions, prefix: bytes, listing: Listing, page: Page
 ) -> dict[str, Any]:
-    next_page = listing.next_page and replace(listing.next_page, revision=page.revision)
     cluster = request.cluster
+    next_url = None
+    if listing.next_page:
+        next_page = replace(listing.next_page, revision=page.revision)
+        next_url = list_url(cluster, prefix, next_page, view_options=view_options, show="list")
     back_url = list_url(cluster, prefix, page, view_options=view_options, back=1)
     return {
         "previous_url": None if page.is_first else back_url,
@@ -156,9 +163,7 @@ def _listing_context(
         "first_number": page.seen + 1,
         "last_number": page.seen + len(listing.keys),
         "first_url": list_url(cluster, prefix, view_options=view_options, show="list"),
-        "next_url": list_url(cluster, prefix, next_page, view_options=view_options, show="list")
-        if next_page
-        else None,
+        "next_url": next_url,
         "is_pinned": bool(page.revision),
         "live_key": None if page.revision else page.range.start,
         "by_name_url": list_url(cluster, prefix, view_options=view_options, show="list"),

@@ -56,7 +56,8 @@ def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
     except BadAddress as error:
         context = {**page, **view_options_context(PLAIN), "bad_search": str(error)}
         return render(request, "keys/search.html", context, status=200 if is_typing else 400)
-    prefix, view_options = wanted.prefix, wanted.view_options
+    prefix = wanted.prefix
+    view_options = wanted.view_options
     folder = base_of(prefix, view_options.separator)
     page |= view_options_context(view_options) | {
         "prefix": prefix,
@@ -86,7 +87,9 @@ def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
 
 
 def _typed_prefix(request: ConsoleRequest, wanted: Search) -> bytes:
-    """The search text if keys start with it, or else b"". Their list needs no scan."""
+    """Return the search text if any key starts with it, or else b"".
+
+    The page can then link to the list of those keys, which needs no scan."""
     needle = wanted.needle
     if wanted.progress.scanned or wanted.prefix or needle.in_values or needle.following:
         return b""
@@ -98,8 +101,10 @@ def _typed_prefix(request: ConsoleRequest, wanted: Search) -> bytes:
 
 
 def _audit(request: ConsoleRequest, keys: KeyRange, needle: Needle) -> None:
-    """Record a search in values once for all its steps. Even a masked match says something about a
-    secret. The search text isn't stored, because it may be one."""
+    """Add a search in values to the audit log, once for all its steps.
+
+    Even a masked match reveals something about a secret. The search text isn't stored, because it
+    may itself be a secret."""
     digest = hashlib.sha256(repr((request.cluster.pk, keys, needle)).encode()).hexdigest()
     if not request.GET.get("after") or request.session.get("searched") != digest:
         note_read(request, "search values", describe_range(keys))
@@ -110,10 +115,13 @@ def _pages(request: ConsoleRequest, step: SearchStep, skip: int) -> dict[str, An
     """The numbers of the matches on this page, and the URLs of the pages around it."""
     names = ("q", "prefix", "in", "case", "sep", "rev", "read")
     params = {name: request.GET[name] for name in names if request.GET.get(name)}
-    found = step.progress.found
-    pages: dict[str, Any] = {"first_number": skip + 1, "last_number": min(found, skip + PAGE_KEYS)}
+    match_count = step.progress.found
+    pages: dict[str, Any] = {
+        "first_number": skip + 1,
+        "last_number": min(match_count, skip + PAGE_KEYS),
+    }
     if skip:
         pages["previous_url"] = query_url(request.path, **params, skip=max(0, skip - PAGE_KEYS))
-    if found > skip + PAGE_KEYS:
+    if match_count > skip + PAGE_KEYS:
         pages["next_url"] = query_url(request.path, **params, skip=skip + PAGE_KEYS)
     return pages

@@ -24,7 +24,8 @@ def tree(request: ConsoleRequest) -> HttpResponse:
         view_options = ViewOptions.from_query(request.GET)
         prefix = bytes_of(request.GET.get("prefix", ""))
         start = bytes_of(request.GET.get("start", "")) or None
-        pin, level = (number_of(request.GET.get(name, "")) for name in ("pin", "level"))
+        pin = number_of(request.GET.get("pin", ""))
+        level = number_of(request.GET.get("level", ""))
         chosen = bytes_of(request.GET.get("key", "")) or None
     except BadAddress as error:
         return HttpResponse(str(error), status=400, content_type="text/plain")
@@ -32,7 +33,8 @@ def tree(request: ConsoleRequest) -> HttpResponse:
         return redirect(list_url(request.cluster, prefix, view_options=view_options))
     nodes_max = NODES_MAX
     if level and chosen:  # only the row that contains this key
-        start, nodes_max = folder_of(chosen, prefix, view_options.separator) or chosen, 1
+        start = folder_of(chosen, prefix, view_options.separator) or chosen
+        nodes_max = 1
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     key_tree = read_tree(
         reader,
@@ -59,7 +61,8 @@ def revisions(request: ConsoleRequest) -> HttpResponse:
     Unlike a watch, this costs the same however many keys exist or change. Revisions are text,
     because JSON may round 64-bit numbers.
     """
-    name, view_options = key_of(request), ViewOptions.from_query(request.GET)
+    name = key_of(request)
+    view_options = ViewOptions.from_query(request.GET)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     try:
         part = reader.part(KeyRange(name, b""), 1)

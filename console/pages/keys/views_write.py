@@ -45,13 +45,14 @@ def new_key(request: WriteRequest) -> HttpResponse:
     if not is_valid:
         return render(request, FORM, page, status=form.status)
     draft = form.draft()
-    if not form.cleaned_data["anyway"] and (problem := _problem(draft, None)):
+    problem = None if form.cleaned_data["anyway"] else _problem(draft, None)
+    if problem:
         return render(request, FORM, page | {"problem": problem}, status=422)
     return _put(request, draft, page)
 
 
 def _problem(draft: Draft, current: Key | None) -> Problem | None:
-    """Return a pasted mask or a syntax error in the draft, which the user must confirm."""
+    """Return a problem that the user must confirm: a syntax error, or a secret's pasted mask."""
     old_value = current.value if current else None
     if MASK not in draft.value or MASK in (old_value or b""):
         return problem_of(draft.key, old_value, draft.text)
@@ -64,8 +65,9 @@ def _problem(draft: Draft, current: Key | None) -> Problem | None:
 def check_value(request: ConsoleRequest) -> HttpResponse:
     """Return the error in the editor's value as JSON, or an empty object if it is valid."""
     form = CheckForm.posted(request)
-    data = form.cleaned_data if form.is_valid() else None
-    problem = check(data["format"], data["value"]) if data and data["value"] else None
+    problem = None
+    if form.is_valid() and form.cleaned_data["value"]:
+        problem = check(form.cleaned_data["format"], form.cleaned_data["value"])
     return JsonResponse(asdict(problem) if problem else {})
 
 
@@ -77,27 +79,28 @@ def edit_key(request: WriteRequest) -> HttpResponse:
     if form.is_bound:
         if not form.is_valid() or form.cleaned_data["step"] == "edit":
             return render(request, FORM, page, status=form.status)
-        step = _put if form.cleaned_data["step"] == "put" else _review
-        return step(request, form.draft(), page)
+        if form.cleaned_data["step"] == "put":
+            return _put(request, form.draft(), page)
+        return _review(request, form.draft(), page)
     with attempt(f"Reading the key {show(name)}", **page):
-        found, _ = request.reader.key(name)
-    if found is None:
+        current, _ = request.reader.key(name)
+    if current is None:
         return render(request, "keys/absent.html", page, status=404)
-    text = editable_text(found.value or b"")
+    text = editable_text(current.value or b"")
     if text is None:
-        reason = why_not_editable(found.value or b"")
-        context = {**page, "found": found, "why": reason}
+        reason = why_not_editable(current.value or b"")
+        context = {**page, "found": current, "why": reason}
         return render(request, "keys/not_editable.html", context, status=409)
-    _reveal_for_editing(request, found)
+    _reveal_for_editing(request, current)
     form.initial = {
         "value": text,
-        "base": found.mod_revision,
-        "held_lease": found.lease_hex if found.lease else "",
+        "base": current.mod_revision,
+        "held_lease": current.lease_hex if current.lease else "",
         "line_endings": line_endings_of(text),
         "draft_name": f"edit:{show(name)}",
-        "format": format_of(name, found.value),
+        "format": format_of(name, current.value),
     }
-    page["lease"] = lease_of(request, found)
+    page["lease"] = lease_of(request, current)
     return render(request, FORM, page)
 
 
@@ -112,7 +115,8 @@ def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> Http
     """Show the diff of an edit without writing it."""
     with attempt(f"Reading the key {show(draft.key)}", **page):
         current, newest = request.reader.key(draft.key)
-    if (current.mod_revision if current else 0) != draft.base:
+    current_revision = current.mod_revision if current else 0
+    if current_revision != draft.base:
         return _conflict(request, draft, current, newest, page)
     _reveal_for_editing(request, current)
     context = {
@@ -179,19 +183,21 @@ def _key_at(request: ConsoleRequest, key: bytes, revision: int) -> Key | None:
     if not revision:
         return None
     try:
-        return request.reader.version(key, revision)[0]
+        version, _ = request.reader.version(key, revision)
     except Compacted:
         return None
+    return version
 
 
 def _merged(original: Key | None, theirs: Key | None, yours: str) -> str | None:
     """Merge two edits of a value. Return None if they conflict or a value is not text."""
-    sides = [
-        editable_text(version.value or b"") if version else None for version in (original, theirs)
-    ]
-    if sides[0] is None or sides[1] is None:
+    if original is None or theirs is None:
         return None
-    return merge(sides[0], sides[1], yours)
+    original_text = editable_text(original.value or b"")
+    their_text = editable_text(theirs.value or b"")
+    if original_text is None or their_text is None:
+        return None
+    return merge(original_text, their_text, yours)
 
 
 def _text(key: Key | None) -> str:
@@ -211,12 +217,12 @@ def delete_key(request: WriteRequest) -> HttpResponse:
     if request.method == "POST":
         return _delete(request, name, SeenForm.posted(request).checked()["base"], page)
     with attempt(f"Reading the key {show(name)}", **page):
-        found, _ = request.reader.key(name)
-    if found is None:
+        current, _ = request.reader.key(name)
+    if current is None:
         return render(request, "keys/absent.html", page, status=404)
     context = {
         **page,
-        "found": found,
+        "found": current,
         "is_dialog": is_dialog(request),
     }
     template = "keys/_delete.html" if is_dialog(request) else "keys/delete.html"
@@ -242,10 +248,11 @@ def undo_put(request: WriteRequest) -> HttpResponse:
     The query parameter `mod` is the expected mod_revision (0: the key was deleted), and `to` is the
     revision to restore (0: delete the key)."""
     name = key_of(request)
-    mod, to = number_of(request.GET.get("mod", "")), number_of(request.GET.get("to", ""))
+    expected_revision = number_of(request.GET.get("mod", ""))
+    old_revision = number_of(request.GET.get("to", ""))
     page = key_context(name, usual_options(request))
     try:
-        written = _undo(request, name, mod, to)
+        written = _undo(request, name, expected_revision, old_revision)
     except Compacted:
         messages.error(request, f"{show(name)}: the earlier value has been compacted.")
         return redirect(key_url(request.cluster, name))
@@ -258,19 +265,22 @@ def undo_put(request: WriteRequest) -> HttpResponse:
         messages.error(request, f"{show(name)} has changed again, so nothing was undone.")
     else:
         messages.success(request, f"Undone: {show(name)} is back to its previous state.")
-        if not to:  # the key is deleted, so show its folder
+        if not old_revision:  # the key is deleted, so show its folder
             return redirect(list_url(request.cluster, page["folder"]))
     return redirect(key_url(request.cluster, name))
 
 
-def _undo(request: WriteRequest, name: bytes, mod: int, to: int) -> Written:
-    if not to:
-        return remove_key(request, "undo put", name, base=mod)
-    old, _ = request.reader.version(name, to)
+def _undo(request: WriteRequest, name: bytes, expected_revision: int, old_revision: int) -> Written:
+    if not old_revision:
+        return remove_key(request, "undo put", name, base=expected_revision)
+    old, _ = request.reader.version(name, old_revision)
     current, newest = request.reader.key(name)
-    if old is None or (current.mod_revision if current else 0) != mod:
+    current_revision = current.mod_revision if current else 0
+    if old is None or current_revision != expected_revision:
         return Written(False, newest, current)
-    assert old.value is not None, "read with its value"
+    assert old.value is not None, "the old version must include its value"
     keeps_lease = current is not None and current.lease == old.lease
     lease = 0 if keeps_lease else old.lease
-    return put_key(request, "undo", Put(name, old.value, lease, keeps_lease), base=mod)
+    return put_key(
+        request, "undo", Put(name, old.value, lease, keeps_lease), base=expected_revision
+    )

@@ -67,7 +67,8 @@ def restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:
     """Return the write of an old value, or None if the user must first choose its lease."""
     choice = RestoreForm.posted(request).checked()["lease"]
     leased = Leased({"old": Leased.ATTACH, "none": Leased.PERMANENT}.get(choice, Leased.SKIP))
-    change = leased.change(old.key, old.value or b"", old.lease, base, bool)
+    # Assume that the old lease exists. If it has ended, the cluster rejects the put.
+    change = leased.change(old.key, old.value or b"", old.lease, base, lambda _lease: True)
     if change is None:
         return None
     return Put(old.key, old.value or b"", change.lease, change.keeps_lease and choice == "keep")

@@ -13,6 +13,7 @@ from django import forms
 from django.contrib import messages
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
+from django.template.defaultfilters import pluralize
 
 from console.audit_log import Outcome, etcdctl_for, recorded
 from console.cluster_api import ClusterError, Denied
@@ -106,7 +107,8 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
     page = page_context("leases", "Grant lease") | {"form": form}
     if not form.is_valid():
         return render(request, "leases/grant.html", page, status=form.status)
-    seconds, number = form.cleaned_data["ttl"], form.cleaned_data["id"]
+    seconds = form.cleaned_data["ttl"]
+    number = form.cleaned_data["id"]
     # etcdctl cannot choose the ID of a lease.
     command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     try:
@@ -120,11 +122,10 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
             form.add_error("id", "A lease with this ID already exists.")
             return render(request, "leases/grant.html", page, status=422)
         return form_again(request, "leases/grant.html", error, page)
-    minimum_note = f", this cluster's minimum, instead of {seconds}"
     text = f"Granted lease {granted.id_hex} for {granted.granted_seconds} s"
-    messages.success(
-        request, text + (minimum_note if granted.granted_seconds > seconds else "") + "."
-    )
+    if granted.granted_seconds > seconds:
+        text += f", this cluster's minimum, instead of {seconds}"
+    messages.success(request, f"{text}.")
     return redirect("lease", request.cluster.slug, granted.id_hex)
 
 
@@ -174,12 +175,10 @@ def _revoke(request: WriteRequest, lease_time: LeaseTime) -> HttpResponse:
         row.detail = f"with {len(lease_time.keys)} keys"
         row.revision_after = request.writer.revoke_lease(lease_time.id)
     count = len(lease_time.keys)
-    deleted_text = f" {count} key{'s' if count != 1 else ''} deleted" if count else ""
-    revision_text = f" at revision {row.revision_after}" if count else ""
-    messages.success(
-        request,
-        f"Revoked lease {lease_time.id_hex}.{deleted_text}{revision_text}{'.' if count else ''}",
-    )
+    text = f"Revoked lease {lease_time.id_hex}."
+    if count:
+        text += f" {count} key{pluralize(count)} deleted at revision {row.revision_after}."
+    messages.success(request, text)
     return redirect("leases", request.cluster.slug)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from django.template.defaultfilters import pluralize
 from django.urls import reverse
 from django_htmx.http import HTMX_STOP_POLLING
 
@@ -105,22 +106,30 @@ class Phase:
 
 
 def phases_of(job: Job, steps: list[DisplayedStep]) -> list[Phase]:
+    """Return the job's phases. The steps that defragment the members form a single phase."""
     members = tuple(step for step in steps if step.id not in TITLES)
+    phases = []
+    for step in steps:
+        if step.id in TITLES:
+            phases.append(Phase(step.member, step.state, step.detail, step.seconds))
+        elif step is members[0]:
+            phases.append(_defragmentation_phase(job, members))
+    return phases
+
+
+def _defragmentation_phase(job: Job, members: tuple[DisplayedStep, ...]) -> Phase:
     states = {step.state for step in members}
-    state = "done" if states == {"done"} else "running"
-    if states <= {"waiting", "not run"}:
+    if states == {"done"}:
+        state = "done"
+    elif states <= {"waiting", "not run"}:
         state = "waiting"
-    elif state == "running" and job.state != Job.State.RUNNING:
+    elif job.state == Job.State.RUNNING:
+        state = "running"
+    else:
         state = "failed"
-    title = f"Defragment {len(members)} member{'s' * (len(members) != 1)}"
+    title = f"Defragment {len(members)} member{pluralize(len(members))}"
     seconds = round(sum(step.seconds or 0 for step in members), 1) or None
-    return [
-        Phase(step.member, step.state, step.detail, step.seconds)
-        if step.id in TITLES
-        else Phase(title, state, "", seconds, members)
-        for step in steps
-        if step.id in TITLES or step is members[0]
-    ]
+    return Phase(title, state, "", seconds, members)
 
 
 def job_context(job: Job) -> dict[str, Any]:
@@ -155,5 +164,5 @@ def _result_url(job: Job, name: str) -> str:
 
 
 def poll_status(job: Job) -> int:
-    """Return the HTTP status for a poll of the job's progress. It ends the polling with the job."""
+    """Return the HTTP status for a poll of the job. Once the job ends, the status stops htmx."""
     return 200 if job.state == Job.State.RUNNING else HTMX_STOP_POLLING

@@ -56,8 +56,10 @@ def _measured_history(request: ConsoleRequest, retained: Retained) -> Reclaim | 
 
 @dataclass(frozen=True)
 class Usage:
-    """A cluster's databases. If its history can't be read, `unknown_because` is the reason.
-    `quotas` has the bytes for each member that responds, by its ID."""
+    """The space that a cluster's databases use.
+
+    `quotas` maps the ID of each responding member to its quota in bytes. If the history can't be
+    read, `retained` is None and `unknown_because` is the reason."""
 
     poll: Poll
     quotas: dict[int, int]
@@ -71,7 +73,7 @@ class Usage:
         members = [row.member for row in poll.health.rows if row.member.status]
         quotas = {member.id: request.reader.quota_bytes(member) for member in members}
         if not poll.health.has_quorum:
-            return cls(poll, quotas, None, "no quorum responds to the console")
+            return cls(poll, quotas, None, "the console can't reach a quorum")
         try:
             newest, compacted = request.reader.retained(EVERYTHING)
             retained = Retained(compacted, newest)
@@ -127,17 +129,17 @@ class SpaceForm(Form):
 
     def clean_revision(self) -> int:
         revision: int = self.cleaned_data["revision"]
-        known = self._usage.retained
+        retained = self._usage.retained
         if not revision:
             return 0
-        if known is None:
+        if retained is None:
             raise forms.ValidationError(f"Can't compact, because {self._usage.unknown_because}.")
-        if known.newest <= known.first:
+        if retained.newest <= retained.first:
             raise forms.ValidationError("There is no history to compact.")
-        if not known.first < revision <= known.newest:
-            text = f"Enter a revision from {known.first + 1} to {known.newest}."
-            if revision <= known.compacted:
-                text = f"The history is already compacted at {known.compacted}. {text}"
+        if not retained.first < revision <= retained.newest:
+            text = f"Enter a revision from {retained.first + 1} to {retained.newest}."
+            if revision <= retained.compacted:
+                text = f"The history is already compacted at {retained.compacted}. {text}"
             raise forms.ValidationError(text)
         return revision
 
@@ -169,21 +171,22 @@ class SpacePlan:
 
     @property
     def despite(self) -> dict[str, str]:
+        """The cluster's current problems, which the user accepts by confirming the plan."""
         return problems(self.usage.health)
 
     @property
     def title(self) -> str:
         count = len(self.members)
-        whom = self.members[0].label if count == 1 else f"{count} members"
+        members_text = self.members[0].label if count == 1 else f"{count} members"
         if not self.revision:
-            return f"Defragment {whom}"
+            return f"Defragment {members_text}"
         if not self.members:
             return f"Compact at {self.revision:,}"
-        return f"Compact at {self.revision:,} and defragment {whom}"
+        return f"Compact at {self.revision:,} and defragment {members_text}"
 
     @property
     def sizes(self) -> list[tuple[Member, int, int | None]]:
-        """Each member with the bytes of its file now, and afterwards if that is known."""
+        """For each member: (member, current file size, expected file size or None), in bytes."""
         sizes = []
         for member in self.members:
             if space := self.usage.space_of(member):
@@ -192,7 +195,7 @@ class SpacePlan:
 
     @property
     def compacted_bytes(self) -> int | None:
-        """What the compaction frees; None if that wasn't measured."""
+        """The bytes that the compaction frees, or None if they weren't measured."""
         return self.usage.fullest.freed_at(self.revision) if self.usage.fullest else None
 
     @property

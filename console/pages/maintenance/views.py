@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import Any
 
 from django.contrib import messages
@@ -28,7 +29,9 @@ JOBS_SHOWN = 8
 
 @allow(Role.OPERATOR)
 def maintenance(request: ConsoleRequest) -> HttpResponse:
-    """Without the fields of `SpaceForm`, propose the least that makes room."""
+    """Show the space usage and a plan to free up space.
+
+    Until the user submits the form, the plan compacts only as much history as necessary."""
     usage = Usage.read(request)
     needed = usage.fullest.proposed_revision() if usage.fullest else 0
     proposal = {"defragment": "on", "revision": str(needed or "")}
@@ -47,17 +50,22 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
 
 
 def _suggestions(request: ConsoleRequest, usage: Usage, needed: int) -> list[tuple[str, int]]:
-    """Revisions to compact at, the oldest first, each with what it keeps."""
-    known = usage.retained
-    if known is None:
+    """Return compaction choices as (description of the kept history, revision), oldest first."""
+    retained = usage.retained
+    if retained is None:
         return []
-    found = [("as much as fits", needed), *revisions_before(request.cluster)]
+    choices = [("as much as fits", needed), *revisions_before(request.cluster)]
     if usage.reclaim:
-        found.append(("changes since the measurement", usage.reclaim.newest))
-    found = [(text, at) for text, at in found if known.first < at < known.newest]
-    if known.first < known.newest:
-        found.append(("current values only", known.newest))
-    return sorted(found, key=lambda suggestion: suggestion[1])
+        choices.append(("changes since the measurement", usage.reclaim.newest))
+    choices = [
+        (text, revision)
+        for text, revision in choices
+        if retained.first < revision < retained.newest
+    ]
+    if retained.first < retained.newest:
+        choices.append(("current values only", retained.newest))
+    by_revision = itemgetter(1)
+    return sorted(choices, key=by_revision)
 
 
 @allow(Role.OPERATOR)
@@ -95,11 +103,11 @@ def _alarm_context(alarm: Alarm) -> dict[str, Any]:
 
 @allow(Role.OPERATOR)
 def job(request: ConsoleRequest, job: int) -> HttpResponse:
-    found = job_of(request, job)
-    if found.lane in (Job.Lane.KEYS, Job.Lane.COMPARE):
-        return redirect("key_job", request.cluster.slug, found.pk)
-    section = "snapshots" if found.kind in (Job.Kind.SNAPSHOT, Job.Kind.OPEN) else "maintenance"
-    context = page_context(section, found.get_kind_display()) | job_context(found)
+    job_row = job_of(request, job)
+    if job_row.lane in (Job.Lane.KEYS, Job.Lane.COMPARE):
+        return redirect("key_job", request.cluster.slug, job_row.pk)
+    section = "snapshots" if job_row.kind in (Job.Kind.SNAPSHOT, Job.Kind.OPEN) else "maintenance"
+    context = page_context(section, job_row.get_kind_display()) | job_context(job_row)
     return render(request, "maintenance/job.html", context)
 
 
@@ -114,20 +122,23 @@ def abort_job(request: ConsoleRequest, job: int) -> HttpResponse:
     """Ask a maintenance job to stop. A defragmentation first finishes its current member.
 
     Aborting is also allowed on read-only connections."""
-    found = job_of(request, job)
-    was_running = Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True)
+    job_row = job_of(request, job)
+    was_running = Job.objects.filter(pk=job_row.pk, state=Job.State.RUNNING).update(
+        abort_asked=True
+    )
     if was_running:
-        note(request, "abort job", f"job {found.pk}", cluster=request.cluster)
-        is_scan = found.kind in READS_ONLY
+        note(request, "abort job", f"job {job_row.pk}", cluster=request.cluster)
+        is_scan = job_row.kind in READS_ONLY
         when = "in a moment" if is_scan else "after the current step"
         messages.info(request, f"The job stops {when}.")
     else:
-        messages.info(request, f"Job {found.pk} has already ended.")
-    return redirect("job", request.cluster.slug, found.pk)
+        messages.info(request, f"Job {job_row.pk} has already ended.")
+    return redirect("job", request.cluster.slug, job_row.pk)
 
 
 def job_of(request: ConsoleRequest, pk: int) -> Job:
-    found = visible_jobs(request.cluster, request.user).filter(pk=pk).first()
-    if found is None:
+    """Return a job that the account may see, or raise `Http404`."""
+    job_row = visible_jobs(request.cluster, request.user).filter(pk=pk).first()
+    if job_row is None:
         raise Http404("This job was not found on this cluster.")
-    return found
+    return job_row

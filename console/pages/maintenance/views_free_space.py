@@ -23,8 +23,9 @@ from console.web.layout import page_context
 
 
 class ShownForm(Form):
-    """The parts of a confirmation that follow from the cluster's state, as words. The job does what
-    was shown, even if that state has changed since."""
+    """The details that the confirmation page showed. Lists are separated by spaces.
+
+    The job uses these details, even if the cluster's state has changed since."""
 
     members = forms.CharField(required=False)
     despite = forms.CharField(required=False)
@@ -60,8 +61,8 @@ def _nothing_to_do(request: WriteRequest) -> HttpResponse:
 
 
 def _start(request: WriteRequest, plan: SpacePlan, shown: dict[str, Any]) -> HttpResponse:
-    everyone = [row.member for row in in_order(plan.usage.health.rows)]
-    members = [member for member in everyone if member.hex_id in shown["members"].split()]
+    all_members = [row.member for row in in_order(plan.usage.health.rows)]
+    members = [member for member in all_members if member.hex_id in shown["members"].split()]
     if not plan.revision and not members:
         return _nothing_to_do(request)
     steps = space_steps(members, compacts=bool(plan.revision), disarms=shown["disarms"])
@@ -71,7 +72,9 @@ def _start(request: WriteRequest, plan: SpacePlan, shown: dict[str, Any]) -> Htt
         "despite": shown["despite"].split(),
         "expected": {member.hex_id: after for member, _, after in plan.sizes},
         "learners": plan.learners,
-        "left_out": [member.label for member in everyone if is_for_all and member not in members],
+        "left_out": [
+            member.label for member in all_members if is_for_all and member not in members
+        ],
     }
     try:
         job = worker.create(request, Job.Kind.SPACE, steps, result=result)

@@ -32,11 +32,11 @@ from console.web.layout import page_context
 DEFAULT_DEPTH = 2
 GROUPS_SHOWN = 40
 SORTS = {
-    "all": ("Everything", lambda weight: weight.all_bytes),
-    "live": ("Live", lambda weight: weight.live_bytes),
-    "history": ("History", lambda weight: weight.old_bytes),
-    "writes": ("Writes", lambda weight: weight.writes),
-    "keys": ("Keys", lambda weight: weight.live_keys),
+    "all": ("Everything", lambda usage: usage.all_bytes),
+    "live": ("Live", lambda usage: usage.live_bytes),
+    "history": ("History", lambda usage: usage.old_bytes),
+    "writes": ("Writes", lambda usage: usage.writes),
+    "keys": ("Keys", lambda usage: usage.live_keys),
 }
 
 
@@ -77,20 +77,22 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     sort = request.GET.get("sort", "all")
     sort = sort if sort in SORTS else "all"
     groups = usage_by_prefix(scan, depth)
-    ranked = largest(groups, SORTS[sort][1], len(groups))
+    _, sort_key = SORTS[sort]
+    ranked = largest(groups, sort_key, len(groups))
     overall = total(groups.values())
-    group_bytes_max = max((weight.all_bytes for weight in groups.values()), default=0)
+    group_bytes_max = max((usage.all_bytes for usage in groups.values()), default=0)
     files = [
         FileSizes(member["label"], Sizes(member["size"], member["in_use"]), member["quota"])
         for member in scan.result.get("members", ())
     ]
-    read_to, newest = scan.result.get("read_to", 0), scan.result.get("newest", 0)
+    read_to = scan.result.get("read_to", 0)
+    newest = scan.result.get("newest", 0)
     compacted = scan.result.get("compacted", 0)
-    heaviest = largest(groups, lambda weight: weight.all_bytes, len(groups))
+    heaviest = largest(groups, lambda usage: usage.all_bytes, len(groups))
     return {
         "groups": [
-            (prefix, weight, bar(_parts(weight), group_bytes_max))
-            for prefix, weight in ranked[:GROUPS_SHOWN]
+            (prefix, usage, bar(_parts(usage), group_bytes_max))
+            for prefix, usage in ranked[:GROUPS_SHOWN]
         ],
         "left_out": max(0, len(ranked) - GROUPS_SHOWN),
         "overall": overall,
@@ -100,7 +102,8 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
         ],
         "depth": depth,
         "depths": [
-            (d, _page_url(request, d, sort)) for d in range(scan.result.get("depth", 1) + 1)
+            (choice, _page_url(request, choice, sort))
+            for choice in range(scan.result.get("depth", 1) + 1)
         ],
         "sort": sort,
         "sorts": [
@@ -131,7 +134,8 @@ def _forecast(request: ConsoleRequest, files: list[FileSizes]) -> Forecast | Non
 
 def _depth(request: ConsoleRequest, deepest: int) -> int:
     text = request.GET.get("depth", "")
-    wanted = int(text) if text.isascii() and text.isdigit() and len(text) < 3 else DEFAULT_DEPTH
+    is_small_number = text.isascii() and text.isdigit() and len(text) < 3
+    wanted = int(text) if is_small_number else DEFAULT_DEPTH
     return min(wanted, deepest)
 
 
@@ -139,8 +143,8 @@ def _page_url(request: ConsoleRequest, depth: int, sort: str) -> str:
     return page_url(request.cluster, "sizes", depth=depth, sort=sort)
 
 
-def _parts(weight: PrefixUsage) -> list[tuple[str, int]]:
-    return [("live", weight.live_bytes), ("history", weight.old_bytes)]
+def _parts(usage: PrefixUsage) -> list[tuple[str, int]]:
+    return [("live", usage.live_bytes), ("history", usage.old_bytes)]
 
 
 def _action(request: ConsoleRequest, action: str, prefix: bytes) -> tuple[str, str]:

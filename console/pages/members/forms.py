@@ -27,7 +27,7 @@ class PeerUrlsField(forms.CharField):
     )
 
     def __init__(self) -> None:
-        text = "One per line, where the other members reach it."
+        text = "The URLs at which the other members reach this member, one per line."
         super().__init__(label="Peer addresses", max_length=4000, help_text=text)
 
     def clean(self, value: str) -> list[str]:
@@ -56,7 +56,7 @@ class AddForm(Form):
         required=False,
         max_length=200,
         widget=CodeInput,
-        help_text="For the command that starts it.",
+        help_text="Used in the command that starts the member.",
     )
     peer_urls = PeerUrlsField()
     kind = forms.ChoiceField(
@@ -76,7 +76,8 @@ class StartForm(MemberForm):
 
     def clean_client_url(self) -> str:
         url: str = self.cleaned_data["client_url"]
-        if url and (problem := bad_peer_urls([url])):
+        problem = bad_peer_urls([url]) if url else None
+        if problem:
             raise forms.ValidationError(problem)
         return url
 

@@ -19,7 +19,7 @@ from console.web.layout import page_context
 
 JOIN = "keydeck invite | ssh ADDRESS keydeck join"
 SIZES = (1, 3, 5, 7)
-"""The sizes to suggest. An even one tolerates no more failures than the odd one below it."""
+"""The cluster sizes to suggest. They are odd: 4 members tolerate no more failures than 3."""
 
 
 def unless_managed(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
@@ -34,7 +34,7 @@ def unless_managed(view: Callable[..., HttpResponse]) -> Callable[..., HttpRespo
 
 
 def unless_from_init(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Like `unless_managed`, for a view whose work `keydeck join` does."""
+    """Decorate a view so that a cluster created by `keydeck init` shows `keydeck join` instead."""
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
@@ -70,16 +70,20 @@ def _show_commands(request: ConsoleRequest) -> HttpResponse:
     def kubectl(*arguments: str) -> str:
         return shlex.join(["kubectl", "-n", namespace, *arguments])
 
+    def scale_to(verb: str, size: int) -> tuple[str, str]:
+        label = f"{verb} to {size} member{pluralize(size)}"
+        return label, kubectl("scale", "etcdcluster", name, f"--replicas={size}")
+
     health = forms.health_of(request)
     voters = [member for member in forms.members_of(health) if not member.is_learner]
     chosen = forms.row_of(request, health)
     scale = []
     larger = [size for size in SIZES if size > len(voters)]
     smaller = [size for size in SIZES if size < len(voters)]
-    for verb, sizes in (("Grow", larger[:1]), ("Shrink", smaller[-1:])):
-        for size in sizes:
-            command = kubectl("scale", "etcdcluster", name, f"--replicas={size}")
-            scale.append((f"{verb} to {size} member{pluralize(size)}", command))
+    if larger:
+        scale.append(scale_to("Grow", min(larger)))
+    if smaller:
+        scale.append(scale_to("Shrink", max(smaller)))
     member = chosen.member.name if chosen and chosen.member.name else "MEMBER"
     context = page_context("overview", "Change members") | {
         "health": health,

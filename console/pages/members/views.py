@@ -30,7 +30,8 @@ PROGRAMS = {Server.KEYDECK: "kvserver", Server.ETCD: "etcd"}
 @forms.with_member
 def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
     """Show the command that starts a newly added member, and follow it until it votes."""
-    cluster, member = request.cluster, row.member
+    cluster = request.cluster
+    member = row.member
     if not member.peer_urls:
         return forms.no_such_member(request, health)
     form = forms.StartForm.previewed(request)
@@ -90,7 +91,9 @@ def _replacement(request: ConsoleRequest) -> dict[str, Any]:
     poll = sampler.poll(request.cluster)
     health = poll.health
     form = forms.ReplaceForm.previewed(request)
-    old, name, label = (form[field].value() or "" for field in ("member", "name", "label"))
+    old = form["member"].value() or ""
+    name = form["name"].value() or ""
+    label = form["label"].value() or ""
     urls = form.cleaned_data["peer_urls"] if form.is_valid() else []
     try:
         old_id = int(old, 16)

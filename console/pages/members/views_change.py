@@ -48,7 +48,8 @@ def add_member(request: WriteRequest) -> HttpResponse:
     health = forms.health_of(request)
     form = forms.AddForm.previewed(request)
     values = form.cleaned_data if form.is_valid() else {}
-    urls, name = values.get("peer_urls", []), values.get("name", "")
+    urls = values.get("peer_urls", [])
+    name = values.get("name", "")
     kind = values.get("kind") or "learner"
     as_voter = kind == "voter"
     plan = plan_add(health, forms.members_of(health), urls, as_voter=as_voter)
@@ -161,7 +162,9 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
 def _removal_endpoint(health: Health, row: MemberHealth) -> Any:
     """Return the member to send a removal to: the leader or another reachable member, but never the
     member that is being removed."""
-    others = [r for r in health.rows if r.member.id != row.member.id and r.is_usable]
+    others = [
+        other for other in health.rows if other.member.id != row.member.id and other.is_usable
+    ]
     others.sort(key=lambda other: not other.is_leader)
     return others[0].member if others else None
 
@@ -169,7 +172,8 @@ def _removal_endpoint(health: Health, row: MemberHealth) -> Any:
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 @forms.with_member
 def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> HttpResponse:
-    member, leader = row.member, health.leader
+    member = row.member
+    leader = health.leader
     ctl = etcdctl_for(request.cluster)
     at_leader = ctl.at(leader.reached_at) if leader and leader.reached_at else ctl
     page = ChangePage(
@@ -185,7 +189,7 @@ def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> Htt
     )
 
     def apply() -> HttpResponse:
-        assert leader is not None, "a required check"
+        assert leader is not None, "the plan's checks require a leader"
         membership.move_leader(request.writer, leader, member)
         messages.success(request, f"{member.label} is now the leader.")
         return redirect(forms.back(request))

@@ -47,9 +47,9 @@ def _kvctl(request: ConsoleRequest, name: str, *operands: str, **flags: Any) -> 
 @allow(Role.OPERATOR)
 def clients(request: ConsoleRequest) -> HttpResponse:
     address = request.GET.get("address", "")
-    page = _page_context(
-        address or "Clients", _kvctl(request, "clients list", *filter(None, [address]))
-    ) | {"address": address}
+    operands = [address] if address else []
+    command = _kvctl(request, "clients list", *operands)
+    page = _page_context(address or "Clients", command) | {"address": address}
     try:
         connected = connected_clients(request.cluster, address)
     except ClusterError as error:
@@ -66,7 +66,9 @@ def clients(request: ConsoleRequest) -> HttpResponse:
 
 def _range_words(key: bytes, end: bytes) -> str:
     """Describe a range. An empty `end` means one key, and a zero byte means all keys from `key`."""
-    return range_words(key, None if end == b"\0" else end or after(key))
+    if end == b"\0":
+        return range_words(key, None)
+    return range_words(key, end or after(key))
 
 
 @allow(Role.OPERATOR)
@@ -98,23 +100,24 @@ def _key_row(busy: BusyKey) -> dict[str, Any]:
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def end_client(request: WriteRequest) -> HttpResponse:
     """Close a client's connection, or cancel one of its watches if the request names one."""
-    address, watch = request.GET.get("address", ""), request.GET.get("watch", "")
+    address = request.GET.get("address", "")
+    watch = request.GET.get("watch", "")
     stream_id, _, watch_id = watch.partition("/")
-    if not address or (watch and not (stream_id.isdecimal() and watch_id.isdecimal())):
+    has_valid_ids = stream_id.isdecimal() and watch_id.isdecimal()
+    if not address or (watch and not has_valid_ids):
         return plain(request, "Invalid client address", "Choose one from the list.", 400)
-    arguments = (
-        ("clients cancel-watch", address, watch) if watch else ("clients disconnect", address)
-    )
-    command = _kvctl(request, *arguments)
+    subcommand = "clients cancel-watch" if watch else "clients disconnect"
+    operands = [address, watch] if watch else [address]
+    command = _kvctl(request, subcommand, *operands)
     common = page_context("overview", "Cancel watch" if watch else "Disconnect client")
-    page = reverse("clients", args=[request.cluster.slug])
+    clients_url = reverse("clients", args=[request.cluster.slug])
     if request.method != "POST":
-        context = {"address": address, "watch": watch, "cancel_url": query_url(page)}
+        context = {"address": address, "watch": watch, "cancel_url": query_url(clients_url)}
         return render(request, "members/end_client.html", common | context)
     action = "cancel watch" if watch else "disconnect client"
     with (
         attempt(common["title"], **common),
-        recorded(request, action, " ".join(arguments[1:]), command=command),
+        recorded(request, action, " ".join(operands), command=command),
     ):
         if watch:
             cancel_watch(request.cluster, address, int(stream_id), int(watch_id))
@@ -122,4 +125,4 @@ def end_client(request: WriteRequest) -> HttpResponse:
             disconnect(request.cluster, address)
     done = "Cancelled the watch." if watch else f"Disconnected {address}."
     messages.success(request, done)
-    return redirect(query_url(page, address=address) if watch else page)
+    return redirect(query_url(clients_url, address=address) if watch else clients_url)

@@ -13,7 +13,7 @@ from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.roles import Role
 from console.models import Cluster, Snapshot
 from console.monitoring.continuous_backup import Span, backup_state
-from console.monitoring.sampler import sampler
+from console.monitoring.sampler import Poll, sampler
 from console.pages.members.views import PROGRAMS
 from console.pages.overview.context import member_row
 from console.web.access import ConsoleRequest, allow
@@ -30,40 +30,48 @@ REJECTIONS = ("certificate-rejected", "credentials-rejected")
 @allow(Role.VIEWER, before_etcd_sign_in=True)  # signing in to etcd requires a quorum
 def recovery(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
-    # The background polls use the stored user, so they know how long the leader has been missing.
-    poll = sampler.poll(with_stored_user(cluster) if cluster.is_monitored else cluster)
-    if cluster.credentials and poll.health.has_finding("credentials-rejected"):
-        poll = sampler.poll(cluster)
+    poll = _poll(cluster)
     health = poll.health
-    rows = [member_row(row, poll) for row in health.rows]
-    sees_path = request.user.is_admin or not cluster.asks_sign_in  # etcd roles need a quorum
-    down_voters = [row for row in rows if not row.row.is_running and not row.row.member.is_learner]
-    running = [row for row in health.rows if row.is_running and not row.member.is_learner]
+    # Without a quorum, the roles of a personal etcd user can't be checked.
+    may_see_backup_url = request.user.is_admin or not cluster.asks_sign_in
+
+    voters = [row for row in health.rows if not row.member.is_learner]
+    down_voters = [member_row(row, poll) for row in voters if not row.is_running]
+    running = [row for row in voters if row.is_running]
     survivors = running if health.is_quorum_lost else []
     survivor = _newest(survivors) if health.has_member_list else None
+
     verified = Snapshot.objects.filter(cluster=cluster, state=Snapshot.State.VERIFIED)
     snapshots = list(verified.order_by("-taken_at"))
-    backup = snapshots[0] if snapshots else None
+    snapshot = snapshots[0] if snapshots else None
     spans = backup_state(cluster).spans
-    # The newest period of each timeline. Earlier ones may be from before a member started empty.
-    timelines: dict[tuple[str, int], Period] = {}
-    for period in (span.period for span in spans if span.period):
-        timelines.setdefault((period.target.url, period.timeline), period)
-    periods = [*timelines.values()]
-    is_newer = bool(periods) and (backup is None or spans[0].end >= backup.taken_at)
-    has_more = periods and backup and periods[0].last_revision > (backup.revision or 0)
-    continuous = periods[0] if is_newer or has_more or periods[1:] else None
-    revision = continuous.last_revision if continuous else backup.revision if backup else None
+    periods = _newest_period_per_timeline(spans)
+    earlier_periods = periods[1:]
+    is_continuous_newer = bool(periods) and (snapshot is None or spans[0].end >= snapshot.taken_at)
+    continuous = None
+    revision = snapshot.revision if snapshot else None
+    if periods:
+        has_higher_revision = periods[0].last_revision > (revision or 0)
+        if is_continuous_newer or has_higher_revision or earlier_periods:
+            continuous = periods[0]
+            revision = continuous.last_revision
+    download_commands = (
+        _download(continuous, earlier_periods) if continuous and may_see_backup_url else []
+    )
+
     status = survivor.member.status if survivor else None
-    lowest = min(filter(None, [revision, status.revision if status else None]), default=0)
+    survivor_revision = status.revision if status else None
+    lowest = min(filter(None, [revision, survivor_revision]), default=0)
     restored = next((row.member for row in (*running, *health.rows) if row.member.name), None)
     context = page_context("overview", "Recovery") | {
         "health": health,
         "restores": "restore" in request.GET,
         "silent": down_voters,
         "finding": health.quorum_finding,
-        "rejections": [f for f in health.findings if f.id in REJECTIONS],
-        "other_cluster": next((f for f in health.findings if f.id == "other-cluster"), None),
+        "rejections": [finding for finding in health.findings if finding.id in REJECTIONS],
+        "other_cluster": next(
+            (finding for finding in health.findings if finding.id == "other-cluster"), None
+        ),
         "lowest_revision": lowest,
         "higher_backups": _backups_above(lowest, snapshots, spans),
         "survivors": [row.member.label for row in survivors],
@@ -72,11 +80,11 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "survivor_commands": _continue_from(
             survivor, poll.servers(survivor.member if survivor else None)
         ),
-        "backup": backup,
+        "backup": snapshot,
         "continuous": spans[0] if continuous else None,
-        "has_newer_backup": backup and not is_newer,
-        "earlier": next((span for span in spans if span.period in periods[1:]), None),
-        "download_commands": _download(continuous, periods[1:]) if continuous and sees_path else [],
+        "has_newer_backup": snapshot and not is_continuous_newer,
+        "earlier": next((span for span in spans if span.period in earlier_periods), None),
+        "download_commands": download_commands,
         "restored": restored,
         "backup_commands": _restore(
             restored, "moment.db" if continuous else "BACKUP-FILE", poll.servers(restored)
@@ -88,8 +96,27 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
     return render(request, "members/recovery.html", context)
 
 
+def _poll(cluster: Cluster) -> Poll:
+    # The background polls use the stored user, so they know how long the leader has been missing.
+    poll = sampler.poll(with_stored_user(cluster) if cluster.is_monitored else cluster)
+    if cluster.credentials and poll.health.has_finding("credentials-rejected"):
+        return sampler.poll(cluster)
+    return poll
+
+
+def _newest_period_per_timeline(spans: list[Span]) -> list[Period]:
+    """Return one period for each timeline of the continuous backup, the newest first.
+
+    If a member was restarted without its data, only an earlier timeline may have the lost keys."""
+    timelines: dict[tuple[str, int], Period] = {}
+    for span in spans:
+        if period := span.period:
+            timelines.setdefault((period.target.url, period.timeline), period)
+    return list(timelines.values())
+
+
 def _keydeck_restore(cluster: Cluster, continuous: Period | None) -> dict[str, object]:
-    """Return the commands for a cluster of `keydeck init`, which replace those with flags."""
+    """Return the simpler commands for a cluster that was created by `keydeck init`."""
     context: dict[str, object] = {"survivor_commands": [("Keydeck", "keydeck restore --local")]}
     if continuous and cluster.backup_url:
         context["uses_backup_service"] = True
@@ -114,9 +141,10 @@ def _newest(survivors: list[MemberHealth]) -> MemberHealth | None:
 def _backups_above(
     revision: int, snapshots: list[Snapshot], spans: list[Span]
 ) -> list[tuple[datetime, int]]:
-    """Return the time and revision of each backup that exceeds `revision` and all later backups.
+    """Return the backups with a higher revision than `revision` and than every later backup.
 
-    The latest backup may be from a stale member, and the highest from before a restore."""
+    Each is a pair (time, revision). The user must choose, because the latest backup may be from a
+    stale member, and the backup with the highest revision may be from before a restore."""
     backups = [(snapshot.taken_at, snapshot.revision or 0) for snapshot in snapshots]
     backups += [(span.end, span.period.last_revision) for span in spans if span.period]
     higher = []
@@ -139,7 +167,9 @@ def _continue_from(row: MemberHealth | None, servers: list[Server]) -> list[tupl
 
 
 def _download(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
-    """Return commands that name their timeline, because another may begin before they are run."""
+    """Return the commands that download the continuous backup.
+
+    Each command names its timeline, because a new timeline may begin before the user runs it."""
 
     def command(period: Period) -> str:
         url = shlex.quote(period.target.url)
@@ -178,11 +208,11 @@ def _new_cluster_flags(server: Server, file: str) -> list[str]:
     them, so that the same command is right for a later restore."""
     if server is Server.KEYDECK:
         return ["--new-cluster"]
-    wanted = f"($(date +%s) - {REVISION_EPOCH_SECONDS}) * {REVISIONS_PER_SECOND}"
-    found = f"$(etcdutl snapshot status {file} | cut -d, -f2)"
+    new_revision = f"($(date +%s) - {REVISION_EPOCH_SECONDS}) * {REVISIONS_PER_SECOND}"
+    snapshot_revision = f"$(etcdutl snapshot status {file} | cut -d, -f2)"
     return [
         "--initial-cluster-token=restore-$(date +%s)",
         "--mark-compacted",
-        f"--bump-revision=$(( {wanted}",
-        f"  - {found} ))",
+        f"--bump-revision=$(( {new_revision}",
+        f"  - {snapshot_revision} ))",
     ]

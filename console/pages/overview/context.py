@@ -30,10 +30,10 @@ class MemberRow:
     @property
     def slow_part(self) -> str:
         """Either "disk" or "network" if the diagnosis finds it slow, or else ""."""
-        found = {finding.id for finding in self.problems}
-        if found & {"slow-fsync", "slow-commit"}:
+        problem_ids = {finding.id for finding in self.problems}
+        if problem_ids & {"slow-fsync", "slow-commit"}:
             return "disk"
-        return "network" if "slow-network" in found else ""
+        return "network" if "slow-network" in problem_ids else ""
 
     @property
     def fsync_seconds(self) -> float | None:
@@ -93,10 +93,8 @@ def live_context(cluster: Cluster, account: Account, poll: Poll) -> dict[str, An
 
 def account_context(cluster: Cluster, account: Account) -> dict[str, Any]:
     """Return the part of the overview's context that needs no response from the members."""
-    role, fired = (
-        account.role_on(cluster),
-        Alert.objects.filter(cluster=cluster).exclude(fired_at=None),
-    )
+    role = account.role_on(cluster)
+    fired = Alert.objects.filter(cluster=cluster).exclude(fired_at=None)
     is_operator = role is not None and role >= Role.OPERATOR
     return {
         "cluster": cluster,
@@ -115,5 +113,5 @@ def member_row(row: MemberHealth, poll: Poll) -> MemberRow:
     last = poll.last_status.get(row.member.id)
     shown = row.member.status or (last.status if last else None)
     is_behind_tunnel = poll.is_tunnel and row.state is State.UNREACHABLE
-    problems = [each for each in poll.health.problems if each.member_id == row.member.id]
+    problems = [problem for problem in poll.health.problems if problem.member_id == row.member.id]
     return MemberRow(row, shown, poll.seen_seconds.get(row.member.id), is_behind_tunnel, problems)

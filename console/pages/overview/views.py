@@ -24,27 +24,21 @@ WAIT_SECONDS = 0.8
 def overview(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
     poll = sampler.within(cluster, WAIT_SECONDS)
-    context = (
-        live_context(cluster, request.user, poll)
-        if poll
-        else (
-            account_context(cluster, request.user) | {"is_pending": True, "skeleton_cards": CARDS}
-        )
-    )
+    if poll:
+        context = live_context(cluster, request.user, poll)
+    else:
+        context = account_context(cluster, request.user)
+        context |= {"is_pending": True, "skeleton_cards": CARDS}
     command = etcdctl_for(cluster).line("endpoint status", cluster=True, w="table")
     started = GettingStarted.of(cluster)
     may_set_up = request.role >= Role.ADMIN and not cluster.is_read_only
-    return render(
-        request,
-        "overview/page.html",
-        context
-        | {
-            **page_context("overview"),
-            "command": command,
-            "shows_checklist": may_set_up and not started.is_dismissed,
-            "sample_url": list_url(cluster, sample_data.PREFIX) if started.sample_leases else "",
-        },
-    )
+    context |= {
+        **page_context("overview"),
+        "command": command,
+        "shows_checklist": may_set_up and not started.is_dismissed,
+        "sample_url": list_url(cluster, sample_data.PREFIX) if started.sample_leases else "",
+    }
+    return render(request, "overview/page.html", context)
 
 
 @allow(Role.VIEWER)

@@ -21,7 +21,7 @@ from kvserver.client.key_ranges import prefix_range
 
 @dataclass(frozen=True, slots=True)
 class ChecklistItem:
-    """`state` is "done", "open", or "unknown" if the cluster didn't tell."""
+    """A suggested step. `state` is "done", "open", or "unknown" if reading the cluster failed."""
 
     name: str
     title: str
@@ -32,7 +32,7 @@ class ChecklistItem:
 
 @allow(Role.ADMIN, "GET", "POST")
 def checklist(request: ConsoleRequest) -> HttpResponse:
-    """Show the checklist as a page or as a part of the overview. A POST removes it from there."""
+    """Show the checklist as a page or as a part of the overview. POST hides that part."""
     if request.method == "POST":
         defaults = {"is_dismissed": True}
         GettingStarted.objects.update_or_create(cluster=request.cluster, defaults=defaults)
@@ -41,14 +41,15 @@ def checklist(request: ConsoleRequest) -> HttpResponse:
     context = {
         **page_context("overview", "Get started"),
         "steps": steps,
-        "done": sum(step.state == "done" for step in steps),
+        "done": sum(1 for step in steps if step.state == "done"),
     }
     template = "overview/_checklist.html" if request.htmx else "overview/checklist.html"
     return render(request, template, context)
 
 
 def _steps(request: ConsoleRequest) -> list[ChecklistItem]:
-    cluster, reader = request.cluster, request.reader
+    cluster = request.cluster
+    reader = request.reader
 
     def step(route: str, title: str, text: str, is_done: Callable[[], object]) -> ChecklistItem:
         try:

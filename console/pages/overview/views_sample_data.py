@@ -35,7 +35,8 @@ def sample_data(request: WriteRequest) -> HttpResponse:
             if _load(request):
                 messages.success(request, "Sample data loaded. You can remove it on Overview.")
                 return redirect(keys_url)
-            is_taken, is_loaded = True, False
+            is_taken = True
+            is_loaded = False
     page |= {"prefix": TARGET, "keys_url": keys_url, "is_taken": is_taken, "is_loaded": is_loaded}
     status = 409 if request.method == "POST" else 200
     return render(request, "overview/sample_data.html", page, status=status)
@@ -54,11 +55,13 @@ def _load(request: WriteRequest) -> bool:
             _remember(request, leases)
             raise
         except ClusterError:
-            with suppress(ClusterError):  # a separate writer, because this isn't the outcome
+            # Use a separate writer, so that the cleanup doesn't affect the audited outcome.
+            with suppress(ClusterError):
                 _revoke_unused(Writer(request.cluster), leases)
             raise
         if not created.succeeded:
-            row.outcome, row.detail = Outcome.REFUSED, "the prefix is not empty"
+            row.outcome = Outcome.REFUSED
+            row.detail = "the prefix is not empty"
             _revoke_unused(writer, leases)
             return False
         _remember(request, leases)
@@ -96,8 +99,8 @@ def _remember(request: WriteRequest, leases: list[int]) -> None:
 
 
 def _revoke_unused(writer: Writer, leases: list[int]) -> None:
-    """Revoke the leases that have no keys. Revoking another one would delete its keys."""
+    """Revoke the leases that have no keys. Revoking a lease with keys would delete them."""
     for lease in leases:
-        found = writer.lease_time(lease, has_keys=True)
-        if not found.is_gone and not found.keys:
+        lease_time = writer.lease_time(lease, has_keys=True)
+        if not lease_time.is_gone and not lease_time.keys:
             writer.revoke_lease(lease)

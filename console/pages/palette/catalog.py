@@ -9,9 +9,11 @@ from console.domain.roles import Role
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page below the sidebar entry `section`. It is offered to those whom its view admits.
-    `keywords` are other words that find it, and `suffix` is a query or a fragment. `role` and
-    `leads_to_write` restrict pages whose access rule doesn't."""
+    """A page below the sidebar entry `section`, offered to accounts that may open it.
+
+    `keywords` are additional search words, and `suffix` is a query or a fragment for its URL.
+    `role` is the required role if the view's access rule names none. `leads_to_write` hides the
+    page on read-only connections."""
 
     section: str
     route: str

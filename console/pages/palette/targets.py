@@ -20,8 +20,8 @@ from console.web.layout import SECTIONS, sidebar
 from console.web.visits import visited_keys
 from kvserver.admin.health.facts import Server
 
-REVISION = re.compile(r"(?:r|rev|revision)?\s*(\d{1,19})")
-LEASE = re.compile(r"(?:(lease)\s+)?(?:0x)?([0-9a-f]{1,16})", re.IGNORECASE)
+REVISION = re.compile(r"(?:r|rev|revision)?\s*(?P<digits>\d{1,19})")
+LEASE = re.compile(r"(?:(?P<word>lease)\s+)?(?:0x)?(?P<digits>[0-9a-f]{1,16})", re.IGNORECASE)
 LEASE_DIGITS_MIN = 8
 """Minimum number of hex digits for input without the word "lease" to count as a lease ID."""
 
@@ -70,8 +70,10 @@ def _matching(targets: Iterable[Target], words: list[str]) -> tuple[Target, ...]
     def has_words(text: str) -> bool:
         return all(word in text.lower() for word in words)
 
-    found = [t for t in targets if has_words(f"{t.label} {t.note} {t.keywords}")]
-    return tuple(sorted(found, key=lambda target: not has_words(target.label)))
+    matches = [
+        target for target in targets if has_words(f"{target.label} {target.note} {target.keywords}")
+    ]
+    return tuple(sorted(matches, key=lambda target: not has_words(target.label)))
 
 
 def _pages(account: Account, cluster: Cluster | None, role: Role | None) -> list[Target]:
@@ -116,7 +118,8 @@ def visited_targets(account: Account, cluster: Cluster) -> tuple[Target, ...]:
     for visit in visited_keys(account, cluster):
         name = bytes_of(visit.key)
         url = list_url(cluster, name) if visit.is_prefix else key_url(cluster, name)
-        targets.append(Target(visit.key, url, "star" if visit.is_favourite else "keys", "", True))
+        icon = "star" if visit.is_favourite else "keys"
+        targets.append(Target(visit.key, url, icon, is_mono=True))
     return tuple(targets)
 
 
@@ -135,12 +138,15 @@ def _clusters(clusters: Iterable[Cluster], current: Cluster | None) -> list[Targ
 
 def _revision_and_lease_targets(cluster: Cluster, query: str) -> tuple[Target, ...]:
     targets = []
-    revision = REVISION.fullmatch(query.lower())
-    if revision and 0 < int(revision[1]) <= INT64_MAX:
-        url = reverse("revision", args=[cluster.slug, int(revision[1])])
-        targets.append(Target(f"Revision {int(revision[1])}", url, "history", "what it changed"))
-    lease = LEASE.fullmatch(query)
-    if lease and (lease[1] or len(lease[2]) >= LEASE_DIGITS_MIN) and int(lease[2], 16):
-        url = reverse("lease", args=[cluster.slug, f"{int(lease[2], 16):x}"])
-        targets.append(Target(f"Lease {int(lease[2], 16):x}", url, "leases", "and its keys"))
+    if match := REVISION.fullmatch(query.lower()):
+        revision = int(match["digits"])
+        if 0 < revision <= INT64_MAX:
+            url = reverse("revision", args=[cluster.slug, revision])
+            targets.append(Target(f"Revision {revision}", url, "history", "what it changed"))
+    if match := LEASE.fullmatch(query):
+        lease_id = int(match["digits"], 16)
+        looks_like_lease = bool(match["word"]) or len(match["digits"]) >= LEASE_DIGITS_MIN
+        if lease_id and looks_like_lease:
+            url = reverse("lease", args=[cluster.slug, f"{lease_id:x}"])
+            targets.append(Target(f"Lease {lease_id:x}", url, "leases", "and its keys"))
     return tuple(targets)

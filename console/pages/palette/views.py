@@ -48,8 +48,9 @@ def palette(request: ConsoleRequest) -> HttpResponse:
     searches_keys = bool(query.strip())
     if cluster and cluster.asks_sign_in:
         cluster.credentials = recall(request.session, cluster)
-        # Without them, the search would have the access of the connection's client certificate.
-        searches_keys &= cluster.credentials is not None
+        if cluster.credentials is None:
+            # The search would run with the permissions of the connection's client certificate.
+            searches_keys = False
     if not request.headers.get("HX-Request"):
         results = _key_results(account, cluster, query) if cluster and searches_keys else {}
         return render(request, "palette/page.html", context | results)
@@ -68,7 +69,8 @@ def keys(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.VIEWER, own_ranges=True)
 def search(request: ConsoleRequest) -> HttpResponse:
     """List the matches of one step of the key search. The fragment requests the next step."""
-    cluster, query = request.cluster, request.GET.get("q", "")
+    cluster = request.cluster
+    query = request.GET.get("q", "")
     try:
         text = bytes_of(query)
         step = Search.from_query(request.GET).step(request.reader, range(KEYS_SHOWN))
@@ -78,7 +80,7 @@ def search(request: ConsoleRequest) -> HttpResponse:
         return render(request, "palette/_search.html", {"trouble": error.message})
     context = {
         "step": step,
-        # `keys` has listed those that start with the text.
+        # The view `keys` has already listed the keys that start with the text.
         "matches": [match for match in step.matches if not match.key.key.startswith(text)],
         "next_step_url": next_step_url(request, step),
         "search_url": page_url(cluster, "key_search", q=query),
@@ -117,7 +119,9 @@ def _users_and_roles(account: Account, cluster: Cluster, query: str) -> Iterator
 
 
 def _starting_with(cluster: Cluster, prefix: bytes) -> list[Target]:
-    """The first readable keys with this prefix, and their list. Raises ClusterError."""
+    """Return links to the first readable keys with this prefix, and a link to the full list.
+
+    Raises `ClusterError`."""
     try:
         part = within_own_ranges(Reader(cluster)).part(prefix_range(prefix), KEYS_SHOWN)
     except Denied:

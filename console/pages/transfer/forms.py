@@ -67,8 +67,10 @@ class RestoreForm(Form):
         super().__init__(request, *args, **options)
         source: Any = self.fields["source"]
         source.choices = self.clusters() + self._backups()
-        # A link from a folder has filled in the prefix, so the focus is on the field after it.
-        focused = list(self.fields)[2 if self["prefix"].value() else 1]
+        # If a link from a folder has filled in the prefix, focus the field after the prefix.
+        names = list(self.fields)
+        after_prefix = names[names.index("prefix") + 1]
+        focused = after_prefix if self["prefix"].value() else "prefix"
         self.fields[focused].widget.attrs["autofocus"] = True
 
     def clusters(self) -> list[tuple[str, str]]:
@@ -76,22 +78,22 @@ class RestoreForm(Form):
         return [(f"cluster:{cluster.slug}", f"History of {cluster.name}")]
 
     def _backups(self) -> list[tuple[str, str]]:
-        """Backups hold all values, so they need the operator role."""
+        """Return the backups to offer. They hold all values, so they need the operator role."""
         request = self.request
         cluster = self.request.cluster
         if request.role < Role.OPERATOR or not sees_all_results(cluster, request.user):
             return []
-        found = []
+        choices = []
         if cluster.backup_url or continuous_backup.directory_of(cluster).is_dir():
-            found.append(("continuous", "Continuous backup"))
+            choices.append(("continuous", "Continuous backup"))
         for row in cluster.snapshots.filter(state=Snapshot.State.VERIFIED)[:BACKUPS_SHOWN]:
             if archive().has(row.file):
                 taken = f"{localtime(row.taken_at):%Y-%m-%d %H:%M:%S}, {bytesize(row.size_bytes)}"
-                found.append((f"snapshot:{row.name}", f"Snapshot of {taken}"))
+                choices.append((f"snapshot:{row.name}", f"Snapshot of {taken}"))
         linked = str(self["source"].value())  # an upload, or an older snapshot
-        if linked.startswith("snapshot:") and linked not in dict(found):
-            found.append((linked, linked.removeprefix("snapshot:")))
-        return found
+        if linked.startswith("snapshot:") and linked not in dict(choices):
+            choices.append((linked, linked.removeprefix("snapshot:")))
+        return choices
 
 
 class CopyForm(RestoreForm):
@@ -110,13 +112,15 @@ class CopyForm(RestoreForm):
         own = self.request.cluster
         user = self.request.user
         others = [
-            one for one in Cluster.objects.exclude(pk=own.pk) if user.role_on(one) is not None
+            cluster
+            for cluster in Cluster.objects.exclude(pk=own.pk)
+            if user.role_on(cluster) is not None
         ]
-        return [(f"cluster:{one.slug}", one.name) for one in (own, *others)]
+        return [(f"cluster:{cluster.slug}", cluster.name) for cluster in (own, *others)]
 
 
 class PreviousForm(Form):
-    """A row of the timeline."""
+    """Identifies the timeline row to undo, by its revision and its key range."""
 
     revision = NumberField()
     start = KeyField()
@@ -125,7 +129,7 @@ class PreviousForm(Form):
 
     def clean_revision(self) -> int:
         if self.cleaned_data["revision"] < 2:
-            raise forms.ValidationError("The first change has revision 2.")
+            raise forms.ValidationError("The revision must be 2 or higher.")
         return int(self.cleaned_data["revision"])
 
 
@@ -136,7 +140,10 @@ class DeleteForm(Form):
     key = KeysField(required=False)
 
     def clean(self) -> None:
-        if "prefix" not in self.data and not 0 < len(self.cleaned_data.get("key", ())) <= OPS_MAX:
+        if "prefix" in self.data:
+            return
+        keys = self.cleaned_data.get("key", ())
+        if not 1 <= len(keys) <= OPS_MAX:
             raise forms.ValidationError(f"Select 1 to {OPS_MAX} keys.")
 
 
@@ -164,8 +171,9 @@ class ViewForm(Form):
 class SelectionForm(ViewForm):
     """The checkboxes of one page, and the button that was pressed.
 
-    Two fields identify the selection that the Apply button's label describes: `counted` has the
-    selected rows of this page, and `others` is a digest of the selection on the other pages."""
+    `listed` has the numbers of the rows on the page, and `ticked` the numbers of the checked rows.
+    Two fields record the selection that the Apply button's label counted: `counted` has its rows
+    on this page, and `others` is a digest of its rows on the other pages."""
 
     listed = _Numbers()
     ticked = _Numbers()

@@ -57,7 +57,8 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
 def export_selected(request: ConsoleRequest) -> StreamingHttpResponse:
     """Export the selected keys as NDJSON."""
     given = ExportForm.posted(request).checked()
-    reader, keys = request.reader, given["key"]
+    reader = request.reader
+    keys = given["key"]
     ranges = [one_key(key) for key in keys]
     with attempt("Exporting keys", section="keys"):
         revision = given["rev"] or reader.newest_revision(ranges[0])
@@ -90,9 +91,10 @@ def _first_page(part: Part, keys: KeyRange, kind: str) -> tuple[bytes, KeyRange 
     for count, key in enumerate(part.keys, 1):
         page += encode_entry(key, kind)
         is_cut = count < len(part.keys) and len(page) >= PAGE_BYTES
-        if is_cut or (count == len(part.keys) and part.has_more):
-            fitting = count * PAGE_BYTES // len(page) + 1
-            return bytes(page), KeyRange(after(key.key), keys.end), min(fitting, PAGE_KEYS)
+        needs_next_part = count == len(part.keys) and part.has_more
+        if is_cut or needs_next_part:
+            keys_per_page = count * PAGE_BYTES // len(page) + 1
+            return bytes(page), KeyRange(after(key.key), keys.end), min(keys_per_page, PAGE_KEYS)
     return bytes(page), None, PAGE_KEYS
 
 

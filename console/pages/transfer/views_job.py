@@ -31,17 +31,17 @@ LANES = (Job.Lane.KEYS, Job.Lane.COMPARE)
 
 
 def _job(request: ConsoleRequest, pk: int) -> Job:
-    found = visible_jobs(request.cluster, request.user).filter(lane__in=LANES, pk=pk).first()
-    if found is None:
+    job = visible_jobs(request.cluster, request.user).filter(lane__in=LANES, pk=pk).first()
+    if job is None:
         raise Http404("This job was not found on this cluster.")
-    return found
+    return job
 
 
 def _is_compacted(request: ConsoleRequest, job: Job) -> bool:
-    """Whether it is known that the history no longer has any version that a job replaced."""
+    """Whether all versions that the job replaced are compacted. False if that is unknown."""
     try:
         with open_plan(job.result["plan"]) as plan:
-            for row in islice(plan.sent(), 1):
+            for row in islice(plan.sent(), 1):  # the job's last write
                 reader = request.reader.reading(is_serializable=True)
                 reader.count(one_key(row.difference.key), row.before)
     except (ClusterError, Expired) as error:
@@ -50,8 +50,10 @@ def _is_compacted(request: ConsoleRequest, job: Job) -> bool:
 
 
 def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
-    [step], account = job.steps, request.user.pk
-    is_running, is_compare = job.state == Job.State.RUNNING, job.kind == Job.Kind.COMPARE
+    [step] = job.steps
+    is_own = job.account_id == request.user.pk
+    is_running = job.state == Job.State.RUNNING
+    is_compare = job.kind == Job.Kind.COMPARE
     has_ended = not is_running and not is_compare
     has_plan = has_ended and (directory() / f"{job.result['plan']}.plan").exists()
     is_unconfirmed = has_ended and step.get("is_unconfirmed")
@@ -63,8 +65,8 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
         "step": step,
         "is_running": is_running,
         "is_compare": is_compare,
-        "is_own": job.account_id == account,
-        "has_preview": is_compare and job.account_id == account and job.state == Job.State.DONE,
+        "is_own": is_own,
+        "has_preview": is_compare and is_own and job.state == Job.State.DONE,
         "is_unconfirmed": is_unconfirmed,
         "was_full": job.detail == FULL,
         "effect": effect(step.get("written", {}), is_past=True),
@@ -78,63 +80,67 @@ def _context(request: ConsoleRequest, job: Job) -> dict[str, Any]:
 
 @allow(Role.EDITOR)
 def key_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    found = _job(request, job)
-    context = _context(request, found)
+    job_row = _job(request, job)
+    context = _context(request, job_row)
     if context["has_preview"]:
-        return redirect("preview", request.cluster.slug, found.result["plan"])
-    title = f"{found.get_kind_display()} (job {found.pk})"
+        return redirect("preview", request.cluster.slug, job_row.result["plan"])
+    title = f"{job_row.get_kind_display()} (job {job_row.pk})"
     return render(request, "transfer/job.html", keys_context(title) | context)
 
 
 @allow(Role.EDITOR)
 def key_job_live(request: ConsoleRequest, job: int) -> HttpResponse:
     """Render the progress, which the job's page polls."""
-    found = _job(request, job)
-    context = _context(request, found)
+    job_row = _job(request, job)
+    context = _context(request, job_row)
     if context["has_preview"] and request.htmx:
         return HttpResponseClientRefresh()
-    return render(request, "transfer/_job.html", context, status=poll_status(found))
+    return render(request, "transfer/_job.html", context, status=poll_status(job_row))
 
 
 @allow(Role.EDITOR, "POST")
 def stop_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     """Stop a job after its current batch. Read-only connections allow this too."""
-    found = _job(request, job)
-    if Job.objects.filter(pk=found.pk, state=Job.State.RUNNING).update(abort_asked=True):
-        note(request, "stop job", f"job {found.pk}", cluster=request.cluster)
+    job_row = _job(request, job)
+    if Job.objects.filter(pk=job_row.pk, state=Job.State.RUNNING).update(abort_asked=True):
+        note(request, "stop job", f"job {job_row.pk}", cluster=request.cluster)
     else:
-        messages.info(request, f"Job {found.pk} has already ended.")
-    return redirect("key_job", request.cluster.slug, found.pk)
+        messages.info(request, f"Job {job_row.pk} has already ended.")
+    return redirect("key_job", request.cluster.slug, job_row.pk)
 
 
 @allow(Role.EDITOR)
 def undo_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    """Preview the return of the keys that a job has written to their state before it. A job
-    and those that resumed it are undone together."""
-    found = _job(request, job)
-    title = found.result["title"]
+    """Preview undoing a job's writes. If the job was resumed, all its parts are undone together."""
+    job_row = _job(request, job)
+    title = job_row.result["title"]
     title = title.removeprefix("Undo: ") if title.startswith("Undo: ") else f"Undo: {title}"
-    parts = Job.objects.filter(lane=Job.Lane.KEYS, result__first=found.result["first"])
+    parts = Job.objects.filter(lane=Job.Lane.KEYS, result__first=job_row.result["first"])
     jobs = list(parts.order_by("-pk"))
     arguments = {"applied": [part.result["plan"] for part in jobs]}
-    facts = Facts(Job.Kind.RESTORE, title, "undo", arguments, found.result["folder"])
-    return _follow_up(request, [found, *jobs], facts)
+    facts = Facts(Job.Kind.RESTORE, title, "undo", arguments, job_row.result["folder"])
+    return _follow_up(request, [job_row, *jobs], facts)
 
 
 @allow(Role.EDITOR)
 def resume_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
-    """Preview the selected keys that a job has not written."""
-    found = _job(request, job)
-    if found.account != request.user:  # its plan has values that only this account has read
-        raise PermissionDenied(f"Only {found.account_name}, who started this job, can resume it.")
-    result = found.result
-    facts = Facts(found.kind, result["title"], "remainder", {"applied": result["plan"]})
-    facts.folder, facts.resumes = result["folder"], result["first"]
-    facts.is_split = found.detail == TOO_LARGE
-    return _follow_up(request, [found], facts)
+    """Preview the selected keys that a job has not written.
+
+    Raises `PermissionDenied` if another account started the job."""
+    job_row = _job(request, job)
+    if job_row.account != request.user:  # its plan has values that only this account has read
+        raise PermissionDenied(f"Only {job_row.account_name}, who started this job, can resume it.")
+    result = job_row.result
+    facts = Facts(job_row.kind, result["title"], "remainder", {"applied": result["plan"]})
+    facts.folder = result["folder"]
+    facts.resumes = result["first"]
+    facts.is_split = job_row.detail == TOO_LARGE
+    return _follow_up(request, [job_row], facts)
 
 
 def _follow_up(request: ConsoleRequest, jobs: list[Job], facts: Facts) -> HttpResponse:
+    """Open the preview of an undo or a resume. If a job is still running or is only a comparison,
+    show that job instead."""
     for job in jobs:
         if job.state == Job.State.RUNNING or job.lane != Job.Lane.KEYS:
             return redirect("key_job", request.cluster.slug, job.pk)

@@ -1,4 +1,10 @@
-"""The preview of every change to many keys: lists a plan, keeps its selection, applies it."""
+"""The preview that the user confirms before many keys are changed.
+
+1. `open_preview` computes the changes and stores them as a plan (jobs/transfer/plan.py).
+2. `preview` lists the plan page by page, with a checkbox for each key.
+3. `select_keys` saves the user's selection in the plan.
+4. A POST to `preview` starts a job that writes the selected keys.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +45,11 @@ from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import list_url, query_url
 
 AT_ONCE_KEYS_MAX = 2_000
-"""The number of keys that are compared within a request. A job compares more."""
+"""The most keys that a request compares. A larger comparison runs as a background job."""
 PAGE_ROWS = 50
 DIFFED_BYTES_MAX = 64 * 1024
 EXAMPLES = 3
+TOKEN_CHARACTERS_MAX = 64
 POLL_SECONDS = 1.0
 KINDS = {"delete": "Delete", "change": "Change", "create": "Create", "move": "Move"}
 
@@ -51,8 +58,9 @@ class _TooMany(Exception):
     """A comparison takes too long for a request."""
 
 
-def _limited(found: Differences) -> Differences:
-    for count, difference in enumerate(found, 1):
+def _limited(comparison: Differences) -> Differences:
+    """Yield the differences. Raises `_TooMany` if there are more than `AT_ONCE_KEYS_MAX`."""
+    for count, difference in enumerate(comparison, 1):
         if count > AT_ONCE_KEYS_MAX:
             raise _TooMany
         yield difference
@@ -61,24 +69,30 @@ def _limited(found: Differences) -> Differences:
 def open_preview(
     request: ConsoleRequest, facts: Facts, source: Iterable[bytes] | None = None
 ) -> HttpResponse:
-    """Compute a plan and redirect to its preview, or to the job that computes it. `source` is the
-    content of the plan's source file. Raises `BadPlan`, `KeyFileError`, `Expired`, `ClusterError`
-    or `OSError`, and passes on the errors of `source`."""
+    """Compute a plan and redirect to its preview, or to the job that computes it.
+
+    `source` is a file with the keys to import or copy, in chunks. Raises `BadPlan`, `KeyFileError`,
+    `Expired`, `ClusterError` or `OSError`, and any error from reading `source`."""
     facts.connection = request.cluster.pk
     with open_plan(create_plan(request.user.pk, facts)) as plan:
         try:
             if source is not None:
                 _write_source(plan, source)
-            try:
-                plan.fill(_limited(differences(request.reader, plan)))
-            except _TooMany:
-                job = _create_job(request, plan, Job.Kind.COMPARE)
-                runner.launch_and_wait(job)
-                return redirect("key_job", request.cluster.slug, job.pk)
+            return _compare(request, plan)
         except BaseException:
             plan.discard()
             raise
-        return redirect("preview", request.cluster.slug, plan.token)
+
+
+def _compare(request: ConsoleRequest, plan: Plan) -> HttpResponse:
+    """Fill the plan during this request or, if there are too many keys, in a job."""
+    try:
+        plan.fill(_limited(differences(request.reader, plan)))
+    except _TooMany:
+        job = _create_job(request, plan, Job.Kind.COMPARE)
+        runner.launch_and_wait(job)
+        return redirect("key_job", request.cluster.slug, job.pk)
+    return redirect("preview", request.cluster.slug, plan.token)
 
 
 def _write_source(plan: Plan, chunks: Iterable[bytes]) -> None:
@@ -87,14 +101,25 @@ def _write_source(plan: Plan, chunks: Iterable[bytes]) -> None:
         for chunk in chunks:
             file.write(chunk)
             if file.tell() > BYTES_MAX:
-                raise BadPlan(f"this is more than {BYTES_MAX >> 30} GiB: choose a longer prefix")
+                raise BadPlan(f"the data exceeds {BYTES_MAX >> 30} GiB: choose a longer prefix")
+
+
+def _count_rows(plan: Plan, row_filter: Filter | None = None) -> int:
+    return sum(plan.counts(row_filter).values())
+
+
+def _count_selected(plan: Plan, row_filter: Filter | None = None) -> int:
+    return sum(plan.counts(row_filter, only_selected=True).values())
 
 
 def _create_job(request: ConsoleRequest, plan: Plan, kind: str) -> Job:
-    total = sum(plan.counts(only_selected=True).values())
-    steps = [worker.stage("Keys", "keys") | {"total": total}]
-    result = {"plan": plan.token, "title": plan.facts.title, "folder": plan.facts.folder}
-    result["first"] = plan.facts.resumes or plan.token
+    steps = [worker.stage("Keys", "keys") | {"total": _count_selected(plan)}]
+    result = {
+        "plan": plan.token,
+        "title": plan.facts.title,
+        "folder": plan.facts.folder,
+        "first": plan.facts.resumes or plan.token,
+    }
     try:
         return worker.create(request, kind, steps, result=result)
     except worker.Busy:
@@ -103,8 +128,10 @@ def _create_job(request: ConsoleRequest, plan: Plan, kind: str) -> Job:
 
 @contextmanager
 def _own_plan(request: ConsoleRequest, token: str) -> Iterator[Plan]:
-    """Open a plan that the account has computed for this cluster. Raises `Expired`."""
-    if not token.startswith(f"{request.user.pk}-") or len(token) > 64:
+    """Open a plan that the account has computed for this cluster.
+
+    Raises `Http404` for another account's plan, and `Expired` if the plan isn't available."""
+    if not token.startswith(f"{request.user.pk}-") or len(token) > TOKEN_CHARACTERS_MAX:
         raise Http404("Only the account that has opened a preview can use it.")
     with open_plan(token) as plan:
         if plan.facts.connection != request.cluster.pk or not plan.facts.is_ready:
@@ -112,7 +139,8 @@ def _own_plan(request: ConsoleRequest, token: str) -> Iterator[Plan]:
         yield plan
 
 
-def _result(request: ConsoleRequest, plan: Plan) -> HttpResponse:
+def _redirect_to_job(request: ConsoleRequest, plan: Plan) -> HttpResponse:
+    """Redirect to the job that writes an applied plan. Raises `Expired` if there is no job."""
     job = Job.objects.filter(lane=Job.Lane.KEYS, result__plan=plan.token).first()
     if job is None:
         raise Expired
@@ -121,83 +149,110 @@ def _result(request: ConsoleRequest, plan: Plan) -> HttpResponse:
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def preview(request: WriteRequest, token: str) -> HttpResponse:
-    """List a plan. POST writes the selected keys."""
+    """Show a page of the plan; on POST, write the selected keys. Raises `Http404` or `Expired`."""
     with _own_plan(request, token) as plan:
-        if request.method != "POST":
-            return _result(request, plan) if plan.is_applied else _render(request, plan)
-        given = SelectionForm.posted(request).checked()
-        plan.tick(given["listed"], given["ticked"])
-        if not plan.counts(only_selected=True):
-            return _render(request, plan, 422, problem="Select at least one key.")
-        if not is_confirmed(request):
-            return _render(request, plan, 422, confirm_error=WRONG_NAME)
-        job = None
-        if set(given["ticked"]) <= set(given["counted"]):
-            with plan.applying(given["listed"], given["ticked"], given["others"]) as is_accepted:
-                if is_accepted:
-                    job = _create_job(request, plan, plan.facts.kind)
-        if job:
-            runner.launch_and_wait(job)
-        if plan.is_applied:  # also by the first request of a double click
-            return _result(request, plan)
-        problem = "Nothing was changed, because the selection has changed. Check it again."
-        return _render(request, plan, 409, problem=problem)
+        if request.method == "POST":
+            return _apply(request, plan)
+        if plan.is_applied:
+            return _redirect_to_job(request, plan)
+        return _render(request, plan)
+
+
+def _apply(request: WriteRequest, plan: Plan) -> HttpResponse:
+    """Write the selected keys, or show the preview again with an error message."""
+    selection = SelectionForm.posted(request).checked()
+    plan.tick(selection["listed"], selection["ticked"])
+    if not _count_selected(plan):
+        return _render(request, plan, 422, problem="Select at least one key.")
+    if not is_confirmed(request):
+        return _render(request, plan, 422, confirm_error=WRONG_NAME)
+    job = _create_write_job(request, plan, selection)
+    if job:
+        runner.launch_and_wait(job)
+    if plan.is_applied:  # by this request, or by the first request of a double click
+        return _redirect_to_job(request, plan)
+    problem = "Nothing was changed, because the selection has changed. Check it again."
+    return _render(request, plan, 409, problem=problem)
+
+
+def _create_write_job(request: WriteRequest, plan: Plan, selection: dict[str, Any]) -> Job | None:
+    """Mark the plan as applied, and create the job that writes it.
+
+    Return None if the plan is already applied, or if the job could write keys that the label of
+    the Apply button didn't count. For example, another tab may have changed the selection."""
+    ticked = selection["ticked"]
+    if not set(ticked).issubset(selection["counted"]):
+        return None
+    with plan.applying(selection["listed"], ticked, selection["others"]) as is_accepted:
+        if not is_accepted:
+            return None
+        return _create_job(request, plan, plan.facts.kind)
 
 
 @allow(Role.EDITOR, "POST")
 def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
-    """Store the checkboxes of a page, and carry out one of its buttons."""
+    """Save the checkboxes of a page, and handle the button that was pressed.
+
+    Raises `Http404` or `Expired`."""
     with _own_plan(request, token) as plan:
         form = SelectionForm.posted(request)
-        given = form.checked()
-        plan.tick(given["listed"], given["ticked"])
-        if request.htmx:  # a checkbox has changed
-            context = _effect(request, plan, _view(request)[0], given["listed"])
+        selection = form.checked()
+        plan.tick(selection["listed"], selection["ticked"])
+        if request.htmx:  # a checkbox has changed, so only the summary needs an update
+            row_filter, _ = _filter_and_page(request)
+            context = _selection_context(plan, row_filter, selection["listed"])
             return render(request, "transfer/_effect.html", context)
-        if given["select"]:
-            plan.select(_view(request)[0], given["select"])
-        if given["include"]:
-            plan.include(given["include"], is_included=True)
-        elif given["exclude"]:
-            plan.include(given["exclude"], is_included=False)
-    # A button names only what it changes. Another filter starts on the first page.
-    view = request.GET.dict() | {"text": given["text"]}
-    if "kind" in form.data or given["caution"]:
-        view |= {"kind": given["kind"], "caution": given["caution"]}
-    view["page"] = given["page"]
+        if selection["select"]:
+            row_filter, _ = _filter_and_page(request)
+            plan.select(row_filter, selection["select"])
+        if selection["include"]:
+            plan.include(selection["include"], is_included=True)
+        elif selection["exclude"]:
+            plan.include(selection["exclude"], is_included=False)
+    # Keep the current filter, except for the parts that the form has sent.
+    query = request.GET.dict() | {"text": selection["text"]}
+    if "kind" in form.data or selection["caution"]:
+        query |= {"kind": selection["kind"], "caution": selection["caution"]}
+    query["page"] = selection["page"]  # a filter button sends none, which means the first page
     path = reverse("preview", args=[request.cluster.slug, token])
-    return redirect(query_url(path, **{name: value for name, value in view.items() if value}))
+    return redirect(query_url(path, **{name: value for name, value in query.items() if value}))
 
 
-def _view(request: ConsoleRequest) -> tuple[Filter, int]:
-    given = ViewForm(request, request.GET).checked()
-    return Filter(given["text"], given["kind"], given["caution"]), given["page"] or 1
+def _filter_and_page(request: ConsoleRequest) -> tuple[Filter, int]:
+    """Read the row filter and the page number from the URL."""
+    query = ViewForm(request, request.GET).checked()
+    row_filter = Filter(query["text"], query["kind"], query["caution"])
+    return row_filter, query["page"] or 1
 
 
-def _effect(request: ConsoleRequest, plan: Plan, shown: Filter, page: list[int]) -> dict[str, Any]:
-    """The context of everything that depends on the selection. `page` has the listed rows."""
+def _selection_context(plan: Plan, row_filter: Filter, row_numbers: list[int]) -> dict[str, Any]:
+    """Return the template context that summarizes the selection.
+
+    `row_numbers` identifies the rows on the current page."""
     counts = plan.counts(only_selected=True)
     selected = sum(counts.values())
-    batch = next(batches_of(plan, plan.selected()), [])
+    first_batch = next(batches_of(plan, plan.selected()), [])
+    cautions = [_caution_context(plan, caution) for caution in Caution]
     return {
         "effect": effect(counts),
-        "counted": plan.ticked(page),
-        "others": plan.digest(page),
+        "counted": plan.ticked(row_numbers),
+        "others": plan.digest(row_numbers),
         "deletes": "delete" in counts,
         "selected": selected,
-        "total": sum(plan.counts().values()),
-        "hidden": selected - sum(plan.counts(shown, only_selected=True).values()),
-        "is_atomic": len(batch) == selected and not plan.facts.is_split,
-        "cautions": [found for caution in Caution if (found := _caution(plan, caution))],
+        "total": _count_rows(plan),
+        "hidden": selected - _count_selected(plan, row_filter),
+        "is_atomic": len(first_batch) == selected and not plan.facts.is_split,
+        "cautions": [caution for caution in cautions if caution],
     }
 
 
-def _caution(plan: Plan, caution: Caution) -> dict[str, Any] | None:
-    having = Filter(caution=caution.value)
-    count = sum(plan.counts(having).values())
+def _caution_context(plan: Plan, caution: Caution) -> dict[str, Any] | None:
+    """Return the data for a warning about the rows with `caution`, or None if no row has it."""
+    row_filter = Filter(caution=caution.value)
+    count = _count_rows(plan, row_filter)
     if not count:
         return None
-    names = [row.difference.key for row in plan.listed(having, 0, PAGE_ROWS)]
+    names = [row.difference.key for row in plan.listed(row_filter, 0, PAGE_ROWS)]
     if caution is Caution.NEIGHBOUR:
         prefix = parse(plan.facts.arguments["prefix"])
         names = list(dict.fromkeys(neighbour(prefix, name) for name in names))
@@ -205,42 +260,49 @@ def _caution(plan: Plan, caution: Caution) -> dict[str, Any] | None:
         "name": str(caution.name).lower(),
         "value": caution.value,
         "count": count,
-        "selected": sum(plan.counts(having, only_selected=True).values()),
+        "selected": _count_selected(plan, row_filter),
         "examples": names[:EXAMPLES],
         "has_more": len(names) > EXAMPLES,
     }
 
 
 def _render(request: ConsoleRequest, plan: Plan, status: int = 200, **errors: str) -> HttpResponse:
-    shown, number = _view(request)
-    page = Paginator(range(sum(plan.counts(shown).values())), PAGE_ROWS).get_page(number)
-    rows = plan.listed(shown, (page.number - 1) * PAGE_ROWS, PAGE_ROWS)
-    current = request.reader.keys_at([row.difference.change.key for row in rows], 0) if rows else []
+    row_filter, page_number = _filter_and_page(request)
+    page = Paginator(range(_count_rows(plan, row_filter)), PAGE_ROWS).get_page(page_number)
+    rows = plan.listed(row_filter, (page.number - 1) * PAGE_ROWS, PAGE_ROWS)
+    names = [row.difference.change.key for row in rows]
+    current_keys = request.reader.keys_at(names, 0) if names else []
     counts = plan.counts()
     [poll] = sampler.all_within([request.cluster], POLL_SECONDS)
+    is_database_full = poll is not None and poll.health.has_finding("database-full")
+    needs_space = any(kind != "delete" for kind in counts)
+    folder = plan.facts.arguments.get("prefix", plan.facts.folder)
     context = {
         **keys_context(Job.Kind(plan.facts.kind).label),
-        **_effect(request, plan, shown, [row.number for row in rows]),
+        **_selection_context(plan, row_filter, [row.number for row in rows]),
         **errors,
         "plan": plan,
-        "is_full": poll and poll.health.has_finding("database-full") and set(counts) - {"delete"},
-        "shown": shown,
+        "is_full": is_database_full and needs_space,
+        "shown": row_filter,
         "page": page,
-        "rows": [_row(row, now) for row, now in zip(rows, current, strict=True)],
+        "rows": [
+            _row_context(row, current) for row, current in zip(rows, current_keys, strict=True)
+        ],
         "kinds": [(kind, label, counts[kind]) for kind, label in KINDS.items() if kind in counts],
-        "cancel_url": list_url(
-            request.cluster, parse(plan.facts.arguments.get("prefix", plan.facts.folder))
-        ),
+        "cancel_url": list_url(request.cluster, parse(folder)),
     }
     return render(request, "transfer/preview.html", context, status=status)
 
 
-def _row(row: Row, now: Key | None) -> dict[str, Any]:
-    found = row.difference
-    change = row.difference.change
-    before = now.value if now and now.value else b""
+def _row_context(row: Row, current: Key | None) -> dict[str, Any]:
+    """Return the data for a row of the preview. `current` is the key as it is in the cluster."""
+    difference = row.difference
+    change = difference.change
+    current_revision = current.mod_revision if current else 0
+    before = current.value if current and current.value else b""
     after = change.value or b""
-    if found.kind == "delete" or (found.origin and not now):
+    moves_to_unused_name = difference.origin is not None and current is None
+    if difference.kind == "delete" or moves_to_unused_name:
         diff = None
     elif max(len(before), len(after)) > DIFFED_BYTES_MAX:
         diff = Diff((), 0, 0, is_too_long=True)
@@ -249,9 +311,9 @@ def _row(row: Row, now: Key | None) -> dict[str, Any]:
     return {
         "number": row.number,
         "is_selected": row.is_selected,
-        "difference": found,
-        "cautions": [str(caution.name).lower() for caution in found.cautions],
-        "is_stale": (now.mod_revision if now else 0) != change.base,
-        "now": now,
+        "difference": difference,
+        "cautions": [str(caution.name).lower() for caution in difference.cautions],
+        "is_stale": current_revision != change.base,
+        "now": current,
         "diff": diff,
     }

@@ -1,4 +1,4 @@
-"""The ways to ask for a change to many keys: restore, copy, import, move and delete.
+"""Views that prepare a change to many keys: restore, copy, import, move and delete.
 
 None of these views writes to a cluster. Each describes a plan, and leads to its preview.
 """
@@ -46,7 +46,7 @@ from console.web.key_urls import BadAddress, number_of, page_url
 from console.web.revision_field import look_up, time_of
 from console.web.uploads import receive_piece
 from kvserver.admin.values.key_files import KeyFileError, encode_entry
-from kvserver.backup import time_text
+from kvserver.backup import Moment, time_text
 from kvserver.client.key_ranges import prefix_range
 from kvserver.errors import BackupError
 
@@ -165,15 +165,14 @@ def _copy(
         fields["target"] = show(target)
     kind = Job.Kind.RESTORE if is_restore else Job.Kind.COPY
     arguments = {"prefix": show(target), "deletes": deletes}
-    of_file = {"kind": "ndjson", "attaches": is_restore, "restores": is_restore}
-    facts = Facts(kind, "", "from_file", arguments | of_file)
-    facts.folder = show(target)
+    file_arguments = {"kind": "ndjson", "attaches": is_restore, "restores": is_restore}
+    facts = Facts(kind, "", "from_file", arguments | file_arguments, folder=show(target))
     facts.form_url = page_url(request.cluster, f"{kind}_keys", **fields)
-    named = show(prefix) or "all keys"
+    keys_text = show(prefix) or "all keys"
     origin = request.cluster
-    place, _, name = source.partition(":")
+    source_kind, _, name = source.partition(":")
     keys: Iterable[Key]
-    if place == "cluster":
+    if source_kind == "cluster":
         origin = _source_cluster(request, name)
         reader = Reader(origin)
         is_own = origin.pk == request.cluster.pk
@@ -181,37 +180,54 @@ def _copy(
         if is_own and prefix == target and not number:
             raise forms.ValidationError(NO_REVISION if is_restore else NO_TARGET)
         if is_restore:
-            facts.title = f"Restore {named} to revision {number}"
+            facts.title = f"Restore {keys_text} to revision {number}"
             facts.comparison = "to_revision"
             facts.arguments = arguments | {"revision": number}
             return open_preview(request, facts)
-        parts = []
-        if not is_own:
-            parts.append(f"on {origin.name}")
-        if number:
-            parts.append(f"as of revision {number}")
-        else:
-            number = reader.newest_revision(prefix_range(prefix))
-        keys = walk(reader, prefix_range(prefix), number, has_values=True)
-        text = " ".join(parts)
-    elif place == "snapshot":
+        keys, source_text = _keys_from_cluster(reader, prefix, number, is_own=is_own)
+    elif source_kind == "snapshot":
         keys = snapshots.keys_under(str(file_of(origin, name)), prefix)
-        text = f"from the snapshot {name}"
+        source_text = f"from the snapshot {name}"
     else:
-        if not revision:
-            raise forms.ValidationError(NO_REVISION)
-        asked = now()
-        time = time_of(revision, asked)
-        number = 0 if time else number_of(revision)
-        moment = continuous_backup.find(origin, None if time == asked else time, number)
+        moment = _backup_moment(origin, revision)
         keys = continuous_backup.keys_at(moment, prefix)
         facts.notes = list(moment.notes)
-        text = f"from the backup of {time_text(moment.time)} (revision {moment.revision})"
+        source_text = f"from the backup of {time_text(moment.time)} (revision {moment.revision})"
     destination = "" if is_restore else f"to {show(target) or request.cluster.name}"
-    facts.title = " ".join(filter(None, [kind.label, named, text, destination]))
+    facts.title = " ".join(filter(None, [kind.label, keys_text, source_text, destination]))
     note(request, "compare keys", facts.title, cluster=origin)
     renamed = (replace(key, key=target + key.key.removeprefix(prefix)) for key in keys)
     return open_preview(request, facts, (encode_entry(key, "ndjson") for key in renamed))
+
+
+def _keys_from_cluster(
+    reader: Reader, prefix: bytes, revision: int, *, is_own: bool
+) -> tuple[Iterable[Key], str]:
+    """Return the keys at `revision` (0: the newest), and a text such as "as of revision 7".
+
+    `is_own` is true if the keys are copied within one cluster."""
+    parts = []
+    if not is_own:
+        parts.append(f"on {reader.cluster.name}")
+    if revision:
+        parts.append(f"as of revision {revision}")
+    else:
+        revision = reader.newest_revision(prefix_range(prefix))
+    keys = walk(reader, prefix_range(prefix), revision, has_values=True)
+    return keys, " ".join(parts)
+
+
+def _backup_moment(cluster: Cluster, text: str) -> Moment:
+    """Find the revision or the time that `text` names in the continuous backup."""
+    if not text:
+        raise forms.ValidationError(NO_REVISION)
+    current_time = now()
+    time = time_of(text, current_time)
+    if time is None:
+        return continuous_backup.find(cluster, time=None, revision=number_of(text))
+    if time == current_time:  # "now" means the newest state in the backup
+        return continuous_backup.find(cluster, time=None, revision=0)
+    return continuous_backup.find(cluster, time=time, revision=0)
 
 
 def _source_cluster(request: ConsoleRequest, slug: str) -> Cluster:
@@ -224,14 +240,16 @@ def _source_cluster(request: ConsoleRequest, slug: str) -> Cluster:
 
 
 def _revision(reader: Reader, text: str, prefix: bytes, notes: list[str]) -> int:
-    """Convert a revision or a time to a revision of the reader's cluster; 0 if it is empty."""
+    """Return the revision that `text` names as a number or as a time, or 0 if `text` is empty.
+
+    For a time, a description of the result is appended to `notes`."""
     try:
-        found = look_up(reader, text)
-        number = found.revision if found else number_of(text)
+        at_time = look_up(reader, text)
+        number = at_time.revision if at_time else number_of(text)
     except (BadAddress, NoRevisionAtTime) as error:
         raise forms.ValidationError({"revision": sentence(error)}) from None
-    if found:
-        notes.append(found.description)
+    if at_time:
+        notes.append(at_time.description)
     if number:
         newest = reader.newest_revision(prefix_range(prefix))
         if number > newest:

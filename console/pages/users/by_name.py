@@ -72,7 +72,8 @@ def delete(
     more: dict[str, Any],
 ) -> HttpResponse:
     """Ask for confirmation, then delete a user or role. `detail` goes into the audit log."""
-    shown, error = show(name.encode()), ""
+    shown = show(name.encode())
+    error = ""
     if request.method == "POST":
         if is_confirmed(request):
             with recorded(request, f"delete etcd {kind.noun}", name, command=command) as row:

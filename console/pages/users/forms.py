@@ -72,7 +72,7 @@ def with_error_pages(view: Callable[..., HttpResponse]) -> Callable[..., HttpRes
             if auth.is_absent(error):
                 message = error.message.removeprefix("etcdserver: ")
                 return plain(request, "Not found", f"{message}.", 404)
-            operation = f"{view.__name__.replace('_', ' ').capitalize()}"
+            operation = view.__name__.replace("_", " ").capitalize()
             return cluster_error(request, error, operation)
 
     return wrapper
@@ -87,6 +87,7 @@ def refused(request: ConsoleRequest, error: Denied) -> HttpResponse:
 
 
 def name_of(request: ConsoleRequest, field: str = "name") -> str:
+    """Return the user or role name in the URL. Raises `BadAddress` if it is missing or invalid."""
     name = text_of(request.GET.get(field, ""))
     if not name:
         raise BadAddress("a name is missing")
@@ -109,12 +110,12 @@ class NameField(ParsedField):
     def parse(self, text: str) -> str:
         name = text_of(text)
         if len(name.encode()) > NAME_BYTES_MAX:
-            raise BadAddress(f"a name has at most {NAME_BYTES_MAX} bytes")
+            raise BadAddress(f"a name can have at most {NAME_BYTES_MAX} bytes")
         return name
 
 
 class PasswordForm(Form):
-    """A new password, typed twice. It is "" unless `needs_password`."""
+    """A new password, typed twice. If `needs_password` returns False, the password is ""."""
 
     password = forms.CharField(
         required=False,
@@ -197,5 +198,8 @@ def touching(request: ConsoleRequest, span: Span) -> dict[str, Any]:
 
 
 def access_url(cluster: Cluster, view: str, **names: str | bytes) -> str:
-    shown = {k: show(v.encode() if isinstance(v, str) else v) for k, v in names.items()}
+    """Return the URL of a page, with escaped user or role names as its query parameters."""
+    shown = {}
+    for parameter, name in names.items():
+        shown[parameter] = show(name.encode() if isinstance(name, str) else name)
     return page_url(cluster, view, **shown)

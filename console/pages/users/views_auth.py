@@ -40,7 +40,7 @@ from console.web.errors import plain
 CONSOLE_USER = "keydeck-console"
 
 _enabling = threading.Lock()
-"""Of two overlapping requests, one would replace the password that the other has saved."""
+"""Prevents a concurrent request from replacing the password that another request has just saved."""
 
 
 class SwitchForm(PasswordForm):
@@ -72,7 +72,8 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
     form = SwitchForm.posted(request)
     form.creates_root = ROOT not in names
     root_password = form.cleaned_data["password"] if form.is_valid() else ""
-    name, password = _console_user(request.cluster, names), steps.generate_password()
+    name = _console_user(request.cluster, names)
+    password = steps.generate_password()
     plan = [
         *_root_steps(request, names, root_password),
         *_console_steps(request, names, name, password),
@@ -96,7 +97,9 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
 
 
 def _root_steps(request: ConsoleRequest, names: list[str], password: str) -> list[AuthStep]:
-    """The server's conditions: the user root exists and has the root role (spec/auth.md §3)."""
+    """Return the missing steps that create the user root and give it the root role.
+
+    The server requires both before it enables authentication (spec/auth.md §3)."""
     grant = steps.grant_role(request, ROOT, ROOT)
     if ROOT not in names:
         return [steps.create_user(request, ROOT, password, "with the password below"), grant]
@@ -129,7 +132,8 @@ def _console_steps(
 
 def _store_credentials(request: ConsoleRequest, name: str, password: str) -> None:
     cluster = request.cluster
-    cluster.etcd_user, cluster.etcd_password_encrypted = name, encrypt(password)
+    cluster.etcd_user = name
+    cluster.etcd_password_encrypted = encrypt(password)
     cluster.save(update_fields=["etcd_user", "etcd_password_encrypted", "changed_at"])
     note(request, "change connection", cluster.name, detail=f"etcd user {name}", cluster=cluster)
 
@@ -141,7 +145,8 @@ def _enable(request: WriteRequest, form: SwitchForm) -> HttpResponse:
     try:
         auth.user_names(Reader(with_stored_user(cluster)))
     except (Denied, SignInRejected) as error:  # another client has changed the console's user
-        user, detail = cluster.etcd_user, error.message
+        user = cluster.etcd_user
+        detail = error.message
         note(
             request,
             "sign in to etcd",
@@ -192,4 +197,7 @@ def _switch(request: WriteRequest, verb: str, form: SwitchForm) -> None:
     command = ctl(request).line(f"auth {verb}")
     with recorded(request, f"{verb} authentication", request.cluster.name, command=command) as row:
         row.detail = f"reason: {form.cleaned_data['reason']}"
-        (auth.enable if verb == "enable" else auth.disable)(request.writer)
+        if verb == "enable":
+            auth.enable(request.writer)
+        else:
+            auth.disable(request.writer)

@@ -181,7 +181,9 @@ def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> 
 @allow(Role.ADMIN, "GET", "POST", writes=True)
 @with_error_pages
 def revoke_permission(request: WriteRequest) -> HttpResponse:
-    """Revoke the permission with exactly the bounds `key` and `range_end`, after a confirmation."""
+    """Revoke the permission with exactly the bounds `key` and `range_end`, after a confirmation.
+
+    Raises `BadAddress` if the role has no such permission."""
     name = name_of(request)
     key_and_end = (bytes_of(request.GET.get("key", "")), bytes_of(request.GET.get("range_end", "")))
     etcd_role = auth.role(request.reader, name)

@@ -44,7 +44,7 @@ USERS_MAX = 50
 
 @dataclass(frozen=True, slots=True)
 class Team:
-    """`people` are those of the `users` who also get a console account."""
+    """A team's role and etcd users. `people` are the users who also get a console account."""
 
     role: str
     permission: Permission
@@ -79,7 +79,7 @@ class TeamForm(Form):
     users = NamesField(required=False)
     people = NamesField(
         required=False,
-        help_text="Each also gets a console account, and signs in only once.",
+        help_text="Each person also gets a console account, and signs in only once.",
     )
 
     @property
@@ -96,7 +96,8 @@ class TeamForm(Form):
         people: tuple[str, ...] = self.cleaned_data["people"]
         if people and not self.offers_accounts:
             raise PermissionDenied(
-                "Accounts require a console admin, personal etcd users, and no single sign-on."
+                "Only a console admin can create accounts here. The connection must use personal "
+                "etcd users, and single sign-on must be off."
             )
         for name in people:
             if not Account.objects.filter(username=name).exists():
@@ -120,7 +121,8 @@ class DigestForm(Form):
 @with_error_pages
 def team_access(request: WriteRequest) -> HttpResponse:
     """Show the form and, once it is filled in, the preview. POST applies the previewed steps."""
-    form, shown = TeamForm.previewed(request), DigestForm.posted(request)
+    form = TeamForm.previewed(request)
+    shown = DigestForm.posted(request)
     context = users_context(request, "roles", "Give a team access") | {
         "form": form,
         "has_single_sign_on": bool(settings.OIDC_ISSUER),
@@ -152,7 +154,7 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
             plan.append(steps.grant_role(request, name, team.role))
     holders = directory_of(request).holders_of(team.role) if role else ()
     others = [permission for permission in held if permission != team.permission]
-    accounts = {each.username for each in Account.objects.filter(username__in=team.people)}
+    accounts = {account.username for account in Account.objects.filter(username__in=team.people)}
     new_accounts = [name for name in team.people if name not in accounts]
     console_role = Role.VIEWER if team.permission.kind == "read" else Role.EDITOR
     granted = _accounts_below(request, console_role, team.people, holders)
@@ -175,8 +177,10 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
 def _accounts_below(
     request: ConsoleRequest, role: Role, people: Sequence[str], holders: Sequence[str]
 ) -> list[Account]:
-    """The team's existing accounts that lack `role`: those of `people`, and those that an earlier
-    use of this form gave to the `holders` of the team's etcd role."""
+    """Return the team's existing console accounts that don't have at least `role` yet.
+
+    An account belongs to the team if its name is in `people`. It also belongs to the team if this
+    form gave it access earlier, and its name is among the `holders` of the team's etcd role."""
     if not _manages_accounts(request):
         return []
     grants = request.cluster.grants
@@ -206,9 +210,13 @@ def _apply(request: WriteRequest, context: dict[str, Any]) -> HttpResponse:
 
 
 def _give_accounts(request: ConsoleRequest, context: dict[str, Any]) -> dict[str, str]:
-    """Give each person an account with a role on the cluster. Returns the passwords of the new
-    accounts. Only those get a saved etcd sign-in: an older account may be of another person."""
-    cluster, role, passwords = request.cluster, context["console_role"], {}
+    """Give each person an account with a role on the cluster. Return the new accounts' passwords.
+
+    Only new accounts get saved etcd credentials, because an existing account with the same name
+    may belong to another person."""
+    cluster = request.cluster
+    role = context["console_role"]
+    passwords = {}
     for name in context["new_accounts"]:
         account = Account(username=name)
         passwords[name] = account.set_temporary_password()

@@ -118,13 +118,14 @@ def _answer(request: ConsoleRequest, name: str, requirements: list[Requirement])
     reader = request.reader
     user_roles = auth.roles(reader, auth.user(reader, name).roles)
     answer = evaluate(user_roles, requirements)
+    helpful: list[str] = []
+    if not answer.is_allowed:
+        helpful = _roles_that_would_allow(request, user_roles, requirements)
     return {
         "answer": answer,
         "held": user_roles,
         "pieces_shown": PIECES_SHOWN,
-        "helpful": []
-        if answer.is_allowed
-        else _roles_that_would_allow(request, user_roles, requirements),
+        "helpful": helpful,
         "missing": _missing(answer),
         "is_enabled": auth.is_enabled(reader),
     }
@@ -153,10 +154,11 @@ def _roles_that_would_allow(
 def _findings(request: ConsoleRequest) -> dict[str, Any]:
     directory = directory_of(request)
     is_enabled = auth.is_enabled(request.reader)
-    found = lint(directory, is_enabled=is_enabled)
+    findings = lint(directory, is_enabled=is_enabled)
+    levels = [finding.level for finding in findings]
     return {
-        "findings": found,
-        "counts": [(level, sum(finding.level == level for finding in found)) for level in LEVELS],
+        "findings": findings,
+        "counts": [(level, levels.count(level)) for level in LEVELS],
         "directory": directory,
         "is_enabled": is_enabled,
         "tried_max": PASSWORDS_TRIED_MAX,
@@ -176,10 +178,8 @@ def try_passwords(request: WriteRequest) -> HttpResponse:
     command = ctl(request).line("endpoint health", Unquoted("# with --user=NAME: for each of them"))
     with recorded(request, "try empty passwords", f"{len(users)} users", command=command) as row:
         results = {user.name: auth.try_empty_password(request.writer, user.name) for user in users}
-        found = {
-            outcome: [n for n, result in results.items() if result == outcome]
-            for outcome in ("open", "none")
-        }
-        row.detail = f"open: {', '.join(found['open']) or 'none'}"
-    context |= {"open": found["open"], "certificate_only": found["none"], "tried": users}
+        unprotected = [name for name, result in results.items() if result == "open"]
+        certificate_only = [name for name, result in results.items() if result == "none"]
+        row.detail = f"open: {', '.join(unprotected) or 'none'}"
+    context |= {"open": unprotected, "certificate_only": certificate_only, "tried": users}
     return render(request, "users/check.html", context)

@@ -64,7 +64,8 @@ class UserRoleForm(Form):
 def users(request: ConsoleRequest) -> HttpResponse:
     """Show a matrix of users and their roles."""
     names = auth.user_names(request.reader)
-    query, role_words = (request.GET.get(field, "").strip() for field in ("q", "role"))
+    query = request.GET.get("q", "").strip()
+    role_words = request.GET.get("role", "").strip()
     matching = [name for name in names if query.lower() in show(name.encode()).lower()]
     skip = number_of(request.GET.get("skip", ""))
     shown = auth.users(request.reader, matching[skip : skip + PAGE_USERS])
@@ -203,7 +204,8 @@ def _store_password(request: ConsoleRequest, name: str, password: str) -> None:
 @with_error_pages
 def user_role(request: WriteRequest) -> HttpResponse:
     """Toggle one role of an etcd user: revoke it if the user has it, otherwise grant it."""
-    name, role = name_of(request, "user"), name_of(request, "role")
+    name = name_of(request, "user")
+    role = name_of(request, "role")
     etcd_user = auth.user(request.reader, name)
     verb = "revoke" if role in etcd_user.roles else "grant"
     command = ctl(request).line(f"user {verb}-role", name, role)
@@ -236,10 +238,10 @@ def _grant_or_revoke(
     request: WriteRequest, verb: str, user: EtcdUser, role: str, command: str
 ) -> None:
     change = auth.grant_role if verb == "grant" else auth.revoke_role
-    to = "to" if verb == "grant" else "from"
-    target = f"{role} {to} {user.name}"
+    preposition = "to" if verb == "grant" else "from"
+    target = f"{role} {preposition} {user.name}"
     with recorded(request, f"{verb} etcd role", target, command=command):
         change(request.writer, user.name, role)
     done = "Granted" if verb == "grant" else "Revoked"
-    shown = f"{show(role.encode())} {to} {show(user.name.encode())}"
+    shown = f"{show(role.encode())} {preposition} {show(user.name.encode())}"
     messages.success(request, f"{done} role {shown}.")

@@ -106,7 +106,8 @@ class WatchConsumer(LiveConsumer):
         if account is None:
             await self.close(CLOSE_SIGN_IN)
             return
-        range_count, ranges_open = len(scope.ranges), WatchConsumer.ranges_open
+        range_count = len(scope.ranges)
+        ranges_open = WatchConsumer.ranges_open
         if ranges_open[account.pk] + range_count > RANGES_OPEN_MAX_ACCOUNT:
             await self.close(CLOSE_TOO_MANY_ACCOUNT)
             return
@@ -150,14 +151,14 @@ class WatchConsumer(LiveConsumer):
         read = database_sync_to_async(self._recent_revisions, thread_sensitive=False)
         recent, newest = await read(scope)
         self._live_from = newest + 1
-        if (oldest := min(wanted.values())) < recent:  # for example, after a laptop has slept
+        oldest = min(wanted.values())
+        if oldest < recent:  # for example, after a laptop has slept
             await self.send(skipped_html(self.cluster, oldest, recent - 1))
         feed: Feed = await database_sync_to_async(Reader(self.cluster).feed)(
             [(keys, max(start, recent)) for keys, start in wanted.items()],
             puts=scope.has_puts,
             deletes=scope.has_deletes,
-            # A watch that is still at its start may wait for a future revision.
-            reached=max(one.last * (one.last >= one.since) for one in (page, received)),
+            reached=max(_reached_revision(page), _reached_revision(received)),
             wants=scope.change_filter.shows,
             is_new=lambda key, revision: not was_seen(key, revision, received.cursors),
             kept_max=ROWS_MAX,
@@ -179,7 +180,9 @@ class WatchConsumer(LiveConsumer):
             if request.GET.get("reveal"):
                 reveal(request, request.GET.get("key") or request.GET.get("prefix") or "watch")
             html = rows_html(self.cluster, scope, batch, self._live_from, self._sent_rows)
-            return html + reveal_html(self.cluster, scope) if masking.current().has_masked else html
+            if masking.current().has_masked:
+                html += reveal_html(self.cluster, scope)
+            return html
 
     async def _show(
         self, request: HttpRequest, feed: Feed, scope: Scope, position: Position
@@ -220,16 +223,25 @@ class WatchConsumer(LiveConsumer):
             await asyncio.sleep(pause_seconds)
 
 
+def _reached_revision(position: Position) -> int:
+    """Return a revision that the cluster is known to have reached, or 0."""
+    if position.last < position.since:
+        return 0  # the watch is still at its start, which may be a future revision
+    return position.last
+
+
 class _Rate:
     """Measures events per second, updated at most once a second."""
 
     def __init__(self) -> None:
         self._at = time.monotonic()
-        self._arrived = self._rate = 0
+        self._arrived = 0
+        self._rate = 0
 
     def update(self, arrived: int) -> int:
         elapsed = time.monotonic() - self._at
         if elapsed >= 1.0:
             self._rate = round((arrived - self._arrived) / elapsed)
-            self._at, self._arrived = time.monotonic(), arrived
+            self._at = time.monotonic()
+            self._arrived = arrived
         return self._rate

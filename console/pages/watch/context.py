@@ -35,7 +35,8 @@ ROWS_HTML_BYTES_MAX = 768 * 1024
 CONTINUED_LINES_MAX = 100
 """A row with more lines isn't sent again. The next change of its key begins a new row."""
 
-WORST_FIRST = ("stopped", "resuming", "connecting", "live")
+NOT_LIVE_STATES = ("stopped", "resuming", "connecting")
+"""The connection states other than "live", the worst first."""
 
 
 class SentRows:
@@ -92,6 +93,7 @@ def rows_of(
 
 
 def _with_arrival(row: Row, batch: EventBatch, live_from: int) -> Row:
+    """Use a live event's arrival as its time, unless the exact time is known."""
     if row.entry.revision < live_from or row.change.precision == "exact":
         return row
     arrival = datetime.fromtimestamp(batch.arrived_at[row.entry.revision], UTC)
@@ -150,7 +152,7 @@ def reveal_html(cluster: Cluster, scope: Scope) -> str:
 
 def chips_html(feed: Feed) -> str:
     gap = max(part.compacted for part in feed.parts)
-    context = {"chips": chips_of([(p.keys, p.connection) for p in feed.parts]), "gap": gap}
+    context = {"chips": chips_of([(part.keys, part.connection) for part in feed.parts]), "gap": gap}
     return render_to_string("watch/_chips.html", context)
 
 
@@ -160,15 +162,15 @@ def chips_of(parts: Sequence[tuple[Any, Connection]]) -> list[Chip]:
     states = {_chip_state(connection) for _, connection in parts}
     if len(states) == 1:
         return [Chip(*states.pop())]
-    worst = sorted(parts, key=lambda part: WORST_FIRST.index(part[1].state))
-    live_parts = [part for part in worst if part[1].state == "live"]
-    chips = [
-        Chip(_chip_state(connection)[0], f"{label(keys)} {_chip_state(connection)[1]}")
-        for keys, connection in worst
-        if connection.state != "live"
-    ]
-    if live_parts:
-        chips.insert(0, Chip("on", f"{len(live_parts)} of {len(parts)} live"))
+    chips = []
+    for state in NOT_LIVE_STATES:
+        for keys, connection in parts:
+            if connection.state == state:
+                colour, text = _chip_state(connection)
+                chips.append(Chip(colour, f"{label(keys)} {text}"))
+    live_count = len(parts) - len(chips)
+    if live_count:
+        chips.insert(0, Chip("on", f"{live_count} of {len(parts)} live"))
     return chips
 
 

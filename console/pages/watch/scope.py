@@ -66,8 +66,8 @@ class Scope:
         return self.kind != "puts"
 
     def wants(self, event: Event) -> bool:
-        kind = self.has_deletes if event.is_delete else self.has_puts
-        return kind and self.change_filter.shows(event.key)
+        is_wanted_kind = self.has_deletes if event.is_delete else self.has_puts
+        return is_wanted_kind and self.change_filter.shows(event.key)
 
     def query(self, *, without: KeyRange | None = None, start: bool = True) -> Pairs:
         """Return the query parameters that describe this watch."""
@@ -134,7 +134,7 @@ class _ParameterParser:
 
 def _kind(text: str) -> str:
     if text not in KINDS:
-        raise BadAddress(f"{text[:20]!r} is not an event type")
+        raise BadAddress(f"{text[:20]!r} is not an event type; expected all, puts or deletes")
     return text
 
 

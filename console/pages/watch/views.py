@@ -44,7 +44,7 @@ class RangeHistory:
 
 @allow(Role.VIEWER)
 def watch(request: ConsoleRequest) -> HttpResponse:
-    """Shows events of the past. The WebSocket continues after the last revision that this page has
+    """Show the recent events. The WebSocket continues after the last revision that this page has
     read, so that no event is missing."""
     scope = _or_own_ranges(request, scope_of(request.GET))
     page: dict[str, Any] = {
@@ -129,6 +129,9 @@ def _events_context(
         tuple(Cursor(result.keys, _next_revision(result)) for result in ranges),
         since=max(1, events[0].revision if events and not scope.start else first),
     )
+    socket_query = scope.query(start=False)
+    if request.GET.get("reveal"):
+        socket_query.append(("reveal", "1"))
     etcdctl = etcdctl_for(request.cluster)
     return {
         "rows": rows,
@@ -141,8 +144,7 @@ def _events_context(
         "position": position,
         "packed": pack(position),
         "socket_url": pairs_url(
-            f"{reverse('home')}ws/c/{request.cluster.slug}/watch",
-            scope.query(start=False) + ([("reveal", "1")] if request.GET.get("reveal") else []),
+            f"{reverse('home')}ws/c/{request.cluster.slug}/watch", socket_query
         ),
         "export_url": export_url(request.cluster, scope, position.since, read_to) if rows else None,
         "command": "\n".join(

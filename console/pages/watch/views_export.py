@@ -31,7 +31,8 @@ def export(request: ConsoleRequest) -> HttpResponse:
     A line with `gap` marks missing events.
     """
     scope = scope_of(request.GET)
-    first, last = (number_of(request.GET.get(name, "")) for name in ("from", "to"))
+    first = number_of(request.GET.get("from", ""))
+    last = number_of(request.GET.get("to", ""))
     if scope.errors:
         return plain(request, "Invalid export link", "; ".join(scope.errors), 400)
     newest = max(request.reader.newest_revision(keys) for keys in scope.ranges)
