@@ -99,11 +99,13 @@ class EntryForms:
         version = self.cluster_version
         assumed = OWN_MINOR if version == UNDECIDED else version
         reported = [self.servers.get(member.id) for member in self._membership.members()]
-        oldest = min((minor_version(text or "") or assumed for text in reported), default=assumed)
+        versions = [minor_version(text or "") or assumed for text in reported]
+        oldest = min(versions, default=assumed)
         return max(oldest, version)
 
     def _guaranteed(self) -> Version:
         """Return a lower bound for the etcd versions of all members. The bound holds even if their
         last reported versions are outdated."""
-        running, version = self._running(), self.cluster_version
+        running = self._running()
+        version = self.cluster_version
         return running if version == UNDECIDED else version

@@ -41,7 +41,7 @@ ACCESS_CHANGES = {
         {"role_name": "role", "key": "key", "range_end": "range_end"},
     ),
 }
-"""The message of each operation, and the field of the request for each field of the line. Other
+"""For each operation: its log message, and a map from log fields to the request's fields. Other
 fields of a request, such as a password, are never logged."""
 LOGGED_KINDS = frozenset(
     {
@@ -95,7 +95,7 @@ class EventLog:
             self._log.info(message, old_leader_id=old, leader_id=new)
 
     def applied(self, kind: Kind, request: Any, user: str, *, is_history: bool) -> None:
-        """Log the effect of an operation that has succeeded. `user` requested it, or is empty."""
+        """Log the effect of an operation that has succeeded. `user` is its author, if known."""
         if kind not in ACCESS_CHANGES:
             self.state_changed(is_history=is_history, user=user)
         elif not is_history:

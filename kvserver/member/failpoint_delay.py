@@ -31,9 +31,11 @@ class FailpointDelay:
         if self._is_over:
             self._is_over = False
             return False
-        if not self.is_active and (seconds := failpoints.pause(self._name)):
-            self.is_active = True
-            self._timer = self._loop.call_later(seconds, self._end)
+        if not self.is_active:
+            seconds = failpoints.pause(self._name)
+            if seconds:
+                self.is_active = True
+                self._timer = self._loop.call_later(seconds, self._end)
         return self.is_active
 
     def block(self) -> None:

@@ -1,9 +1,13 @@
 """The main loop of a member, which drives raft and the state machines.
 
-Each iteration passes the new proposals to raft as one batch, carries out raft's `Ready`, and
-applies committed entries. Two threads write to the disks; only immutable values are passed to them.
+Each iteration does three things:
 
-Proposals that arrive during a WAL write form the next batch (group commit).
+1. It gives raft its input: messages from other members, new proposals and waiting reads.
+2. It carries out raft's output, a `Ready`, which lists entries to write and messages to send.
+3. It applies the committed entries, and responds to the clients that wait for them.
+
+The loop never waits for the disk. A thread writes the WAL, and the end of each write starts another
+iteration. Proposals that arrive during a write form the next batch (group commit).
 
 Start reading at `_iterate`. The parts are built in `app/member_parts.py`."""
 
@@ -39,7 +43,7 @@ from kvserver.raft.plan import (
 )
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.ready import Ready
-from kvserver.raft.types import HardState, Snapshot
+from kvserver.raft.types import EntryType, HardState, Snapshot
 from kvserver.transport.traffic import Traffic
 from kvserver.watch.hub import WatchHub
 
@@ -48,7 +52,7 @@ Plan = Callable[[Ready], Iterable[Step]]
 
 
 class MemberLoop:
-    """Drives raft, storage and the state machines of one member."""
+    """Drives raft, storage and the state machines of one member. Used only on the event loop."""
 
     def __init__(
         self,
@@ -97,8 +101,9 @@ class MemberLoop:
         """A raft hard state that hasn't been written yet, because losing it in a crash is harmless.
         It is written to the WAL with the next entries."""
         self._is_saving_commit = False
-        """Whether raft's work waits for the write that `Ready.saves_commit_first` asks for."""
+        """Whether all of raft's output waits until the commit index is on disk."""
         self._applying = Job(runtime.scheduler.applying, self._apply)
+        """Continues to apply entries if one time slice wasn't enough."""
         runtime.wakeup.when_requested(self._woken)
 
     # -- one iteration
@@ -112,18 +117,20 @@ class MemberLoop:
         self._iterate()
 
     def _iterate(self) -> None:
+        """Give raft all waiting input, then carry out its output."""
         if self._is_stopped or self._ready_delay.is_active:
             return
+        now = self._pauses.ran_at  # the time of the last tick is precise enough for timeouts
         if self._inbox.received:
             self._messages.step_received(
                 leads=self._leadership.is_leader, drops_appends=self._storage.is_disk_behind
             )
         if self._messages.forwarded:
-            self._messages.step_forwarded(self._pauses.ran_at, may_append=self._storage.may_append)
+            self._messages.step_forwarded(now, may_append=self._storage.may_append)
         if self._proposals.new:
             self._proposals.give_to_raft(self._storage.may_append)
         if self._reads.waiting and self._leadership.leader:
-            self._reads.start_round(self._pauses.ran_at)
+            self._reads.start_round(now)
         self.run_ready()
 
     def step_peer_messages(self) -> None:
@@ -132,7 +139,7 @@ class MemberLoop:
             self._iterate()
 
     def run_ready(self) -> None:
-        """Process raft's pending Readys, then apply committed entries."""
+        """Carry out each `Ready` that raft has, then apply committed entries."""
         while self._node.has_ready() and not self._is_saving_commit:
             if failpoints.is_armed("raftBeforeSave") and self._ready_delay.holds_next_step():
                 return
@@ -141,13 +148,23 @@ class MemberLoop:
                 self._events.raft_changed(ready.soft_state, self._node.term)
                 self._leadership.note_leader(ready.soft_state.leader)
             if ready.saves_commit_first:
-                self._is_saving_commit = True
-                self._storage.append(ready.hard_state, [], partial(self._commit_saved, ready))
+                self._save_commit_first(ready)
                 break
             for step in self._plan(ready):
                 self._carry_out(step)
-        if (self._apply_loop.queue or self._reads.rounds) and self._apply():
-            self._applying.wake()
+        if self._apply_loop.queue or self._reads.rounds:
+            has_more = self._apply()
+            if has_more:
+                self._applying.wake()
+
+    def _save_commit_first(self, ready: Ready) -> None:
+        """Sync the commit index before any step of `ready`, which removes one of two voters.
+
+        The removed voter stops when it learns of the commit. If this leader then lost the commit
+        index in a crash, it would count two voters again, and could never win an election
+        (spec/raft.md §10)."""
+        self._is_saving_commit = True
+        self._storage.append(ready.hard_state, [], partial(self._commit_saved, ready))
 
     def _commit_saved(self, ready: Ready) -> None:
         self._is_saving_commit = False
@@ -172,40 +189,51 @@ class MemberLoop:
                 self._reads.confirm(state.context, state.index)
         elif isinstance(step, SaveSnapshot):
             self._storage.save_received(step.snapshot)
-        elif self._messages.may_install(step):
+        elif self._messages.may_install(step):  # the only remaining kind is InstallSnapshot
             self._install(step.snapshot)
 
     def _append_entries(self, step: AppendEntries) -> None:
+        """Start a WAL write. A new commit index alone is kept for the next write."""
         if not step.must_sync:
             self._unsynced_hard_state = step.hard_state
             return
         if step.entries and self._apply_loop.applied_index >= self._node.history_index:
+            # This member has caught up, so these entries are new and not history.
             self._apply_loop.current_at = self._pauses.ran_at
         hard_state = step.hard_state or self._unsynced_hard_state
         self._unsynced_hard_state = None
         self._storage.append(hard_state, step.entries, partial(self._appended, step.number))
 
     def _appended(self, number: int) -> None:
+        """Handle the end of a WAL write, and start the next batch."""
         if not self._is_stopped:
             self._persisted(number)
             self._iterate()
 
     def _persisted(self, number: int) -> None:
+        """Report that each `Ready` up to `number` is on disk, and do the steps that waited."""
         self._node.persisted(number)
         for snapshot in self._messages.persisted(number, leads=self._leadership.is_leader):
             self._install(snapshot)
 
     def _queue_entries(self, step: ApplyEntries) -> None:
+        """Queue committed entries for applying."""
         self._apply_loop.add(step.entries)
-        if not self._leadership.is_leader and any(entry[2] for entry in step.entries):
+        is_follower = not self._leadership.is_leader
+        if is_follower and any(entry.type != EntryType.NORMAL for entry in step.entries):
             self._is_conf_change_committed = True
-        # Clients of this member wait for these entries, but not for the next steps.
-        if self._proposals.forwarded and self._apply():
-            self._applying.wake()
+        if self._proposals.forwarded:
+            # Clients of this follower may wait for these entries, so apply them before other steps.
+            has_more = self._apply()
+            if has_more:
+                self._applying.wake()
 
     def _send_after_persist(self, step: SendAfterPersist) -> None:
-        """Queue raft messages until the WAL write that they confirm is done. A follower first
-        applies any committed conf change (spec/raft.md §2)."""
+        """Queue raft messages until the WAL write that they confirm is done.
+
+        A follower first applies any committed conf change, because raft uses a new configuration
+        only once it is applied. Otherwise the follower could count the vote of a removed member,
+        and win an election without a real majority (spec/raft.md §2)."""
         if self._is_conf_change_committed:
             self._is_conf_change_committed = False
             while self._apply_loop.queue:
@@ -213,11 +241,13 @@ class MemberLoop:
         self._messages.send_after_persist(step)
 
     def _install(self, snapshot: Snapshot) -> None:
+        """Start to replace this member's state with a snapshot from the leader."""
         failpoints.hit("raftBeforeApplySnap")
         self._apply_loop.queue.clear()  # these entries are in the snapshot
         self._installer.install(snapshot, lambda: self._installed(snapshot))
 
     def _installed(self, snapshot: Snapshot) -> None:
+        """Update the parts that depend on the state that `snapshot` has replaced."""
         self._events.state_changed(is_history=True)
         self._membership_tracker.update()
         self._apply_loop.installed(snapshot.index, snapshot.term)
@@ -244,8 +274,8 @@ class MemberLoop:
         return bool(queue) and not self._apply_loop.is_waiting
 
     def _apply_slice(self, *, may_wait: bool = True) -> bool:
-        """Apply committed raft entries for a short time. Return whether the caller should call this
-        again at once."""
+        """Apply committed raft entries for a short time. Return True if a conf change or the
+        start of a term has ended the slice early, so that the caller can continue at once."""
         boundary = self._apply_loop.run(may_wait=may_wait)
         if self._hub.has_work:
             self._watch_catch_up.wake()
@@ -259,9 +289,8 @@ class MemberLoop:
         return True
 
     def _conf_changed(self) -> None:
-        self._events.state_changed(
-            is_history=self._apply_loop.applied_index <= self._node.history_index
-        )
+        is_history = self._apply_loop.applied_index <= self._node.history_index
+        self._events.state_changed(is_history=is_history)
         self._membership_tracker.update()
         if self._unsynced_hard_state is not None:
             # The commit index has to reach the disk now. A member that restarts without it would
@@ -269,6 +298,8 @@ class MemberLoop:
             self._storage.append(self._unsynced_hard_state, [], self.wake)
             self._unsynced_hard_state = None
         self.wake()
+
+    # -- called by app/
 
     def confirm_members(self, listed: Iterable[Member]) -> None:
         """Adopt the member list of a peer that has applied the same conf changes."""

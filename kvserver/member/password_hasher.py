@@ -1,8 +1,9 @@
 """Password hashing in threads: bcrypt releases the GIL, so it doesn't delay the event loop.
 
 Logins wait for a thread in turns: first among client addresses, then among the connections of an
-address. So a client with many logins delays the others by only one each. Only the memory limit of
-the connections bounds their number (spec/auth.md §1). Used only on the event loop."""
+address. So a client with many logins delays each other client by only one login. The number of
+waiting logins is limited only by the connections' memory (spec/auth.md §1). Used only on the event
+loop."""
 
 from __future__ import annotations
 
@@ -39,14 +40,15 @@ class LoginQueue:
     def __init__(self) -> None:
         self._free = HASH_THREADS
         self._waiting: OrderedDict[str, Any] = OrderedDict()
-        """The futures of waiting logins, as keys, by host and then by connection."""
+        """The waiting logins, as nested ordered dicts: {host: {connection: {future: None}}}."""
 
     @asynccontextmanager
     async def turn(self, host: str, connection: int) -> AsyncIterator[None]:
         """Wait for the turn of `connection`, which is any number that identifies it."""
         turn = asyncio.get_running_loop().create_future()
         connections = self._waiting.setdefault(host, OrderedDict())
-        connections.setdefault(connection, OrderedDict())[turn] = None
+        turns = connections.setdefault(connection, OrderedDict())
+        turns[turn] = None
         self._grant()
         try:
             await turn

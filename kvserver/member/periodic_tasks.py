@@ -52,7 +52,8 @@ class LagProbe:
         self._probe_seconds = probe_seconds
         self._handle: asyncio.TimerHandle | None = None
         self._due = 0.0
-        self._window_max = self._previous_window_max = 0.0
+        self._window_max = 0.0
+        self._previous_window_max = 0.0
         self._window_end = 0.0
 
     @property
@@ -149,7 +150,8 @@ class PeriodicTasks:
     def _collect_expired(self) -> None:
         if not self._leadership.is_leader or self._runtime.scheduler.is_stopped:
             return
-        # None is kept for later, when a new term may have extended it.
+        # Take only as many leases as can be revoked now. If a lease waited in a queue, a new term
+        # could extend it meanwhile, and it would then be revoked too early.
         count_max = self._revokes_max - self._revoker.revokes_in_flight
         for lease_id in self._lessor.due(self._clock.monotonic(), count_max):
             self._revoker.revoke_expired(lease_id)

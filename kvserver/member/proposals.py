@@ -28,7 +28,7 @@ are proposed without a version check."""
 
 
 class Waiter(Protocol):
-    """Receives the outcome of a request, exactly once. `transport.UnaryCall` is one."""
+    """Receives the outcome of a request, exactly once. An example is `transport.UnaryCall`."""
 
     def reply(self, body: bytes) -> None: ...
 
@@ -107,6 +107,7 @@ class ProposalQueue:
         """The term of the newest leader that has committed an entry, and the time of its first
         commit."""
         self._conf_waiters: dict[int, tuple[Waiter, float]] = {}
+        """The waiter and the start time of each proposed conf change, by request ID."""
         self._node = node
         self._request_ids = request_ids
         self._monotonic = runtime.clock.monotonic
@@ -192,7 +193,8 @@ class ProposalQueue:
         the results of other requests."""
         if self._node.is_leader:
             if may_append:
-                proposals, self.new = self.new, []
+                proposals = self.new
+                self.new = []
                 if not self._append(proposals):
                     self.new = proposals
         elif self._node.leader:
@@ -210,7 +212,8 @@ class ProposalQueue:
             for proposal in proposals:
                 proposal.fail(errors.RequestError("raft proposal dropped"))
             return True
-        term, appended = self._node.term, self.appended
+        term = self._node.term
+        appended = self.appended
         for proposal in proposals:
             index += 1
             proposal.term = term
@@ -219,7 +222,8 @@ class ProposalQueue:
 
     def _forward(self) -> None:
         """Send all new proposals to the leader in one message."""
-        proposals, self.new = self.new, []
+        proposals = self.new
+        self.new = []
         try:
             self._node.propose([proposal.data for proposal in proposals])
         except ProposalDropped:  # the leader has just been lost: they wait for the next one
@@ -233,24 +237,27 @@ class ProposalQueue:
     # -- outcomes
 
     def take(self, index: int, term: int, data: bytes) -> Proposal | None:
-        """Remove and return this member's proposal for a committed entry, if there is one."""
+        """Remove and return this member's proposal for a committed entry, if there is one. Raises
+        `FatalError` if the entry has the proposal's index and term, but other data."""
         proposal = self.appended.pop(index, None)
         if proposal is not None:
             if proposal.term == term:
                 if proposal.data is not data and proposal.data != data:
                     raise errors.FatalError(
-                        f"log entry {index} is not the one that was proposed here"
+                        f"log entry {index} differs from the entry that this member proposed"
                     )
                 return proposal
-            # Another leader's entry has replaced it: it may still be in that leader's log.
+            # Another leader's entry has taken the proposal's index. Report an unknown outcome.
             proposal.fail(errors.TimeoutDueToLeaderFail())
         return self.forwarded.pop(data, None) if self.forwarded else None
 
     def take_conf_waiter(self, request_id: int) -> Waiter | None:
         """Remove and return the `Waiter` for the conf change with this request ID, if there is
         one."""
-        found = self._conf_waiters.pop(request_id, None)
-        return None if found is None else found[0]
+        if request_id not in self._conf_waiters:
+            return None
+        waiter, _ = self._conf_waiters.pop(request_id)
+        return waiter
 
     def leader_committed(self, term: int, now: float) -> None:
         """Record that the leader of `term` has committed its first entry.
@@ -274,18 +281,27 @@ class ProposalQueue:
         proposal whose outcome is unknown (spec/kv.md E5)."""
         failed = _expire(self.appended, before, timeout_of)
         failed += _expire(self.forwarded, before, timeout_of)
-        if self._new_leader is not None and self._new_leader[1] < succeeded_before:
-            failed += _fail_older(self.forwarded, self._new_leader[0])
-            self._new_leader = None
-        # No memory limit counts the request of a cancelled call.
+        if self._new_leader is not None:
+            term, first_commit_at = self._new_leader
+            if first_commit_at < succeeded_before:
+                failed += _fail_older(self.forwarded, term)
+                self._new_leader = None
+        # Drop the proposals of cancelled calls. No memory limit counts them, so clients that retry
+        # while there is no leader could fill the memory.
         self.new = [new for new in self.new if not getattr(new.waiter, "cancelled", False)]
         while self.new and self.new[0].started_at < before:  # no leader in time (spec/kv.md E4)
-            failed.append(self.new.pop(0))
-            failed[-1].fail(errors.DeadlineExceeded("context deadline exceeded"))
+            proposal = self.new.pop(0)
+            failed.append(proposal)
+            proposal.fail(errors.DeadlineExceeded("context deadline exceeded"))
         self._note_failed(failed)
-        late = [number for number, (_, since) in self._conf_waiters.items() if since < before]
-        for number in late:
-            waiter, _ = self._conf_waiters.pop(number)
+        self._expire_conf_changes(before)
+
+    def _expire_conf_changes(self, before: float) -> None:
+        late = [
+            request_id for request_id, (_, since) in self._conf_waiters.items() if since < before
+        ]
+        for request_id in late:
+            waiter, _ = self._conf_waiters.pop(request_id)
             waiter.fail(errors.Timeout.code, errors.Timeout.message)
 
     def _note_failed(self, proposals: list[Proposal]) -> None:
@@ -299,12 +315,16 @@ class ProposalQueue:
     def stop(self) -> None:
         """Reject new proposals and fail those that wait (spec/kv.md E6)."""
         self.refusal = errors.Stopped
-        new, self.new = self.new, []
-        appended, self.appended = self.appended, {}
-        forwarded, self.forwarded = self.forwarded, {}
+        new = self.new
+        self.new = []
+        appended = self.appended
+        self.appended = {}
+        forwarded = self.forwarded
+        self.forwarded = {}
         for proposal in (*new, *appended.values(), *forwarded.values()):
             proposal.fail(errors.Stopped())
-        waiters, self._conf_waiters = list(self._conf_waiters.values()), {}
+        waiters = list(self._conf_waiters.values())
+        self._conf_waiters = {}
         for waiter, _ in waiters:
             waiter.fail(errors.Stopped.code, errors.Stopped.message)
 

@@ -2,10 +2,11 @@
 
 Reads that arrive together share a "round": one raft ReadIndex request. A quorum confirms the round
 with a log index, and the reads run once this member has applied that index. A cluster's only voter
-that has applied its commit index would get there at once, so it starts no round.
+needs no confirmation, so it starts no round if it has applied its commit index.
 
-Each attempt of a round has a new context: a leader of etcd before 3.7 would take a late heartbeat
-response to the first attempt for a confirmation of the second, and of all reads queued before it.
+Each retry of a round has a new context. With the same context, a leader of etcd before 3.7 would
+count a late heartbeat response to the first attempt for the second attempt, and for all reads
+queued before it. If that leader had been replaced meanwhile, these reads would return stale data.
 A response to any attempt confirms the round, so reads finish on a slow network, too."""
 
 from __future__ import annotations
@@ -30,13 +31,15 @@ class ReadRound:
 
     def __init__(self, readers: list[Reader], started_at: float, index: int | None = None) -> None:
         self.readers = readers
-        self.started_at = self.requested_at = started_at
+        self.started_at = started_at
+        self.requested_at = started_at
         self.index = index
         self.contexts: list[bytes] = []
         """The context of each ReadIndex request that was sent for this round."""
 
     def finish(self, error: errors.RequestError | None) -> None:
-        readers, self.readers = self.readers, []
+        readers = self.readers
+        self.readers = []
         for reader in readers:
             reader(error)
 
@@ -96,53 +99,61 @@ class ReadIndexQueue:
     # -- rounds
 
     def start_round(self, now: float) -> None:
-        """Send one ReadIndex request for all waiting reads, unless another is still unanswered."""
-        if any(found.index is None for found in self.rounds):
+        """Send one ReadIndex request for all waiting reads, unless another is still unanswered.
+
+        A read never joins a round that has begun. That round's index could be older than a write
+        that was acknowledged before the read arrived."""
+        if any(read_round.index is None for read_round in self.rounds):
             return
-        found = ReadRound(self.waiting, self._waiting_since)
+        read_round = ReadRound(self.waiting, self._waiting_since)
         self.waiting = []
-        self.rounds.append(found)
-        self._request(found, now)
+        self.rounds.append(read_round)
+        self._request(read_round, now)
 
     def retry_rounds(self, now: float) -> None:
         """Send the ReadIndex requests again whose response is late or lost."""
-        for found in self.rounds:
-            if found.index is None and found.requested_at < now - READ_RETRY_SECONDS:
+        for read_round in self.rounds:
+            if read_round.index is None and read_round.requested_at < now - READ_RETRY_SECONDS:
                 self._log.warn(
                     "waiting for ReadIndex response took too long, retrying",
-                    sent_request_id=int.from_bytes(found.contexts[-1], "big"),
+                    sent_request_id=int.from_bytes(read_round.contexts[-1], "big"),
                     retry_timeout=READ_RETRY_SECONDS,
                 )
-                self._request(found, now)
+                self._request(read_round, now)
 
-    def _request(self, found: ReadRound, now: float) -> None:
+    def _request(self, read_round: ReadRound, now: float) -> None:
         context = self._request_ids.next().to_bytes(8, "big")
-        found.contexts.append(context)
-        found.requested_at = now
+        read_round.contexts.append(context)
+        read_round.requested_at = now
         self._node.read_index(context)
 
     def confirm(self, context: bytes, index: int) -> None:
         """Record the read index that raft returned for the ReadIndex request identified by
         `context`. Duplicate and late responses are ignored."""
-        for found in self.rounds:
-            if found.index is None and context in found.contexts:
-                found.index = index
+        for read_round in self.rounds:
+            if read_round.index is None and context in read_round.contexts:
+                read_round.index = index
 
     def run(self, applied: int) -> None:
         """Run the waiting reads whose confirmed read index is at most the `applied` index."""
-        self._finish([r for r in self.rounds if r.index is not None and r.index <= applied], None)
+        due = [
+            read_round
+            for read_round in self.rounds
+            if read_round.index is not None and read_round.index <= applied
+        ]
+        self._finish(due, None)
 
     def _finish(self, rounds: list[ReadRound], error: errors.RequestError | None) -> None:
-        for found in rounds:
-            self.rounds.remove(found)
-            found.finish(error)
+        for read_round in rounds:
+            self.rounds.remove(read_round)
+            read_round.finish(error)
 
     # -- failures
 
     def fail_unconfirmed(self, error: errors.RequestError) -> None:
         """Fail the reads whose ReadIndex request the previous leader never answered (spec/kv.md
         E3)."""
-        unconfirmed = [found for found in self.rounds if found.index is None]
+        unconfirmed = [read_round for read_round in self.rounds if read_round.index is None]
         self._counters.read_indexes_failed += len(unconfirmed)
         self._finish(unconfirmed, error)
 
@@ -151,11 +162,13 @@ class ReadIndexQueue:
         before = now - self._timeout_seconds
         ended = 0
         if self.waiting and self._waiting_since < before:
-            waiting, self.waiting = self.waiting, []
+            waiting = self.waiting
+            self.waiting = []
             ended += 1
             for reader in waiting:
                 reader(errors.Timeout())
-        if expired := [found for found in self.rounds if found.started_at < before]:
+        expired = [read_round for read_round in self.rounds if read_round.started_at < before]
+        if expired:
             self._finish(expired, errors.Timeout())
             ended += len(expired)
         if ended:
@@ -167,7 +180,8 @@ class ReadIndexQueue:
 
     def stop(self) -> None:
         """Fail all waiting reads, because the member is stopping (spec/kv.md E6)."""
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         for reader in waiting:
             reader(errors.Stopped())
         self._finish(self.rounds.copy(), errors.Stopped())
@@ -187,8 +201,10 @@ def answer_late(call: Any, answer: Callable[[], bytes | None]) -> None:
 
 
 def _call_reader(call: Any, answer: Callable[[], bytes | None]) -> Reader:
+    # Cancelling the call empties this list, which frees the request. No memory limit counts the
+    # request of a cancelled call, so clients that retry could otherwise fill the memory.
     waiting = [(call, answer)]
-    call.on_cancel = waiting.clear  # no memory limit counts the request of a cancelled call
+    call.on_cancel = waiting.clear
 
     def run(error: errors.RequestError | None) -> None:
         if not waiting:

@@ -67,7 +67,7 @@ class _Read:
     is_write: bool
     store_generation: int
     reserved_bytes: int = 0
-    """The size of response for which the read holds memory in the budget, or waits."""
+    """The response size that the read has reserved in the memory budget, or waits to reserve."""
     is_read_ahead: bool = False
     """Whether the records for this read's next step have been loaded into memory."""
 
@@ -121,6 +121,7 @@ class SlicedReads:
                 read.close()
             elif read.store_generation != self.store_generation:
                 read.close()
+                # Clients retry after LeaderChanged, which would apply a write twice.
                 raise errors.Timeout if read.is_write else errors.LeaderChanged
             elif may_read_ahead and self._waits_for_disk(read):
                 return False
@@ -131,7 +132,8 @@ class SlicedReads:
                     return False
                 if not is_complete:
                     return True
-                if (body := read.reply()) is not None:
+                body = read.reply()
+                if body is not None:
                     read.call.reply(body)
         except errors.RequestError as error:
             read.call.fail(error.code, error.message)
@@ -144,7 +146,8 @@ class SlicedReads:
 
     def _waits_for_memory(self, read: _Read, is_complete: bool) -> bool:
         """Reserve memory for what the read has collected. Return whether it must wait instead."""
-        cursor, call = read.cursor, read.call
+        cursor = read.cursor
+        call = read.call
         if not isinstance(cursor, range_cursor.Cursor) or cursor.answer.held_bytes <= SMALL_BYTES:
             return False
         size = cursor.answer.size_bytes() if is_complete else cursor.answer.held_bytes
@@ -158,8 +161,9 @@ class SlicedReads:
         copies = call.response_copies
         account = call.remote.responses
         # A read that has just turned out to be large must not overtake the large ones that wait.
-        is_new = not before or before <= ORDINARY_BYTES < size
-        has_turn = not is_new or account.has_turn(size)
+        has_become_large = before <= ORDINARY_BYTES < size
+        must_queue = before == 0 or has_become_large
+        has_turn = not must_queue or account.has_turn(size)
         account.release(read)
         if has_turn and account.fits(size, copies):
             account.hold(read, size * copies)

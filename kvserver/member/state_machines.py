@@ -39,6 +39,7 @@ class StateMachines(NamedTuple):
         the lease's own list, so it is only valid until the next raft entry is applied."""
         keys = self.lessor.keys(lease_id)
         index = self.store.index
+        # An unfinished long deletion may have deleted keys that the lease still lists.
         deletions = [deletion for deletion in index.deletions if lease_id not in deletion.leases]
         if keys and deletions:  # filter once per deletion, not once per request
             for deletion in deletions:

@@ -90,7 +90,8 @@ class ApplyLoop:
         self.applied_term = 0
         self.delay = FailpointDelay(BEFORE_NORMAL, runtime)
         self.current_at = -math.inf
-        """When this member last logged an entry without being behind. No later entry is older."""
+        """When this member last wrote entries to its WAL while it was caught up. The TTL of a
+        token in history counts from this time."""
         self._node = node
         self._paused: _PausedTxn | None = None
         self._awaits_flush = False
@@ -112,14 +113,17 @@ class ApplyLoop:
         self._deleting = Job(runtime.scheduler.maintenance, self._step_deletions)
 
     def add(self, entries: Iterable[Entry]) -> None:
+        """Queue committed entries. While the queue is too long, new proposals are refused."""
         self.queue.extend(entries)
         if len(self.queue) > UNAPPLIED_ENTRIES_MAX:
             self._proposals.refusal = errors.RequestTooManyRequests
 
     def installed(self, index: int, term: int) -> None:
         """Resume applying after `index` and `term`, the position of a newly installed snapshot."""
-        self.applied_index, self.applied_term = index, term
-        paused, self._paused = self._paused, None
+        self.applied_index = index
+        self.applied_term = term
+        paused = self._paused
+        self._paused = None
         if paused is not None and paused.proposal is not None:
             paused.proposal.fail(errors.Timeout())
         self._node.applied(index)
@@ -142,11 +146,14 @@ class ApplyLoop:
         if self._paused is not None and not self._paused.choice.step():
             return None
         if self._store.copied_bytes > COPIED_BYTES_MAX and may_wait:
+            # A small entry can copy large values (puts with `ignore_value`). The limits on the log
+            # don't count these copies, so they could fill the memory without this wait.
             if not self._awaits_flush:
                 self._awaits_flush = True
                 self._storage.when_durable(self._flushed)
             return None
-        queue, times = self.queue, self._times
+        queue = self.queue
+        times = self._times
         boundary: Boundary | None = None
         now = times.begin()
         end = self._scheduler.slice_end(now)
@@ -159,6 +166,7 @@ class ApplyLoop:
                 break
             long_deletes = max(len(self._store.index.deletions), self._hub.deletion_count)
             if long_deletes >= self._long_deletes_max:
+                # Each unfinished deletion slows down key lookups, so work on the deletions first.
                 self._hub.step()
                 self._store.index.step_deletions()
                 break
@@ -200,10 +208,10 @@ class ApplyLoop:
     # -- one entry
 
     def _apply_entry(self, entry: Entry, now: float) -> Boundary | None:
-        index, term, kind_of_entry, data = entry
+        index, term, entry_type, data = entry
         proposal = self._proposals.take(index, term, data)
         boundary: Boundary | None = None
-        if kind_of_entry != EntryType.NORMAL:
+        if entry_type != EntryType.NORMAL:
             self._apply_conf_change(entry)
             boundary = Boundary.CONF_CHANGE
         elif not data:
@@ -231,17 +239,25 @@ class ApplyLoop:
     def _apply_command(
         self, index: int, data: bytes, proposal: Proposal | None, now: float
     ) -> None:
+        """Apply one command, respond to its client, send its events, and record its duration."""
         choice: Choice | None = None
         if self._paused is not None:
-            (choice, proposal), self._paused = self._paused, None
+            choice = self._paused.choice
+            proposal = self._paused.proposal
+            self._paused = None
         if proposal is not None:
-            kind, request, waiter = proposal.kind, proposal.request, proposal.waiter
+            kind = proposal.kind
+            request = proposal.request
+            waiter = proposal.waiter
             identity = proposal.identity
         else:
             kind, request, identity = decode_command(data, index)
             waiter = None
             if kind is Kind.AUTHENTICATE and index <= self._node.history_index:
+                # With the current time, replaying an old login would revive its expired token.
                 now = self.current_at
+
+        # Apply the command. Short commands of the same kind are timed together.
         is_short = kind is Kind.PUT or isinstance(request, PlainTxn)
         times = self._times
         if times.batch and not (is_short and kind is times.batch_kind):
@@ -257,7 +273,9 @@ class ApplyLoop:
             self._paused = _PausedTxn(cast(Choice, choice), proposal)
             return
         except errors.RequestError as error:
-            failure = error.with_traceback(None)  # which would form a cycle with this frame
+            failure = error.with_traceback(None)  # the traceback would form a reference cycle
+
+        # Respond, if the client is connected to this member.
         if waiter is not None and failure is not None:
             waiter.fail(failure.code, failure.message)
         elif waiter is not None:
@@ -276,7 +294,10 @@ class ApplyLoop:
                 self._respond(cast(Caller, waiter), header, current)
             else:
                 waiter.reply(header + body)
-        if self._notify() and self._authors.is_enabled:
+
+        # Send the events to watchers, and record who made the change.
+        has_events = self._notify()
+        if has_events and self._authors.is_enabled:
             remote = None if waiter is None else getattr(waiter, "remote", None)
             is_late = proposal is None or (
                 now - proposal.started_at > LATE_SECONDS and not self._node.is_alone
@@ -284,6 +305,8 @@ class ApplyLoop:
             self._authors.record(
                 self._store.revision, remote, identity.username, kind, now, is_late
             )
+
+        # Update the metrics and the log.
         if is_short and failure is None:
             times.batch_kind = kind
             times.batch.append((request, proposal))

@@ -33,7 +33,8 @@ class ApplyTimes:
 
     def begin(self) -> float:
         """Start timing the application of the next raft entry, and return the current time."""
-        self.clock_read_at = now = self._monotonic()
+        now = self._monotonic()
+        self.clock_read_at = now
         return now
 
     def note_batch(self) -> None:
@@ -42,14 +43,17 @@ class ApplyTimes:
         now = self._monotonic()
         took_seconds = now - self.clock_read_at
         self.clock_read_at = now
-        batch, self.batch = self.batch, []
-        times, operation = self._request_times, OPERATIONS[self.batch_kind]
+        batch = self.batch
+        self.batch = []
+        times = self._request_times
+        operation = OPERATIONS[self.batch_kind]
         times.apply(operation, True).observe(took_seconds / len(batch), len(batch))
         started = [proposal.started_at for _, proposal in batch if proposal is not None]
         if started:
             times.request(operation, True).observe(now - started[-1], len(started))
         if took_seconds > self._warning_seconds:
-            self._warn_of_slow_apply(self.batch_kind, batch[-1][0], took_seconds)
+            last_request, _ = batch[-1]
+            self._warn_of_slow_apply(self.batch_kind, last_request, took_seconds)
 
     def note(
         self,
@@ -61,8 +65,10 @@ class ApplyTimes:
     ) -> None:
         """Record how long one command took to apply, and log the command if it was slow, or if it
         failed and isn't replayed."""
-        began, now = self.clock_read_at, self.begin()
-        took_seconds, operation = now - began, OPERATIONS[kind]
+        began = self.clock_read_at
+        now = self.begin()
+        took_seconds = now - began
+        operation = OPERATIONS[kind]
         is_success = error is None or isinstance(error, errors.Compacted)
         self._request_times.apply(operation, is_success).observe(took_seconds)
         if proposal is not None:

@@ -25,12 +25,14 @@ class AppliedConfChange(NamedTuple):
 
 def apply_conf_change(entry: Entry, node: RawNode, membership: Membership) -> AppliedConfChange:
     """Apply the conf change in `entry` to raft and the membership. An invalid change is passed to
-    raft with node ID 0, which raft ignores."""
+    raft with node ID 0, which raft ignores.
+
+    Raises `FatalError` or `MalformedMessage` if the entry is unsupported or can't be decoded."""
     change = decode_conf_change(entry)
     if not isinstance(change, ConfChange):
         raise FatalError(
             f"log entry {entry.index} is a joint configuration change, which no etcd release "
-            "proposes; start a release that knows it"
+            "proposes; start a release that supports it"
         )
     refusal = None
     try:
@@ -57,7 +59,9 @@ def change_membership(change: ConfChange, index: int, membership: Membership) ->
     invalid."""
     kind = int(change.type)
     if kind == REMOVE:
-        member, is_promote, learners_max = Member(change.node_id), False, None
+        member = Member(change.node_id)
+        is_promote = False
+        learners_max = None
     else:
         member, is_promote, learners_max = _decode(change, index)
     if member.is_learner and learners_max is None and kind != UPDATE and not is_promote:
@@ -74,7 +78,7 @@ def _decode(change: ConfChange, index: int) -> tuple[Member, bool, int | None]:
         raise FatalError(f"the conf change in log entry {index} is unreadable: {error}") from None
     if member.id != change.node_id:
         raise FatalError(
-            f"the conf change in log entry {index} names member {member.id:x} "
-            f"but changes {change.node_id:x}"
+            f"the conf change in log entry {index} is inconsistent: it changes member "
+            f"{change.node_id:x}, but its context describes member {member.id:x}"
         )
     return member, is_promote, learners_max

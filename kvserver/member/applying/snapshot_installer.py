@@ -59,4 +59,5 @@ def _discard_some(index: Index, leases: dict[bytes, int]) -> bool:
     """Free some keys of the store that a snapshot has replaced. Return whether any are left."""
     for _ in range(min(DISCARDED_KEYS, len(leases))):
         leases.popitem()
-    return not index.discard_some(DISCARDED_KEYS) or bool(leases)
+    is_index_empty = index.discard_some(DISCARDED_KEYS)
+    return not is_index_empty or bool(leases)

@@ -72,8 +72,8 @@ class CommitBroadcaster:
     def early_commit_hints(self) -> Sequence[Message]:
         """Return messages that tell followers how much of the log this leader has on disk. A
         follower with waiting clients computes the commit index from that (raft/commits.py)."""
-        found = [self._node.early_commit_hint(member) for member in self._early_commit_members]
-        return [message for message in found if message is not None]
+        hints = [self._node.early_commit_hint(member) for member in self._early_commit_members]
+        return [message for message in hints if message is not None]
 
     def expect(self, member: int, *, supports_early_commit: bool = False) -> None:
         """Record that clients of the follower `member` wait for the entries that the log has now.
@@ -90,23 +90,32 @@ class CommitBroadcaster:
     def _send_delayed(self) -> None:
         """Send the delayed commit indexes that haven't been sent with entries in the meantime."""
         self._timer = None
-        node, held, now = self._node, self._held, self._loop.time()
+        node = self._node
+        held = self._held
+        now = self._loop.time()
         if not node.is_leader:
             held.clear()
             return
-        late = 0
-        while held and held[0][1] <= now - _HELD_SECONDS:
-            late = held.popleft()[0]
-        known = node.min_known_commit()
-        if known < late:
-            node.broadcast_commit(lacking=late)
-            self._wakeup.request()
-            known = node.min_known_commit()
-        while held and held[0][0] <= known:
+        overdue_index = 0
+        while held:
+            index, committed_at = held[0]
+            if committed_at > now - _HELD_SECONDS:
+                break
+            overdue_index = index
             held.popleft()
-        if held:
-            due = held[0][1] + COMMIT_DELAY_SECONDS
-            self._timer = self._loop.call_later(due - now, self._send_delayed)
+        known_index = node.min_known_commit()
+        if known_index < overdue_index:
+            node.broadcast_commit(lacking=overdue_index)
+            self._wakeup.request()
+            known_index = node.min_known_commit()
+        # Set the timer for the oldest commit index that a follower still lacks.
+        while held:
+            index, committed_at = held[0]
+            if index > known_index:
+                due_at = committed_at + COMMIT_DELAY_SECONDS
+                self._timer = self._loop.call_later(due_at - now, self._send_delayed)
+                break
+            held.popleft()
 
     def stop(self) -> None:
         self._held.clear()

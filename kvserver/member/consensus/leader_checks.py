@@ -44,7 +44,8 @@ class HeartbeatTimer:
                     expected_duration=expected_seconds,
                     exceeded_duration=exceeded_seconds,
                 )
-        self._term, self._sent_at = node.term, now
+        self._term = node.term
+        self._sent_at = now
 
 
 class SlowDiskTransfer:
@@ -65,8 +66,11 @@ class SlowDiskTransfer:
     def tick(self, now: float) -> None:
         node = self._node
         persisted = node.persisted_index
-        if not node.is_leader or node.committed <= persisted or persisted != self._persisted:
-            self._persisted, self._behind_since = persisted, now
+        is_behind_quorum = node.is_leader and persisted < node.committed
+        has_progressed = persisted != self._persisted
+        if has_progressed or not is_behind_quorum:
+            self._persisted = persisted
+            self._behind_since = now
         elif now - self._behind_since > self._election_seconds:
             self._behind_since = now
             self._transfer()
@@ -96,6 +100,7 @@ class TimeoutErrors:
         self._election_seconds = election_seconds
 
     def choose(self, leader: int, started_at: float) -> errors.RequestError:
+        """Return the error for a write that began at `started_at`. `leader` is 0 if unknown."""
         if self.leader_since - 2 * self._election_seconds < started_at < self.leader_since:
             return errors.TimeoutDueToLeaderFail()
         if leader and not self._was_connected_since(leader, started_at):
@@ -114,4 +119,5 @@ class TimeoutErrors:
         if leader != own_id:
             return is_connected(leader)
         members = self._membership.members()
-        return sum(is_connected(member.id) for member in members) > len(members) // 2
+        connected = [member for member in members if is_connected(member.id)]
+        return len(connected) > len(members) // 2

@@ -78,11 +78,13 @@ class Leadership:
 
     def note_term_started(self, term: int) -> None:
         """Handle the first applied entry of a raft term. If this member is the leader, start the
-        lease deadlines (spec/lease.md P1).
+        lease deadlines. Before this entry, grants and checkpoints of earlier leaders may still be
+        unapplied, so the deadlines could be wrong (spec/lease.md P1).
 
         A rejected conf change is an empty entry too, so this can be called again in the same term.
         Restarting the deadlines then would extend leases that are being revoked."""
-        if self.is_leader and self._started_term < term == self._node.term:
+        is_current_term = term == self._node.term
+        if self.is_leader and is_current_term and term > self._started_term:
             self._started_term = term
             self._lessor.promote(self._runtime.clock.monotonic(), self._runtime.election_seconds)
             self._wake_waiters()
@@ -92,6 +94,7 @@ class Leadership:
         self._changed.clear()
 
     async def leader_known(self) -> None:
+        """Wait until this member knows a leader."""
         while not self.leader:
             await self._changed.wait()
 
@@ -114,9 +117,12 @@ class Leadership:
             raise errors.RequestError(TRANSFER_TIMED_OUT) from None
 
     def is_active_leader(self, now: float) -> bool:
-        """Whether this leader can be sure that no other member has been elected. After its process
-        was paused for several ticks, the result is False until a quorum confirms the leadership
-        (spec/lease.md K7). The caller must check that this member is the leader."""
+        """Whether this leader can be sure that no other member has been elected. The caller must
+        check that this member is the leader.
+
+        After a pause of several ticks, the result is False until a quorum confirms the leadership.
+        Otherwise a replaced leader could renew a lease that the new leader then revokes, while the
+        client still relies on it (spec/lease.md K7)."""
         return not self._pauses.is_leadership_doubtful(now)
 
     def is_blocked(self, now: float) -> bool:
@@ -132,9 +138,12 @@ class Leadership:
         Raises `RequestError`."""
         pauses = self._pauses
         pauses.note_running(self._runtime.clock.monotonic(), is_leader=True)
-        before = (self._node.term, pauses.long_pauses)
+        term_before = self._node.term
+        pauses_before = pauses.long_pauses
         if not self._node.is_alone:
             await self._reads.readable()
-        # Responses that waited in a socket during a pause prove nothing about later requests.
-        if self._node.is_leader and (self._node.term, pauses.long_pauses) == before:
+        # If the process was paused again, the quorum's responses may have waited in a socket while
+        # the others elected a new leader. Later requests then need another confirmation.
+        was_paused = pauses.long_pauses != pauses_before
+        if self._node.is_leader and self._node.term == term_before and not was_paused:
             pauses.note_leadership_known()

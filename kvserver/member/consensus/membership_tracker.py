@@ -1,4 +1,4 @@
-"""Keeps a member's role and its connections to peers in line with the member list."""
+"""Updates a member's role and its connections to peers when the member list changes."""
 
 from __future__ import annotations
 
@@ -47,11 +47,13 @@ class MembershipTracker:
         self.updates += 1
         self._leadership.is_learner = self._node.id in self._node.conf_state.learners
         if self._membership.get(self._node.id) and not self._node.is_repairing:
+            # The member has applied its own addition, so the list from joining is no longer needed.
             self._membership.joined_members = ()
         self._network.reconcile()
         self._on_change()
         if self._membership.is_removed(self._node.id):
-            # Not at once: the leader's own removal has to reach the other members first.
+            # Stop after a delay. If a removed leader stopped at once, the others might not learn
+            # that the removal is committed, and would still count it as a voter.
             self._runtime.loop.call_later(REMOVED_STOP_SECONDS, self._inbox.report_removed)
 
     def note_term_started(self) -> None:
@@ -60,11 +62,15 @@ class MembershipTracker:
             self.update()
 
     def adopt(self, listed: Iterable[Member], applied_index: int) -> None:
-        """Adopt the member list of a peer that has applied the same conf changes."""
-        for kind, number in self._membership.confirm(listed):
+        """Adopt the member list of a peer that has applied the same conf changes.
+
+        The log doesn't say whether etcd accepted a new learner, because that depends on etcd's
+        flags. This member may have decided differently, and would otherwise keep a wrong list
+        permanently (spec/raft-wire.md §4)."""
+        for kind, member_id in self._membership.confirm(listed):
             self._runtime.log.warn(
-                "corrected a member from the cluster's list", member_id=f"{number:x}"
+                "corrected the local member list to match the cluster's", member_id=f"{member_id:x}"
             )
-            self._node.apply_conf_change(ConfChange(0, ConfChangeType(kind), number, b""))
+            self._node.apply_conf_change(ConfChange(0, ConfChangeType(kind), member_id, b""))
         self._storage.note_conf_state(self._node.conf_state, applied_index)
         self._storage.note_applied(applied_index, self._node.term_at(applied_index) or 0)

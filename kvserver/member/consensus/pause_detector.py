@@ -1,7 +1,8 @@
 """Notices that a member's process was paused, for example by swapping or a frozen virtual machine.
 
-Raft counts ticks, so a leader that wakes up doesn't know that the others may have replaced it. It
-must not renew leases until a quorum has confirmed it again (spec/lease.md K7)."""
+Raft counts ticks, so a leader that wakes up doesn't know that the others may have replaced it.
+If it renewed a lease, the new leader wouldn't know, and would revoke the lease too early. So it
+renews no leases until a quorum has confirmed it again (spec/lease.md K7)."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ class PauseDetector:
         return self._was_paused_as_leader or self.is_tick_overdue(now)
 
     def note_running(self, now: float, *, is_leader: bool) -> None:
-        """End the current gap."""
+        """Record that the process is running now, and whether it was paused since the last call."""
         if is_leader and self.is_tick_overdue(now):
             self._was_paused_as_leader = True
         if now - self.ran_at > self._election_seconds:

@@ -1,8 +1,9 @@
 """Queues for incoming and outgoing raft messages.
 
 Received messages wait for the next iteration of the member's loop. Outgoing votes and
-acknowledgements wait, in order, until the state that they confirm is on disk. A received snapshot
-waits in the same queue to be installed."""
+acknowledgements wait, in order, until the state that they confirm is on disk. Otherwise a member
+that crashes could vote twice in one term, or lose an entry that the leader has counted for a commit
+(spec/raft.md §2). A received snapshot waits in the same queue to be installed."""
 
 from __future__ import annotations
 
@@ -126,10 +127,13 @@ class RaftMessageQueue:
 
     def step_received(self, *, leads: bool, drops_appends: bool) -> None:
         """Pass the queued messages from other members to raft, except proposals. `leads` says
-        whether this member was the leader when its loop last ran. Dropped appends are sent again,
-        like lost ones."""
+        whether this member was the leader when its loop last ran.
+
+        `drops_appends` is set while the disk is behind, because the leader's entries would
+        otherwise fill the memory. The leader sends dropped appends again, as if they were lost."""
         inbox = self._inbox
-        received, inbox.received = inbox.received, []
+        received = inbox.received
+        inbox.received = []
         step = self._node.step
         for message in received:
             kind = message.type
@@ -153,7 +157,11 @@ class RaftMessageQueue:
                 self._propose(message, [message], now)
         elif may_append:
             self.forwarded = []
-            entries = [entry for m in messages for entry in m.entries if _is_readable(entry)]
+            entries: list[Entry] = []
+            for message in messages:
+                for entry in message.entries:
+                    if _is_readable(entry):
+                        entries.append(entry)
             if entries:
                 self._propose(messages[0]._replace(entries=tuple(entries)), messages, now)
             for message in messages:
@@ -181,7 +189,10 @@ class RaftMessageQueue:
     def expire(self, before: float) -> None:
         """Drop forwarded proposals that arrived before the time `before` and still await a
         leader."""
-        while self._held and self._held[0][0] < before:
+        while self._held:
+            arrived_at, _ = self._held[0]
+            if arrived_at >= before:
+                break
             self._held.popleft()
 
     # -- out

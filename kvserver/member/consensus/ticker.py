@@ -48,11 +48,7 @@ class Ticker:
 
     def tick(self, now: float) -> None:
         """Advance raft and the timeouts by one heartbeat interval."""
-        before = now - self._runtime.request_timeout_seconds
-        timeout_error = partial(self._timeouts.choose, self._leadership.leader)
-        self._proposals.expire(before, now - self._runtime.election_seconds, timeout_error)
-        self._messages.expire(before)
-        self._reads.expire(now)
+        self._expire_requests(now)
         if self._ready_delay.is_active:
             return
         self._pauses.note_running(now, is_leader=self._node.leader == self._node.id)
@@ -66,6 +62,15 @@ class Ticker:
             self._reads.retry_rounds(now)
         self._runtime.wakeup.request()
 
+    def _expire_requests(self, now: float) -> None:
+        """End the proposals and reads that have waited longer than the request timeout."""
+        started_before = now - self._runtime.request_timeout_seconds
+        new_leader_before = now - self._runtime.election_seconds
+        timeout_error = partial(self._timeouts.choose, self._leadership.leader)
+        self._proposals.expire(started_before, new_leader_before, timeout_error)
+        self._messages.expire(started_before)
+        self._reads.expire(now)
+
     def _tick_raft(self) -> None:
         """Advance raft's clock by one tick. A follower or candidate skips the tick while a WAL
         write is in progress.
@@ -76,7 +81,8 @@ class Ticker:
             self._node.tick()
 
     def campaign_if_alone(self) -> None:
-        """Campaign at once if this member is the only voter (spec/cluster.md §4)."""
+        """Campaign at once if this member is the only voter. No other member can be elected, so
+        an election timeout would only delay the clients (spec/cluster.md §4)."""
         is_sole_voter = self._node.conf_state.voters == (self._node.id,)
         if is_sole_voter and not self._leadership.leader and not self._storage.appends_under_way:
             self._node.campaign()

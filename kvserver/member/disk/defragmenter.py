@@ -10,7 +10,7 @@ from kvserver.observability.logs import Logger
 from kvserver.storage.backend.api import Defragmented, FileBackend, Job
 
 Done = Callable[[str], None]
-"""Is called with the text of an error, or with "" after a success."""
+"""A callback that gets the text of an error, or "" after a success."""
 
 
 def database_sizes(backend: FileBackend) -> dict[str, int]:
@@ -25,7 +25,8 @@ def log_defragment(log: Logger, outcome: Defragmented, **fields: float) -> None:
     if outcome.failure:
         log.warn("failed to defragment", **fields, error=outcome.failure)
     else:
-        before, after = outcome.size_bytes_before, outcome.size_bytes_after
+        before = outcome.size_bytes_before
+        after = outcome.size_bytes_after
         log.info("finished defragment", **fields, size_before=before, size_after=after)
 
 
@@ -44,6 +45,7 @@ class Defragmenter:
         self._served: list[Done] = []
         """The callers of the running defragmentation."""
         self._waiting: list[Done] = []
+        """The callers that wait for the next copy to begin."""
 
     def run(self, done: Done) -> None:
         """Defragment, then call `done`. If the copy has already begun, another one follows, so that

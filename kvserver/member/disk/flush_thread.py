@@ -6,8 +6,8 @@ the error once, and later jobs are not run.
 
 py-lmdb releases the GIL around every call, and next to a busy event loop a thread gets it back only
 after the switch interval: a flush of 10 000 records would take seconds. So the thread asks the loop
-to pause for each slice of LMDB calls. Without contention a record takes 0.3 us, and the loop
-decides when.
+to pause for each slice of LMDB calls. A record then takes 0.3 us, and the loop decides when each
+pause begins.
 
     flush thread                         event loop
     with loop_pause: -- call_soon_threadsafe -->  ... its other callbacks ...

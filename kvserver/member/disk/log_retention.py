@@ -35,7 +35,8 @@ def may_hold(log: MemoryStorage, last: int, database_bytes: int, memory_bytes: i
     for entry in log.slice(log.first_index, last):
         held_bytes += len(entry.data) + LOG_HELD_ENTRY_BYTES
     affordable_bytes = int(memory_bytes * LOG_HELD_MEMORY_SHARE)
-    return held_bytes <= min(max(LOG_HELD_BYTES_MAX, database_bytes), affordable_bytes)
+    useful_bytes = max(LOG_HELD_BYTES_MAX, database_bytes)
+    return held_bytes <= min(useful_bytes, affordable_bytes)
 
 
 class LogRetention:
@@ -69,7 +70,7 @@ class LogRetention:
         self._memory_bytes = available_memory_bytes()
 
     def installed(self, index: int) -> None:
-        """Count from `index` on, the position of a snapshot from the leader."""
+        """Record that a snapshot from the leader, at `index`, is now the latest snapshot."""
         self._logged_bytes = 0
         self._snapshot_index = max(self._snapshot_index, index)
 
@@ -130,13 +131,13 @@ class LogRetention:
         log = self._node.storage
         kept_entries = self._config.snapshot_catchup_entries
         database_bytes = self._backend.size_in_use_bytes + self._backend.pending_bytes
-        room = max(kept_entries, SNAPSHOT_CATCH_UP_ENTRIES) * self._bytes_per_entry
+        room_bytes = max(kept_entries, SNAPSHOT_CATCH_UP_ENTRIES) * self._bytes_per_entry
         affordable_bytes = int(self._memory_bytes * CATCH_UP_MEMORY_SHARE)
-        room = max(room, min(database_bytes, LOG_HELD_BYTES_MAX, affordable_bytes))
+        room_bytes = max(room_bytes, min(database_bytes, LOG_HELD_BYTES_MAX, affordable_bytes))
         last = index
         while last > max(index - kept_entries, log.offset):
-            room -= len(log.entries[last - log.first_index].data)
-            if room < 0:
+            room_bytes -= len(log.entries[last - log.first_index].data)
+            if room_bytes < 0:
                 break
             last -= 1
         if self._log_holds and may_hold(log, last, database_bytes, self._memory_bytes):
@@ -147,10 +148,14 @@ class LogRetention:
 
     def hold(self) -> None:
         """Postpone raft log compaction while a snapshot is sent to a member, unless the log grows
-        too large (spec/peer.md §4.2)."""
+        too large.
+
+        The member needs the entries after the snapshot next. If they were compacted during the
+        transfer, it would need another snapshot, and might never catch up (spec/peer.md §4.2)."""
         self._log_holds += 1
 
     def release(self) -> None:
+        """Undo one call of `hold`."""
         self._log_holds -= 1
 
     def purge(self) -> None:

@@ -7,6 +7,7 @@ py-lmdb releases the GIL meanwhile. This read-ahead ends after ten seconds witho
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -54,8 +55,9 @@ class ReadAhead:
     def _check_faults(self) -> None:
         self._timer = self._loop.call_later(FAULT_CHECK_SECONDS, self._check_faults)
         faults = major_faults()
-        found, self._faults = faults - self._faults, faults
-        if found >= FAULTS_MIN:
+        new_faults = faults - self._faults
+        self._faults = faults
+        if new_faults >= FAULTS_MIN:
             self._set(True)
             self._active_until = self._loop.time() + ACTIVE_SECONDS
         elif self.is_active and self._loop.time() > self._active_until:
@@ -68,7 +70,12 @@ class ReadAhead:
     async def wait(self, upcoming: Upcoming) -> None:
         """Wait until the `upcoming` records have been loaded."""
         future: asyncio.Future[None] = self._loop.create_future()
-        if self.begin(upcoming, lambda: None if future.done() else future.set_result(None)):
+
+        def loaded() -> None:
+            if not future.done():
+                future.set_result(None)
+
+        if self.begin(upcoming, loaded):
             await future
 
     def begin(self, upcoming: Upcoming | None, then: Callable[[], None]) -> bool:
@@ -78,19 +85,19 @@ class ReadAhead:
             return False
         pieces: list[Upcoming] = [upcoming]
         if not isinstance(upcoming, Span):
-            size = max(KEYS_PER_JOB, -(-len(upcoming) // JOBS_MAX))
+            size = max(KEYS_PER_JOB, math.ceil(len(upcoming) / JOBS_MAX))
             pieces = [upcoming[at : at + size] for at in range(0, len(upcoming), size)]
         jobs = [job for job in map(self._backend.begin_read_ahead, pieces) if job is not None]
-        left = len(jobs)
+        jobs_left = len(jobs)
 
         def finished(job: ReadAheadJob, future: asyncio.Future[None]) -> None:
-            nonlocal left
+            nonlocal jobs_left
             self._backend.finish_read_ahead(job)
             future.exception()  # the reader gets the same error when it reads the records
             if job.page_faults:
                 self._active_until = self._loop.time() + ACTIVE_SECONDS
-            left -= 1
-            if not left:
+            jobs_left -= 1
+            if not jobs_left:
                 then()
 
         if jobs and self._threads is None:

@@ -89,6 +89,7 @@ class MemberStorage:
         self.flushed_bytes = 0
         """Total size of the new records in all backend flushes that have started so far."""
         self._waiters: list[tuple[int, Callable[[], None]]] = []
+        """The callbacks of `when_durable`, each with the index that must be flushed first."""
 
     # -- the WAL
 
@@ -116,7 +117,7 @@ class MemberStorage:
 
         def finished(took_seconds: float) -> None:
             self.appends_under_way -= 1
-            self._append_started = self._clock.monotonic()  # of the next one, if any
+            self._append_started = self._clock.monotonic()  # the next write, if any, starts now
             self._unwritten_bytes -= size
             self.stats.wal_fsync.observe(took_seconds)
             if took_seconds > 1.0:
@@ -183,6 +184,8 @@ class MemberStorage:
         durable = self.backend.finish_flush(job)
         self.stats.backend_commit.observe(self._clock.monotonic() - self._flush_started)
         self._after_job(durable)
+        # Take no snapshot before the last conf change is flushed. The snapshot would combine an
+        # older index with the newer list of voters.
         if not self.is_installing and durable >= self._conf_state_index:
             self.retention.snapshot_if_due(durable, self._conf_state)
         self._is_backlogged = self.backend.pending_bytes > self._limits.unflushed_bytes_max
@@ -190,7 +193,7 @@ class MemberStorage:
 
     def _after_job(self, durable: int) -> None:
         due = [callback for index, callback in self._waiters if index <= durable]
-        self._waiters = [pair for pair in self._waiters if pair[0] > durable]
+        self._waiters = [(index, callback) for index, callback in self._waiters if index > durable]
         for callback in due:
             callback()
         self._start_other_job()
@@ -205,7 +208,7 @@ class MemberStorage:
         self._loop.call_soon(self._when_durable, callback)
 
     def _when_durable(self, callback: Callable[[], None]) -> None:
-        # A compaction's deletions don't advance the index.
+        # Comparing the indexes isn't enough, because a compaction's deletions don't advance them.
         is_flushing = self._flusher is _Flusher.FLUSHING
         has_changes = is_flushing or self.backend.pending_records
         if self.backend.durable_index >= self.applied_index and not has_changes:

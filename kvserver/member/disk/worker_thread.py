@@ -1,7 +1,8 @@
 """A thread that runs jobs which wait for a disk, in the order they are given.
 
-A job that raises is fatal, because a failed sync must never be retried: the event loop gets the
-error once and the thread ends.
+An error in a job is fatal: the event loop gets the error once, and the thread ends. A failed sync
+must never be retried. The kernel may have dropped the unwritten pages, so a second sync could
+succeed although the data is lost.
 """
 
 from __future__ import annotations
@@ -11,9 +12,7 @@ import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 
-from kvserver.limits import (
-    GIL_YIELD_SECONDS,
-)
+from kvserver.limits import GIL_YIELD_SECONDS
 from kvserver.platform.clock import Clock
 
 Job = Callable[[], object]
@@ -36,6 +35,7 @@ class WorkerThread:
         self._worker = threading.Thread(target=self._work, name=name, daemon=True)
         self._under_way = 0
         self._locked = threading.Lock()
+        """A lock that is never released. `yield_gil` waits for it in order to sleep briefly."""
         self._locked.acquire()
 
     def start(self) -> None:

@@ -32,8 +32,8 @@ class PeriodicCompactor:
     def due(self, now: float, revision: int, is_leader: bool) -> int | None:
         if now < self._next_sample:
             return None
-        first = self._next_sample + self.step_seconds
-        self._next_sample = first if first > now else now + self.step_seconds
+        scheduled_at = self._next_sample + self.step_seconds
+        self._next_sample = scheduled_at if scheduled_at > now else now + self.step_seconds
         target = self._revision_to_compact(now) if is_leader else None
         self._samples.append(revision)
         return target

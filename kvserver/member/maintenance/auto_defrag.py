@@ -1,4 +1,4 @@
-"""Carries out the remedies of space_policy.py, and decides when (`--auto-defrag`)."""
+"""Schedules the defragmentations that space_policy.py recommends (`--auto-defrag`)."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from kvserver.platform.scheduler import Job
 from kvserver.storage.filesystem import RealFileSystem
 
 REPEAT_SECONDS_MIN: Final = 3600.0
-"""The time after an attempt, whatever its result. Otherwise a failure would be repeated at once,
-and a member that fills its file between two compactions would copy it after each."""
+"""The minimum time from any attempt to a defragmentation that isn't urgent. Without it, a failed
+attempt would be repeated at once, and a busy member would copy its file after every compaction."""
 RETRY_SECONDS: Final = 60.0
-"""The time after a failed attempt while writes are refused."""
+"""The delay before a failed attempt is repeated while writes are refused."""
 
 
 class AutoDefrag:
@@ -45,7 +45,9 @@ class AutoDefrag:
         self._storage = storage
         self._directory = directory
         self._free_since = math.inf
-        self._attempted_at = self._failed_at = -math.inf
+        """The time since which most of the file has been free; infinite if it isn't."""
+        self._attempted_at = -math.inf
+        self._failed_at = -math.inf
         self._copied_compaction = 0
         """The compact revision at the last defragmentation."""
 
@@ -71,10 +73,11 @@ class AutoDefrag:
         if remedy is Remedy.DEFRAGMENT_AFTER_COMPACTION:
             is_compacted = self._state.store.compact_revision > self._copied_compaction
             return is_compacted and now >= self._attempted_at + turn_seconds
-        earlier = sum(
-            other.id < self._quota.member_id for other in self._state.membership.members()
-        )
-        due_at = self._free_since + (earlier + 1) * turn_seconds
+        # A compaction frees space on all members at once. They take turns in the order of their
+        # IDs, so that the copying doesn't slow down the disks of a whole quorum.
+        members = self._state.membership.members()
+        earlier_members = [member for member in members if member.id < self._quota.member_id]
+        due_at = self._free_since + (len(earlier_members) + 1) * turn_seconds
         return now >= max(due_at, self._attempted_at + REPEAT_SECONDS_MIN)
 
     def _check(self) -> bool:
@@ -101,8 +104,11 @@ class AutoDefrag:
 
     def _ended(self, failure: str) -> None:
         self._attempted_at = self._scheduler.loop.time()
-        self._failed_at = self._attempted_at if failure else -math.inf
-        self._copied_compaction = 0 if failure else self._copied_compaction
+        if failure:
+            self._failed_at = self._attempted_at
+            self._copied_compaction = 0
+        else:
+            self._failed_at = -math.inf
         self._checks.wake(0.0)
 
 

@@ -102,7 +102,9 @@ class CompactionRunner:
         if self._dirty_bytes < COMPACTION_FLUSH_BYTES + DIRTY_BYTES_PER_WRITTEN * written:
             self._steps.wake(next_at - now)
         else:
-            self._dirty_bytes, self._flushed_bytes = 0, self._storage.flushed_bytes
+            # Wait for a flush. One large commit at the end would delay the WAL's syncs.
+            self._dirty_bytes = 0
+            self._flushed_bytes = self._storage.flushed_bytes
             self._storage.when_durable(lambda: self._steps.wake(next_at - self._clock.monotonic()))
         return False
 
@@ -119,7 +121,8 @@ class CompactionRunner:
             self._call_waiters()
 
     def _call_waiters(self) -> None:
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             self._storage.when_durable(waiter)
 

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import NamedTuple
 
 UNKNOWN_MEMBER = 0
@@ -23,8 +23,8 @@ class PeerHash(NamedTuple):
 def mismatched_peers(local: PeerHash, peers: Mapping[int, PeerHash]) -> list[int]:
     """Return the members that have the same compact revision as `local` but another hash."""
     return [
-        number
-        for number, peer in peers.items()
+        member_id
+        for member_id, peer in peers.items()
         if peer.compact_revision == local.compact_revision and peer.hash != local.hash
     ]
 
@@ -43,13 +43,13 @@ def find_corrupt_member(
         and second.compact_revision == first.compact_revision
     ):
         return leader
-    for number, peer in peers.items():
+    for member_id, peer in peers.items():
         if (
             peer.current_revision > second.current_revision
             or peer.compact_revision > second.compact_revision
             or (peer.compact_revision == first.compact_revision and peer.hash != first.hash)
         ):
-            return number
+            return member_id
     return None
 
 
@@ -70,19 +70,20 @@ def compare_compact_hashes(
     leader: int, local: PeerHash, peers: Mapping[int, PeerHash | None]
 ) -> CompactHashResult:
     """Compare the members' KV hashes of one compaction. An unreachable peer's hash is None."""
-    groups: dict[int, list[int]] = {local.hash: [leader]}
+    members_by_hash: dict[int, list[int]] = {local.hash: [leader]}
     compared = 0
-    for number, peer in peers.items():
+    for member_id, peer in peers.items():
         if peer is not None and peer.compact_revision == local.compact_revision:
-            groups.setdefault(peer.hash, []).append(number)
+            members_by_hash.setdefault(peer.hash, []).append(member_id)
             compared += 1
-    if len(groups) == 1:
-        return CompactHashResult((), compared == len(peers))
+    is_complete = compared == len(peers)
+    if len(members_by_hash) == 1:
+        return CompactHashResult((), is_complete)
     quorum = (len(peers) + 1) // 2 + 1
-    majority = [value for value, members in groups.items() if len(members) >= quorum]
-    if not majority:
-        return CompactHashResult((UNKNOWN_MEMBER,), compared == len(peers))
-    corrupt: Sequence[int] = [
-        number for value, members in groups.items() if value != majority[0] for number in members
-    ]
-    return CompactHashResult(tuple(sorted(corrupt)), compared == len(peers))
+    if all(len(members) < quorum for members in members_by_hash.values()):
+        return CompactHashResult((UNKNOWN_MEMBER,), is_complete)
+    corrupt: list[int] = []
+    for members in members_by_hash.values():
+        if len(members) < quorum:
+            corrupt += members
+    return CompactHashResult(tuple(sorted(corrupt)), is_complete)

@@ -21,10 +21,12 @@ class LeaseRevoker:
         self.revokes_in_flight = 0
 
     def revoke_expired(self, lease_id: int) -> None:
-        """Propose to revoke an expired lease. If that fails, it becomes due again later."""
+        """Propose to revoke an expired lease. If that fails, the lease becomes due again later."""
         request = rpc_pb2.LeaseRevokeRequest(ID=lease_id)
         waiter = CallbackWaiter(self._revoked)
-        root = self._auth.internal_root  # spec/auth.md §3
+        # With authentication enabled, a revoke without a user could be refused, and the lease
+        # would never expire (spec/auth.md §3).
+        root = self._auth.internal_root
         self.revokes_in_flight += 1
         try:
             self._proposals.propose_as_leader(Kind.LEASE_REVOKE, request, waiter, root)

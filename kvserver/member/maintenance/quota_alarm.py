@@ -49,7 +49,8 @@ class QuotaAlarm:
         self._is_exceeded = False
         self._refused_bytes = 0
         self._is_own = False
-        """Whether the alarm is this member's or from before its start, and not a client's."""
+        """Whether this member has raised the alarm since its start, or found it in a loaded state.
+        If not, an active alarm comes from a client, and this member doesn't clear it."""
 
     @property
     def _is_active(self) -> bool:
@@ -114,7 +115,8 @@ class QuotaAlarm:
 
     def suspend(self) -> None:
         """Ignore the quota, because the member applies history."""
-        self.is_replaying = self._applier.is_quota_suspended = True
+        self.is_replaying = True
+        self._applier.is_quota_suspended = True
 
     def resume(self) -> None:
         """Enforce the quota again, as soon as the file is no larger than its data needs. Also
@@ -125,8 +127,11 @@ class QuotaAlarm:
             self._reclaim()
 
     def exceeded(self, *, is_leader: bool) -> None:
-        """Handle an applied write that didn't fit. A follower may have been paused, and then gets
-        many entries at once that aren't history. So it first tries to make room."""
+        """Handle an applied write that didn't fit.
+
+        A follower first tries to make room. After a pause, it applies many entries at once, and its
+        file grows faster than it is compacted. An alarm for that would block writes in the whole
+        cluster, although the data fits."""
         if is_leader or not self._may_be_bloated():
             self.activate()
         elif not self._is_reclaiming:
@@ -141,7 +146,8 @@ class QuotaAlarm:
         if failure or not self._may_be_bloated():
             self._reclaimed()
             return
-        self._is_reclaiming = self._applier.is_quota_suspended = True
+        self._is_reclaiming = True
+        self._applier.is_quota_suspended = True
         # The first wait can end with a flush that began before the last deletions.
         self._compactions.when_finished(lambda: self._storage.when_durable(self._defragment))
 

@@ -37,6 +37,9 @@ class Scrubber:
         self._is_read_ahead = False
         rows, is_complete = storage.backend.scrub()
         storage.stats.scrubbed_rows += rows
-        storage.stats.scrubs += is_complete
-        self._steps.wake(self._interval_seconds if is_complete else PAUSE_SECONDS if rows else 0.0)
+        if is_complete:
+            storage.stats.scrubs += 1
+            self._steps.wake(self._interval_seconds)
+        else:
+            self._steps.wake(PAUSE_SECONDS if rows else 0.0)
         return False

@@ -9,9 +9,10 @@ NEAR_QUOTA_SHARE: Final = 0.8
 ROOM_SHARE: Final = 0.9
 """Below this share of the quota, a database has room again."""
 GAIN_SHARE_MIN: Final = 0.1
+"""An immediate defragmentation must free more than this share of the quota."""
 GAIN_BYTES_MIN: Final = 128 * 1024
-"""Near the quota, a defragmentation must free this share of it, and more than the free pages of a
-file that was just defragmented."""
+"""An immediate defragmentation must also free more than this many bytes, because even a file that
+was just defragmented has some free pages."""
 
 
 class Sizes(NamedTuple):
@@ -32,7 +33,8 @@ class Remedy(Enum):
     CLEAR_ALARM = auto()
     DEFRAGMENT_NOW = auto()
     DEFRAGMENT_AFTER_COMPACTION = auto()
-    """The database is full. A compaction can leave most pages nearly empty, which no size shows."""
+    """The database is full. Defragment after the next compaction, which can leave pages nearly
+    empty although they still count as in use."""
     DEFRAGMENT_IN_TURN = auto()
     """Most of the file is free, but no write waits for the space."""
 
@@ -43,12 +45,13 @@ def choose_remedy(
     """Return what a member should do about its space.
 
     `free_bytes_min` is the least gain for a defragmentation that isn't urgent. `has_alarm` is also
-    true for another member's alarm, because this one could raise the next. `has_caught_up` means
-    that the member has just applied a backlog, which fills a file faster than it is compacted."""
+    true for another member's alarm, because this member could raise the next alarm. `has_caught_up`
+    means that the member has just applied a backlog, which fills a file faster than it is
+    compacted."""
     free_bytes = sizes.file_bytes - sizes.in_use_bytes
-    is_urgent = (has_alarm and sizes.exceeds(ROOM_SHARE)) or (
-        has_caught_up and sizes.exceeds(NEAR_QUOTA_SHARE)
-    )
+    blocks_writes = has_alarm and sizes.exceeds(ROOM_SHARE)
+    is_filled_by_backlog = has_caught_up and sizes.exceeds(NEAR_QUOTA_SHARE)
+    is_urgent = blocks_writes or is_filled_by_backlog
     if is_urgent and free_bytes > max(GAIN_SHARE_MIN * sizes.quota_bytes, GAIN_BYTES_MIN):
         return Remedy.DEFRAGMENT_NOW
     if is_urgent:
