@@ -1,8 +1,13 @@
 """Restores the state of a member from its data directory (spec/storage.md §6).
 
-Order: the backend and its applied index; the newest valid snapshot; the WAL, repaired if its end is
-torn; raft's log; leases, alarms, membership and the key index from the backend. Raft applies the
-entries after the applied index again, like any others.
+The state is loaded in this order:
+
+1. the backend and its applied index;
+2. the newest valid snapshot;
+3. the WAL, without an incomplete record at its end, and from it raft's log;
+4. the leases, alarms, membership and key index, from the backend.
+
+The member then applies the committed entries after the applied index again.
 """
 
 from __future__ import annotations
@@ -69,7 +74,7 @@ class NewCluster:
     `--initial-cluster-state existing`."""
     check: Callable[[int, int], None] | None = None
     """Takes the member ID and the cluster ID, and raises an error if the peers show that this
-    member must not found that cluster."""
+    member must not create that cluster."""
     validate: Callable[[], None] = lambda: None
     """Raises an error for contradictory flags. Only called if the member has no data yet."""
     is_forced: bool = False
@@ -121,12 +126,16 @@ def recover(
     records_fs: FileSystem | None = None,
 ) -> Recovered:
     """Load a member's state from its data directory, or create a new cluster if the directory is
-    empty. Raises `DamagedLog` or `DamagedDatabase`. Only the test simulator passes the arguments
-    after `log`."""
-    records_fs, directory = records_fs or fs, os.path.dirname(snap_dir)
-    stored, end = read_record(records_fs, directory), read_end(records_fs, directory)
-    lost_term = max(stored.lost_term if stored else 0, end.lost_term if end else 0)
-    record = (stored or MemberRecord(0, 0))._replace(lost_term=lost_term)
+    empty. Only the test simulator passes the arguments after `log`.
+
+    Raises `DamagedLog` or `DamagedDatabase` for damaged files, and `FatalError` for wrong flags."""
+    records_fs = records_fs or fs
+    directory = os.path.dirname(snap_dir)
+    stored = read_record(records_fs, directory)
+    end = read_end(records_fs, directory)
+    record = stored or MemberRecord(0, 0)
+    lost_term = max(record.lost_term, end.lost_term if end else 0)
+    record = record._replace(lost_term=lost_term)
     snapshotter = Snapshotter(fs, snap_dir, log)
     backend_path = os.path.join(snap_dir, "db")
     is_new = not has_segments(fs, wal_dir)
@@ -140,7 +149,7 @@ def recover(
         point = open_starting_point(
             fs, wal_dir, snapshotter, synced=end, segment_bytes=segment_bytes, log=log
         )
-        found = _reopen(fs, record, point, new_cluster, snapshotter, backend, log)
+        recovered = _reopen(fs, record, point, new_cluster, snapshotter, backend, log)
     elif stored or end or backend.applied_position.consistent_index:
         raise DamagedLog(
             f"{directory!r} holds a member's data but {wal_dir!r} holds no log: the "
@@ -148,18 +157,18 @@ def recover(
             f"{RECOVERY_ADVICE}"
         )
     else:
-        found = _create(fs, wal_dir, new_cluster, snapshotter, backend, log, segment_bytes)
+        recovered = _create(fs, wal_dir, new_cluster, snapshotter, backend, log, segment_bytes)
     # Only now is the WAL known to be intact, and its term to be this member's latest.
-    found.wal.record_end_in(EndFile(records_fs, directory, lost_term))
+    recovered.wal.record_end_in(EndFile(records_fs, directory, lost_term))
     volumes = tuple(
         os.path.relpath(path, directory)
         for path in (snap_dir, wal_dir)
         if os.path.dirname(path) != directory or fs.volume(path) != fs.volume(directory)
     )
     wal_path = os.path.relpath(wal_dir, directory)
-    found.record = found.record._replace(wal_dir=wal_path, volumes=volumes)
-    write_record(records_fs, directory, found.record)
-    return found
+    recovered.record = recovered.record._replace(wal_dir=wal_path, volumes=volumes)
+    write_record(records_fs, directory, recovered.record)
+    return recovered
 
 
 def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_dir: str) -> None:
@@ -169,8 +178,8 @@ def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_d
         path = os.path.normpath(os.path.join(directory, name))
         if name == record.wal_dir and os.path.abspath(path) != os.path.abspath(wal_dir):
             continue  # the log was moved, or the repair rejects the flag
-        names = fs.listdir(path) if fs.is_dir(path) else []
-        if not any(name.endswith((".wal", ".snap", "db", DAMAGED_SUFFIX)) for name in names):
+        files = fs.listdir(path) if fs.is_dir(path) else []
+        if not any(file.endswith((".wal", ".snap", "db", DAMAGED_SUFFIX)) for file in files):
             raise FatalError(
                 f"{path!r} has none of this member's files: is its volume mounted? Nothing was "
                 f"changed. If the files are lost for good, create the file 'lost{DAMAGED_SUFFIX}' "
@@ -183,22 +192,22 @@ def _refuse_log_from_before_restore(
 ) -> None:
     """Raise `FatalError` if a restore has left its log in `directory`, and `wal_dir` has another.
 
-    The IDs don't show this, because a restore with the same token repeats them. A database that was
-    in use has client URLs, so a migrated member may have an outdated log in `directory`."""
+    Comparing IDs can't detect this, because a restore with the same token creates the same IDs.
+    Only a database without client URLs, which has not run since its restore, is checked. Otherwise
+    a migrated member with an outdated log in `directory` would be refused."""
     members = [decode_member(row) for _, row in backend.items("members")]
     if not members or any(member.client_urls for member in members):
         return
     own_dir = os.path.join(directory, "wal")
-    own, given = (
-        read_or_empty(fs, os.path.join(path, str(SegmentName(0, 0))), RESTORED_LOG_BYTES_MAX)
-        for path in (own_dir, wal_dir)
-    )
+    first_segment = str(SegmentName(0, 0))
+    own = read_or_empty(fs, os.path.join(own_dir, first_segment), RESTORED_LOG_BYTES_MAX)
+    given = read_or_empty(fs, os.path.join(wal_dir, first_segment), RESTORED_LOG_BYTES_MAX)
     if own and own != given:
         backend.close()
         raise FatalError(
             f"this member was restored with the log in {own_dir!r}, but --wal-dir {wal_dir!r} "
-            "holds another log. Move that one away and the restored one there, or start without "
-            "--wal-dir"
+            "holds another log. Move that log away and put the restored log in its place, or start "
+            "without --wal-dir"
         )
 
 
@@ -216,10 +225,10 @@ def _create(
     log: Logger,
     segment_bytes: int,
 ) -> Recovered:
-    number, cluster, known = _choose_ids(new_cluster)
-    metadata = encode_metadata(WalMetadata(number, cluster))
+    own_id, cluster, known = _choose_ids(new_cluster)
+    metadata = encode_metadata(WalMetadata(own_id, cluster))
     wal = Wal.create(fs, wal_dir, metadata, segment_bytes=segment_bytes, log=log)
-    ids = {"cluster_id": f"{cluster:x}", "local_member_id": f"{number:x}"}
+    ids = {"cluster_id": f"{cluster:x}", "local_member_id": f"{own_id:x}"}
     if new_cluster.join is not None:
         storage = MemoryStorage()  # the leader sends everything (spec/cluster.md §2.2)
         log.info("joining a cluster", **ids)
@@ -227,8 +236,8 @@ def _create(
         hard_state, entries = _first_entries(new_cluster)
         wal.save(hard_state, entries)
         storage = MemoryStorage(hard_state=hard_state, entries=entries)
-        log.info("founded a cluster", **ids)
-    record = with_members(MemberRecord(number, cluster), known or new_cluster.members())
+        log.info("created a new cluster", **ids)
+    record = with_members(MemberRecord(own_id, cluster), known or new_cluster.members())
     return Recovered(record, wal, snapshotter, backend, storage, 0, 0, known)
 
 
@@ -262,11 +271,11 @@ def _choose_ids(new_cluster: NewCluster) -> tuple[int, int, tuple[Member, ...]]:
     if new_cluster.join is not None:
         joined = new_cluster.join()
         return joined.member_id, joined.cluster_id, joined.members
-    number = member_id(new_cluster.peer_urls, new_cluster.token)
+    own_id = member_id(new_cluster.peer_urls, new_cluster.token)
     cluster = cluster_id([member.id for member in new_cluster.members()])
     if new_cluster.check is not None:
-        new_cluster.check(number, cluster)
-    return number, cluster, ()
+        new_cluster.check(own_id, cluster)
+    return own_id, cluster, ()
 
 
 def _first_entries(new_cluster: NewCluster) -> tuple[HardState, list[Entry]]:
@@ -343,7 +352,8 @@ def _finish_snapshot_install(
 def check_indexes(point: StoredLog, applied: int) -> None:
     """Raise `DamagedDatabase` if the backend is behind the snapshot, and `DamagedLog` if the log
     lacks an applied or committed entry."""
-    snapshot_index, last = point.snapshot_index, point.last_index
+    snapshot_index = point.snapshot_index
+    last = point.last_index
     if applied < snapshot_index:
         raise DamagedDatabase(
             f"the backend (index {applied}) does not match with snapshot (index {snapshot_index}): "
@@ -363,18 +373,19 @@ def check_indexes(point: StoredLog, applied: int) -> None:
 
 
 def _raft_storage(
-    point: StartingPoint, backend: FileBackend, number: int, new_cluster: NewCluster, log: Logger
+    point: StartingPoint, backend: FileBackend, own_id: int, new_cluster: NewCluster, log: Logger
 ) -> MemoryStorage:
-    """Return raft's log for the member with the ID `number`. With `--force-new-cluster`, first
+    """Return raft's log for the member with the ID `own_id`. With `--force-new-cluster`, first
     append entries that remove the other members."""
-    found, entries = point.contents.hard_state, point.contents.entries
+    stored = point.contents.hard_state
+    entries = point.contents.entries
     applied = backend.applied_position.consistent_index
-    hard_state = HardState(found.term, found.vote, max(point.commit_index, applied))
+    hard_state = HardState(stored.term, stored.vote, max(point.commit_index, applied))
     conf_state = _conf_state(backend, point.snapshot)
     if new_cluster.is_forced:
-        log.warn("forcing a new cluster of this member alone", commit_index=hard_state.commit)
+        log.warn("forcing a new cluster with only this member", commit_index=hard_state.commit)
         hard_state, entries, new = rewrite_for_new_cluster(
-            number, hard_state, entries, conf_state, applied
+            own_id, hard_state, entries, conf_state, applied
         )
         point.wal.save(hard_state, new)
     return MemoryStorage(
@@ -388,14 +399,15 @@ def _raft_storage(
 def _resume_repair(
     point: StartingPoint, record: MemberRecord, new_cluster: NewCluster, log: Logger
 ) -> tuple[Member, ...]:
-    """Prepare the start of a member that has once discarded its log. Return the members from which
-    it gets the log again, unless it has it already."""
+    """Prepare the start of a member that has once discarded its log. Return the members that can
+    send the log again, or no members if the repair is complete."""
     contents = point.contents
     if point.committed_term > record.lost_term:
         return ()
     if new_cluster.is_forced:
         raise FatalError(
-            "this member is being repaired and lacks data: use --force-new-cluster on another one"
+            "this member is being repaired and lacks data: "
+            "use --force-new-cluster on another member"
         )
     if contents.hard_state.term <= record.lost_term:
         contents.hard_state = HardState(record.lost_term + 1, 0, contents.hard_state.commit)
@@ -409,9 +421,9 @@ def _recorded_members(record: MemberRecord) -> tuple[Member, ...]:
 
 
 def _finish_bootstrap(
-    point: StartingPoint, number: int, new_cluster: NewCluster
+    point: StartingPoint, own_id: int, new_cluster: NewCluster
 ) -> tuple[Member, ...]:
-    """Complete a first start that was interrupted while the WAL was still empty. `number` is the
+    """Complete a first start that was interrupted while the WAL was still empty. `own_id` is the
     member ID in the WAL. Return the members of the cluster to join, if any."""
     contents = point.contents
     if point.snapshot or contents.entries:
@@ -421,10 +433,10 @@ def _finish_bootstrap(
         return new_cluster.join().members
     if contents.hard_state != HardState():
         return ()
-    if number != member_id(new_cluster.peer_urls, new_cluster.token):
+    if own_id != member_id(new_cluster.peer_urls, new_cluster.token):
         raise FatalError(
             "the log is empty and belongs to a member with other peer URLs or another cluster "
-            "token: remove the data directory, or start with the flags it was founded with"
+            "token: remove the data directory, or use the same flags as at the first start"
         )
     contents.hard_state, contents.entries = _first_entries(new_cluster)
     point.wal.save(contents.hard_state, contents.entries)

@@ -144,31 +144,38 @@ class ClusterMember:
     async def _confirm_with_any(self) -> bool:
         await self._leadership.leader_known()
         others = [m for m in self._membership.known_members() if m.id != self._node.id]
+        # Ask the leader first, and members that have never started last.
         others.sort(key=lambda other: (other.id != self._leadership.leader, not other.is_started))
-        for url in [url for other in others for url in other.peer_urls]:
-            with suppress(errors.RequestError, PeerUnreachable):
-                await self._confirm_with(url)
-            if not self._membership.is_unconfirmed:
-                return True
+        for other in others:
+            for url in other.peer_urls:
+                with suppress(errors.RequestError, PeerUnreachable):
+                    await self._confirm_with(url)
+                if not self._membership.is_unconfirmed:
+                    return True
         return False
 
     async def _confirm_with(self, url: str) -> None:
-        """Adopt the list of the peer at `url`. It is fetched between two linearizable reads, so it
-        reflects the same conf changes as this member's if none is applied between them."""
+        """Adopt the member list of the peer at `url`.
+
+        The list is fetched between two linearizable reads. If this member applies no conf change
+        between the reads, both members have applied the same conf changes."""
         client = self._network.client
         await self._reads.readable()
         updates = self._membership_tracker.updates
         if not await has_quorum(client, url):
             return
         response = await client.request(url, "GET", "/members")
-        found = members_of(response)
-        if not found or found[0] != self._network.identity.cluster_id:
+        listing = members_of(response)
+        if listing is None:
+            return
+        cluster_id, members = listing
+        if cluster_id != self._network.identity.cluster_id:
             return
         await self._reads.readable()
         awaits_snapshot = self._node.term_at(self._apply_loop.applied_index) is None
         is_current = self._membership_tracker.updates == updates and not awaits_snapshot
         if is_current and UNCONFIRMED_HEADER not in response.headers:
-            self._main_loop.confirm_members(found[1])
+            self._main_loop.confirm_members(members)
 
     # -- leading
 
@@ -258,7 +265,8 @@ class ClusterMember:
         outcomes: asyncio.Queue[errors.RequestError | None] = asyncio.Queue()
         waiter = CallbackWaiter(outcomes.put_nowait)
         self._proposals.propose(Kind.CLUSTER_MEMBER_ATTR_SET, request, waiter)
-        if (error := await outcomes.get()) is not None:
+        error = await outcomes.get()
+        if error is not None:
             raise error
 
     # -- keys of the v2 API, which arrive from members up to 3.5 with the log or a snapshot

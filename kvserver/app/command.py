@@ -58,7 +58,7 @@ def main() -> None:
     for number in IGNORED_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     if not __debug__:
-        sys.exit("kvserver: assertions are part of the server; start it without python -O")
+        sys.exit("kvserver: the server needs assertions; start it without python -O")
     config, log = load(sys.argv[1:], os.environ)
     keep_freed_memory()
     sys.setswitchinterval(GIL_SWITCH_SECONDS)
@@ -99,9 +99,10 @@ def with_discovered_members(config: Config, log: Logger) -> Config:
     member that has data skips discovery (spec/cluster.md §8)."""
     if not (config.discovery_srv or config.discovery_endpoints):
         return config
-    fs, layout = RealFileSystem(), DataDir.at(config.data_dir, config.wal_dir)
+    fs = RealFileSystem()
+    layout = DataDir.at(config.data_dir, config.wal_dir)
     if has_segments(fs, layout.wal) or read_record(fs, layout.member):
-        log.info("the member has been founded already; discovery is not asked")
+        log.info("skipping discovery, because this member already has data")
         return config
     # Imported late: it loads a gRPC client and a DNS client that only discovery needs.
     from kvserver.discovery import discover
@@ -114,10 +115,10 @@ async def serve(config: Config, log: Logger) -> int | None:
     None if the member has set damaged files aside or deleted them, and must start again."""
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
-    received: list[int] = []
+    received_signals: list[int] = []
 
     def stop(number: int) -> None:
-        received.append(number)
+        received_signals.append(number)
         stopping.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -128,7 +129,7 @@ async def serve(config: Config, log: Logger) -> int | None:
     try:
         server = MemberServer(config, log, loop)
         await _until_stopped(_run(server), stopping)
-        log.info("received signal; shutting down" if received else "shutting down")
+        log.info("received signal; shutting down" if received_signals else "shutting down")
     except DAMAGE as error:
         damage = error
     except (KeydeckError, OSError) as error:
@@ -145,9 +146,9 @@ async def serve(config: Config, log: Logger) -> int | None:
         except (KeydeckError, OSError) as error:
             return _failed(log, error)
         code = None
-    if code is None and not received:
-        return None
-    return code or -next(iter(received), 0)
+    if received_signals and code != EXIT_FAILED:
+        return -received_signals[0]
+    return code
 
 
 def _guide(error: Exception) -> dict[str, str]:
@@ -168,7 +169,8 @@ def _failed(log: Logger, error: Exception) -> int:
 
 
 async def _repair(config: Config, log: Logger, damage: FatalError) -> None:
-    fs, clock = RealFileSystem(), SystemClock()
+    fs = RealFileSystem()
+    clock = SystemClock()
     layout = DataDir.at(config.data_dir, config.wal_dir)
     listeners = Listeners(config, clock, log)
     client = HttpClient(asyncio.get_running_loop(), listeners.peer_client)
@@ -176,9 +178,8 @@ async def _repair(config: Config, log: Logger, damage: FatalError) -> None:
     try:
         record = read_record(fs, layout.member)
         waiting = RepairProgress(is_repairing=True, is_waiting=True)
-        async with listeners.repairing(
-            RepairApp(record.member_id if record else 0, lambda: waiting)
-        ):
+        app = RepairApp(record.member_id if record else 0, lambda: waiting)
+        async with listeners.repairing(app):
             await SelfRepair(config, fs, layout, client, clock, log).run(damage)
     finally:
         client.stop()

@@ -101,16 +101,17 @@ def from_etcd(
     Raises `FatalError`, or `ImageError` for a damaged database.
     """
     log.info("converting the data directory of etcd", data_dir=layout.root)
-    began, progress = monotonic(), _Progress(monotonic, log)
-    with etcd_excluded(fs, layout), _conversion(fs, layout, log) as (point, new):
+    began = monotonic()
+    progress = _Progress(monotonic, log)
+    with etcd_excluded(fs, layout), _conversion(fs, layout, log) as (point, new_path):
         with _open_image(fs, layout.database) as image:
             index = int.from_bytes(_rows(image, META).get(CONSISTENT_INDEX, b""))
         with _open_image(fs, _source(fs, layout, point, index)) as image:
             _refuse_other_log(image, point)
             if not limits.drops_v2_keys:
-                with closing(LmdbBackend(new, map_bytes(0))) as scratch:  # never flushed
+                with closing(LmdbBackend(new_path, map_bytes(0))) as scratch:  # never flushed
                     refuse_v2_keys(_replay(scratch, point, INDEX_MAX, limits))
-            with closing(LmdbBackend(new, map_bytes(image.size_bytes))) as backend:
+            with closing(LmdbBackend(new_path, map_bytes(image.size_bytes))) as backend:
                 _import(image, backend, point, limits, progress)
                 _check_quota(backend, point, limits.quota_bytes)
         write_format(fs, layout)
@@ -132,19 +133,19 @@ def reconstruct_record(fs: FileSystem, layout: DataDir) -> MemberRecord | None:
     try:
         return with_members(record, map(decode_member, rows))
     except ValueError:
-        raise ImageError(f"{MEMBERS} holds an unreadable record") from None
+        raise ImageError(f"the table {MEMBERS} holds an unreadable record") from None
 
 
 def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_LOGGER) -> str:
     """Convert a Keydeck data directory to etcd's format. The caller must hold its `DataDirLock`.
 
     Returns the cluster version, or "" if there is none yet. An etcd of that version starts on the
-    directory as the same member.
+    directory as the same member. Raises `FatalError` if the directory can't be converted.
     """
     reject_diverged(fs, layout)  # etcd would let the leader overwrite the data
-    with _conversion(fs, layout, log) as (point, new):
+    with _conversion(fs, layout, log) as (point, new_path):
         if record := read_record(fs, layout.member):
-            with_ids_of_log(record, point.contents.metadata)
+            with_ids_of_log(record, point.contents.metadata)  # refuses another member's log
         with _open_backend(fs, layout.database) as backend:
             index = backend.applied_position.consistent_index
         with _open_backend(fs, _source(fs, layout, point, index)) as backend:
@@ -152,7 +153,7 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
             membership.restore()
             if not limits.drops_v2_keys:
                 refuse_v2_keys(membership)
-            _export(fs, backend, new)
+            _export(fs, backend, new_path)
             _save_snapshot(
                 Snapshotter(fs, layout.snap), point, backend.applied_position, membership
             )
@@ -174,11 +175,11 @@ def _conversion(
     snapshotter = Snapshotter(fs, layout.snap, log)
     end = read_end(fs, layout.member)
     point = open_starting_point(fs, layout.wal, snapshotter, synced=end, log=log)
-    with closing(point.wal), replacing_database(fs, layout) as new:
+    with closing(point.wal), replacing_database(fs, layout) as new_path:
         try:
             if end and end.lost_term and point.committed_term <= end.lost_term:
                 raise FatalError("the member is being repaired; start it and let it catch up first")
-            yield point, new
+            yield point, new_path
         except (FatalError, OSError) as error:
             raise NotConverted(
                 f"the data directory {layout.root!r} was not converted and works as before: {error}"
@@ -199,7 +200,8 @@ def _space_advice(fs: FileSystem, layout: DataDir, error: Exception) -> str:
 def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int) -> str:
     """Return the path of the database to convert. Usually this is the member's own database. It can
     also be a database that was received from the leader but not installed yet."""
-    snapshot_index, last = point.snapshot_index, point.last_index
+    snapshot_index = point.snapshot_index
+    last = point.last_index
     if applied > last:
         raise FatalError(
             f"the database has applied entry {applied}, but the log ends at {last}. "
@@ -258,7 +260,7 @@ def _import(
     if not has_member_table and point.snapshot and not point.snapshot.data:
         raise FatalError(
             f"the snapshot file of index {point.snapshot.index}, which holds the members, is "
-            "missing or damaged. Let etcd run until it has saved another one"
+            "missing or damaged. Let etcd run until it has saved a new snapshot"
         )
     importer = Importer(
         backend, extra_tables=(MEMBERS, MEMBERS_REMOVED) if has_member_table else ()
@@ -283,8 +285,10 @@ def _import(
 
 def _refuse_other_log(image: Image, point: StartingPoint) -> None:
     """Raise an error if the log names none of the members in the database and the snapshot file.
-    The log's owner alone doesn't decide that, because a new member isn't in its database until it
-    has caught up. Nor does the database, whose members may be outdated before 3.6."""
+
+    Looking only for the log's own member would refuse a new member, which isn't in its database
+    until it has caught up. The snapshot file counts too, because before 3.6 the members in the
+    database may be outdated."""
     named = {decode_metadata(point.contents.metadata).node_id}
     for record in point.contents.snapshots:
         named.update(record.conf_state.voters if record.conf_state else ())
@@ -380,15 +384,14 @@ def _save_snapshot(
     """Save a raft snapshot at the applied index, so that etcd doesn't replay older entries. etcd
     might fail to decode entries from earlier cluster versions (spec/raft-wire.md §5)."""
     index = position.consistent_index
-    if index <= (point.snapshot.index if point.snapshot and point.snapshot.data else 0):
+    saved_index = point.snapshot.index if point.snapshot and point.snapshot.data else 0
+    if index <= saved_index:
         return
-    conf_state, found = (
-        ConfState(**decode_conf_state(position.conf_state)),
-        point.contents.hard_state,
-    )
+    conf_state = ConfState(**decode_conf_state(position.conf_state))
+    stored = point.contents.hard_state
     snapshot = Snapshot(index, _term_at(point, index), conf_state, encode_legacy_image(membership))
     snapshotter.save(snapshot)
-    point.wal.save(HardState(found.term, found.vote, max(found.commit, index)), [])
+    point.wal.save(HardState(stored.term, stored.vote, max(stored.commit, index)), [])
     point.wal.save_snapshot(index, snapshot.term, conf_state)
 
 

@@ -90,7 +90,7 @@ class Core:
         self.config = config
         self.recovered = recovered
         self.bcrypt_cost = config.bcrypt_cost if config.bcrypt_cost in COSTS else COST_DEFAULT
-        runtime = self.runtime = Runtime(
+        runtime = Runtime(
             deps.loop,
             deps.clock,
             deps.log,
@@ -99,11 +99,11 @@ class Core:
             deps.scheduler,
             deps.work_limits,
         )
+        self.runtime = runtime
         membership = Membership(recovered.backend, config.max_learners, recovered.known_members)
         auth = self._make_auth(deps, membership)
-        state = self.state = make_state(
-            recovered.backend, membership, auth, config, deps.work_limits
-        )
+        state = make_state(recovered.backend, membership, auth, config, deps.work_limits)
+        self.state = state
         interrupted_compaction = state.restore(recovered.backend)
         node = self._make_node(deps)
         disk = Disk(
@@ -114,11 +114,13 @@ class Core:
             deps.flush_thread,
             deps.authors,
         )
-        storage = self.storage = MemberStorage(runtime, disk, node, membership)
+        storage = MemberStorage(runtime, disk, node, membership)
+        self.storage = storage
         inbox = RaftInbox(runtime, node)
         urls = tuple(config.initial_advertise_peer_urls)
         identity = Identity(recovered.member_id, recovered.cluster_id, urls)
-        network = self.network = deps.make_network(identity, membership, inbox, storage)
+        network = deps.make_network(identity, membership, inbox, storage)
+        self.network = network
         member = MemberParts(
             runtime,
             node,
@@ -133,32 +135,8 @@ class Core:
         self.member = member
         if interrupted_compaction is not None:
             member.compactions.add(interrupted_compaction)
-        self.cluster = ClusterMember(
-            runtime,
-            member.node,
-            member.state.membership,
-            member.leadership,
-            member.proposals,
-            member.reads,
-            member.apply_loop,
-            member.ticker,
-            member.membership_tracker,
-            member.main_loop,
-            network,
-            recovered.record,
-            deps.save_record,
-        )
-        self.periodic = PeriodicTasks(
-            runtime,
-            member.state.store,
-            member.state.lessor,
-            member.leadership,
-            member.proposals,
-            member.revoker,
-            member.ticker,
-            storage,
-            deps.lag_probe_seconds,
-        )
+        self.cluster = self._make_cluster_member(deps)
+        self.periodic = self._make_periodic_tasks(deps)
         self._save_record = deps.save_record
         self.cluster.published.add_done_callback(lambda _: self._record_members())
 
@@ -167,8 +145,8 @@ class Core:
         self._record_members()
 
     def _record_members(self) -> None:
-        """Store the member list outside the database. Until this member has caught up, its list may
-        be older than the stored one."""
+        """Store the member list outside the database. Nothing is stored until this member has
+        caught up, because its list may be older than the stored list."""
         record = with_members(self.recovered.record, self.state.membership.members())
         history = record.history_id or history_id(self.member.node, self.member.apply_loop)
         record = record._replace(history_id=history, lost_index=0)
@@ -177,7 +155,8 @@ class Core:
             self._save_record(record)
 
     def _make_auth(self, deps: Dependencies, membership: Membership) -> AuthStore:
-        config, cost = self.config, self.bcrypt_cost
+        config = self.config
+        cost = self.bcrypt_cost
         tokens = make_tokens(
             config.auth_token,
             simple_ttl_seconds=config.auth_token_ttl,
@@ -194,7 +173,9 @@ class Core:
         )
 
     def _make_node(self, deps: Dependencies) -> RawNode:
-        config, recovered, limits = self.config, self.recovered, deps.raft_limits
+        config = self.config
+        recovered = self.recovered
+        limits = deps.raft_limits
         return RawNode(
             RaftConfig(
                 id=recovered.member_id,
@@ -210,6 +191,38 @@ class Core:
             ),
             recovered.raft_storage,
             recovered.applied_index,
+        )
+
+    def _make_cluster_member(self, deps: Dependencies) -> ClusterMember:
+        member = self.member
+        return ClusterMember(
+            self.runtime,
+            member.node,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.apply_loop,
+            member.ticker,
+            member.membership_tracker,
+            member.main_loop,
+            self.network,
+            self.recovered.record,
+            deps.save_record,
+        )
+
+    def _make_periodic_tasks(self, deps: Dependencies) -> PeriodicTasks:
+        member = self.member
+        return PeriodicTasks(
+            self.runtime,
+            member.state.store,
+            member.state.lessor,
+            member.leadership,
+            member.proposals,
+            member.revoker,
+            member.ticker,
+            self.storage,
+            deps.lag_probe_seconds,
         )
 
     def start(self) -> None:

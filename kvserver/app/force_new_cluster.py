@@ -53,20 +53,22 @@ def rewrite_for_new_cluster(
     """
     commit = hard_state.commit
     unapplied = [entry for entry in entries if entry.index > applied_index]
-    voters, learners = committed_members(conf_state, (e for e in unapplied if e.index <= commit))
+    committed = [entry for entry in unapplied if entry.index <= commit]
+    voters, learners = committed_members(conf_state, committed)
     if voters == {member_id} and unapplied:
         # An only voter acknowledges an entry once it is written, and stores the commit index later.
+        # Dropping the entries after the stored index would lose acknowledged writes.
         commit = unapplied[-1].index
         voters, learners = committed_members(conf_state, unapplied)
     kept = [entry for entry in entries if entry.index <= commit]
     changes = []
     if member_id not in voters:
         # Add this member before the others are removed: a configuration needs a voter.
-        is_learner = member_id in learners
-        urls = () if is_learner else (OWN_URL,)
-        context = encode_conf_context(
-            Member(member_id, urls), is_promote=is_learner, peer_urls=None if is_learner else urls
-        )
+        if member_id in learners:
+            context = encode_conf_context(Member(member_id, ()), is_promote=True, peer_urls=None)
+        else:
+            urls = (OWN_URL,)
+            context = encode_conf_context(Member(member_id, urls), is_promote=False, peer_urls=urls)
         changes.append(ConfChange(0, ConfChangeType.ADD_NODE, member_id, context))
     changes += [
         ConfChange(0, ConfChangeType.REMOVE_NODE, other, b"")

@@ -61,7 +61,8 @@ def history_id(node: RawNode, apply_loop: ApplyLoop) -> int:
     It is the CRC of the cluster's first request, whose ID contains the time. That request must be
     applied and still in the log. Entries and snapshots of term 1 only bootstrap the cluster."""
     log = node.storage
-    if (node.term_at(log.first_index - 1) or 0) > 1:
+    compacted_term = node.term_at(log.first_index - 1) or 0
+    if compacted_term > 1:
         return 0
     entries = log.slice(log.first_index, log.last_index)
     first = next((entry for entry in entries if entry.term > 1 and entry.data), None)
@@ -86,8 +87,8 @@ def check_repaired(
         raise FatalError(
             "the other members have lost this member's history during its repair. Its data is in "
             "the files named *.damaged: keep them. If the others have started with empty or old "
-            "data directories, stop them, and restore those or a backup. In any case, remove this "
-            "member and add it again with an empty data directory"
+            "data directories, stop them, and restore their directories or a backup. In any case, "
+            "remove this member and add it again with an empty data directory"
         )
 
 
@@ -120,7 +121,8 @@ class KnownHistory:
                 intact = 0
             elif record is not None:
                 last = max(last, record)
-                revision = main_of(last[0])
+                last_key, _ = last
+                revision = main_of(last_key)
             elif intact is None:
                 intact = revision - 1  # the damage may be in the same transaction
         return cls(
@@ -140,8 +142,8 @@ class KnownHistory:
         if not own.client_urls:
             raise OtherHistory("this member has never run in their cluster")
         cluster_id = record.cluster_id
-        last_key = self.last_record[0]
-        last_crc = extend_crc(0, self.last_record[1])
+        last_key, last_value = self.last_record
+        last_crc = extend_crc(0, last_value)
         # The revision -1 hashes nothing.
         answer = await request_hash(client, url, cluster_id, -1, revision_key=last_key)
         try:
@@ -154,10 +156,12 @@ class KnownHistory:
                 raise OtherHistory("their cluster was founded again")
             if peer.current_revision < self.revision:
                 raise OtherHistory(
-                    f"their revision is {peer.current_revision}, not {self.revision}"
+                    f"their revision is {peer.current_revision}, expected at least {self.revision}"
                 )
             if applied < self.commit_index:
-                raise OtherHistory(f"their raft index is {applied}, not {self.commit_index}")
+                raise OtherHistory(
+                    f"their raft index is {applied}, expected at least {self.commit_index}"
+                )
             is_same = int(answer.headers.get(RECORD_HEADER, last_crc)) == last_crc
             if peer.compact_revision < self.revision and not is_same:
                 raise OtherHistory(f"their keys differ at revision {self.revision}")
@@ -192,6 +196,9 @@ class KnownHistory:
 
     def _intact_records(self) -> Iterator[Pair]:
         for record in self.records():
-            if record is None or main_of(record[0]) > self.intact_revision:
+            if record is None:
+                return
+            revision_key, _ = record
+            if main_of(revision_key) > self.intact_revision:
                 return
             yield record

@@ -31,7 +31,8 @@ REPAIR_CONNECTIONS_MAX = 100
 
 
 class Listeners:
-    """Opens the listeners of a member and holds its TLS settings. Used only on the event loop."""
+    """Opens the listeners of a member and holds its TLS settings. The methods that listen raise
+    `FatalError` if an address can't be used. Used only on the event loop."""
 
     def __init__(self, config: Config, clock: Clock, log: Logger) -> None:
         """Create the auto-TLS certificates and load all others. Raises `FatalError` for unusable
@@ -59,7 +60,8 @@ class Listeners:
     async def listen_to_clients(self, transport: Transport) -> None:
         """Serve gRPC on the client URLs, and also HTTP unless `--listen-client-http-urls` is
         set."""
-        config, tls = self._config, self._clients
+        config = self._config
+        tls = self._clients
         http_urls = config.listen_client_http_urls
         await self._listen(
             transport, config.listen_client_urls, tls, "client", serve_http=not http_urls
@@ -74,8 +76,11 @@ class Listeners:
     async def repairing(self, app: RepairApp) -> AsyncIterator[None]:
         """Serve `app` on the client and metrics URLs. Only HTTP/1 is offered, so a gRPC client
         can't connect, and uses another member."""
-        config, settings = self._config, self._client_settings()
-        tls = self._clients and ServerTls(settings, self._log.warn, protocols=["http/1.1"])
+        config = self._config
+        settings = self._client_settings()
+        tls: ServerTls | None = None
+        if self._clients is not None:
+            tls = ServerTls(settings, self._log.warn, protocols=["http/1.1"])
         transport = Transport((), app, TransportLimits(connections_max=REPAIR_CONNECTIONS_MAX))
         urls = (
             *config.listen_client_urls,
@@ -247,17 +252,18 @@ class Listeners:
 
 async def _by_address(urls: Iterable[str]) -> dict[str | tuple[str, int], list[str]]:
     """Group the distinct URLs by their socket file, or by their address and port."""
-    found: dict[str | tuple[str, int], list[str]] = {}
+    groups: dict[str | tuple[str, int], list[str]] = {}
     for url in dict.fromkeys(urls):
         parts = urlsplit(url)
         socket_address: str | tuple[str, int] = parts.netloc + parts.path
         if not parts.scheme.startswith("unix"):
             try:
-                socket_address = await address_to_listen_at(parts.hostname or ""), parts.port or 0
+                host = await address_to_listen_at(parts.hostname or "")
+                socket_address = (host, parts.port or 0)
             except OSError as error:
                 raise _cannot_listen(url, error) from None
-        found.setdefault(socket_address, []).append(url)
-    return found
+        groups.setdefault(socket_address, []).append(url)
+    return groups
 
 
 def _authorities(path: str) -> set[bytes]:

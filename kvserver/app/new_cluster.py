@@ -36,8 +36,11 @@ def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
 
 def other_peer_urls(config: Config) -> list[str]:
     """Return the URLs of the other members in `--initial-cluster`."""
-    named = config.initial_cluster.items()
-    return [url for name, urls in named if name != config.name for url in urls]
+    other_urls: list[str] = []
+    for name, urls in config.initial_cluster.items():
+        if name != config.name:
+            other_urls.extend(urls)
+    return other_urls
 
 
 def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> None:
@@ -58,7 +61,8 @@ def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> No
 def _match(name: str, listed: Iterable[str], advertised: Iterable[str], resolve: Resolve) -> None:
     """Raise an error unless the `listed` and `advertised` URLs are equal, as text or as
     addresses."""
-    listed_urls, own_urls = sorted(listed), sorted(advertised)
+    listed_urls = sorted(listed)
+    own_urls = sorted(advertised)
     if listed_urls == own_urls:
         return
     resolved = sorted(resolved_url(url, resolve) for url in listed_urls)
@@ -72,10 +76,11 @@ def _match(name: str, listed: Iterable[str], advertised: Iterable[str], resolve:
             f"--initial-advertise-peer-urls={','.join(own_urls)} "
             f"({_difference(own_urls, listed_urls, resolved_own, resolved)})"
         )
-    more = ",".join(url for url in own_urls if url not in listed_urls)
+    unlisted = ",".join(url for url in own_urls if url not in listed_urls)
     flag_value = ",".join(f"{name}={url}" for url in listed_urls)
     raise FatalError(
-        f"--initial-advertise-peer-urls has {more} but missing from --initial-cluster={flag_value}"
+        f"--initial-advertise-peer-urls has {unlisted} but missing from "
+        f"--initial-cluster={flag_value}"
     )
 
 
@@ -85,9 +90,9 @@ def _difference(
     """Describe how the advertised peer URLs differ from those in `--initial-cluster`."""
     if len(own_urls) != len(listed_urls):
         return f"len([{_quoted(own_urls)}]) != len([{_quoted(listed_urls)}])"
-    for a, b in zip(resolved_own, resolved, strict=True):
-        if a != b:
-            return f'resolved urls: "{a}" != "{b}"'
+    for own, listed in zip(resolved_own, resolved, strict=True):
+        if own != listed:
+            return f'resolved urls: "{own}" != "{listed}"'
     raise AssertionError("two equal lists have no difference")
 
 

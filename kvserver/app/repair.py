@@ -76,7 +76,8 @@ class SelfRepair:
         must not or cannot be repaired."""
         record = read_record(self.fs, self.layout.member)
         end = read_end(self.fs, self.layout.member)
-        if not self.config.self_repair or self.config.force_new_cluster or not (record and end):
+        may_repair = self.config.self_repair and not self.config.force_new_cluster
+        if not may_repair or record is None or end is None:
             raise damage
         reason = str(damage).split(". ")[0]  # without the advice for a repair by hand
         self._refuse_other_wal_directory(record, reason)
@@ -108,7 +109,8 @@ class SelfRepair:
 
     def _refuse_repeated_damage(self, record: MemberRecord, reason: str) -> None:
         since = self.clock.wall() - REPAIRS_DAYS * 86_400
-        if sum(repair.wall_seconds > since for repair in record.repairs) >= REPAIRS_MAX:
+        recent_repairs = [repair for repair in record.repairs if repair.wall_seconds > since]
+        if len(recent_repairs) >= REPAIRS_MAX:
             raise FatalError(
                 f"{reason}. This member was already repaired {REPAIRS_MAX} times in {REPAIRS_DAYS} "
                 "days: replace its disk. Then remove the member from its cluster, and add it again "
@@ -128,7 +130,8 @@ class SelfRepair:
         """Return the member list as soon as the others have committed an entry after `term`."""
         identity = Identity(record.member_id, record.cluster_id)
         others = [peer for peer in record.peers if peer.id != record.member_id]
-        voters = sum(not peer.is_learner for peer in record.peers)
+        voters = [peer for peer in record.peers if not peer.is_learner]
+        other_voters = [peer for peer in others if not peer.is_learner]
         attempts = count()
         urls = [url for peer in others for url in peer.peer_urls]
         # The others may have moved while this member was down.
@@ -138,7 +141,7 @@ class SelfRepair:
                 members = await self._checked_members(url, record, history, reason)
                 if await end_term(self.client, identity, members, term):
                     return members
-            if sum(not peer.is_learner for peer in others) <= voters // 2:
+            if len(other_voters) <= len(voters) // 2:
                 raise FatalError(
                     f"{str(damage).rstrip('.')}. This member can't be repaired from others, "
                     f"because its cluster has no majority without it. {WITHOUT_MAJORITY}"
@@ -160,24 +163,28 @@ class SelfRepair:
         try:
             if not await has_quorum(self.client, url):
                 return ()
-            found = members_of(await self.client.request(url, "GET", "/members"))
-            if found is None or found[0] != record.cluster_id:
+            listing = members_of(await self.client.request(url, "GET", "/members"))
+            if listing is None:
                 return ()
-            own = next((member for member in found[1] if member.id == record.member_id), None)
+            cluster_id, members = listing
+            if cluster_id != record.cluster_id:
+                return ()
+            own = next((member for member in members if member.id == record.member_id), None)
             if own is None:
                 raise OtherHistory("this member was removed, or never belonged to their cluster")
-            sizes = await history.compare(self.client, url, record, own)
+            database_bytes, log_bytes = await history.compare(self.client, url, record, own)
         except PeerUnreachable:
             return ()
         except OtherHistory as error:
             raise FatalError(
                 f"{reason}. This member isn't repaired, because it may have data that the others "
                 f"lack: {error}. Nothing was changed. If they have started with empty or old data "
-                "directories, stop them, and restore those or use `kvutl salvage` here. If their "
-                "data is right, remove this member and add it again with an empty data directory"
+                "directories, stop them, and restore their directories or use `kvutl salvage` "
+                "here. If their data is right, remove this member and add it again with an empty "
+                "data directory"
             ) from None
-        self._check_disks(*sizes, reason)
-        return found[1]
+        self._check_disks(database_bytes, log_bytes, reason)
+        return members
 
     # -- the files
 
@@ -196,7 +203,8 @@ class SelfRepair:
             raise FatalError(
                 f"{reason}. This member can't repair itself: {error}. Nothing was changed"
             ) from error
-        if not database_bytes:  # etcd reports no sizes, and `make_room` makes up for its log
+        if not database_bytes:
+            # etcd reports no sizes. If its log fills the disk, `make_room` frees space later.
             database_bytes = sizes.get(layout.database, 0)
         # The received image shrinks while it is converted, if the file system supports that. A
         # replay writes every value to the database, faster than compactions remove them.

@@ -333,31 +333,33 @@ class MemberServer:
         the running requests."""
         ends_at = self._clock.monotonic() + grace_seconds
         services = self._services
-        place = {"name": self._config.name, "data_dir": self._config.data_dir}
-        self._log.info("closing etcd server", **place)
+        log_fields = {"name": self._config.name, "data_dir": self._config.data_dir}
+        self._log.info("closing etcd server", **log_fields)
         if not self._fatal.done():
             await services.member_changes.transfer_leadership(grace_seconds, self._log)
-        left = ends_at - self._clock.monotonic()
-        await services.clients.drain(max(left, min(grace_seconds, SHUTDOWN_GRACE_SECONDS_MIN)))
+        seconds_left = ends_at - self._clock.monotonic()
+        drain_seconds_min = min(grace_seconds, SHUTDOWN_GRACE_SECONDS_MIN)
+        await services.clients.drain(max(seconds_left, drain_seconds_min))
         self._core.cluster.stop()
         services.stop_peers()
         await services.peers.drain(0)
         await services.monitoring.drain(0)
         services.stop()
         self._core.stop()
-        # Nothing is flushed before a received snapshot is installed, which the next start does.
+        # No flush runs while a received snapshot waits to be installed. The next start installs it.
         if not (self._fatal.done() or self._core.storage.is_installing):
             durable: asyncio.Future[None] = self._loop.create_future()
             self._core.storage.when_durable(lambda: durable.set_result(None))
             await asyncio.wait((durable, self._fatal), return_when=asyncio.FIRST_COMPLETED)
-        await self._flush_thread.close()  # a running flush needs the loop, which closing blocks
+        # A running flush needs the event loop, so it must end before the blocking calls below.
+        await self._flush_thread.close()
         self._core.storage.authors.flush()
         self._wal_thread.stop()
         self._core.storage.read_ahead.stop()
         self._recovered.backend.close()
         self._recovered.wal.close()
         self._lock.release()
-        self._log.info("closed etcd server", **place)
+        self._log.info("closed etcd server", **log_fields)
 
     def _set_fatal_error(self, error: BaseException) -> None:
         if not self._fatal.done():
@@ -374,12 +376,9 @@ class MemberServer:
         Any other exception does, because the member's state might be half changed."""
         error = context.get("exception")
         is_expected = isinstance(error, KeydeckError) and not isinstance(error, FatalError)
-        if (
-            error is None
-            or isinstance(error, OSError)
-            or "transport" in context
-            or ("future" in context and is_expected)
-        ):
+        is_socket_error = isinstance(error, OSError) or "transport" in context
+        is_cancelled_request = "future" in context and is_expected
+        if error is None or is_socket_error or is_cancelled_request:
             self._log.warn(str(context.get("message", "event loop")), error=repr(error))
             return
         self._set_fatal_error(error)

@@ -128,349 +128,36 @@ class Services:
 
     def __init__(self, core: Core, deps: Dependencies, layout: DataDir) -> None:
         config = core.config
-        member = core.member
-        storage = core.storage
-        network = core.network
-        recovered = core.recovered
-        loop = deps.loop
-        clock = deps.clock
-        log = deps.log
-        self._loop = loop
-        self._clock = clock
+        self._loop = deps.loop
+        self._clock = deps.clock
         self._config = config
-        self._member = member
-        self._storage = storage
-        self._network = network
+        self._member = core.member
+        self._storage = core.storage
+        self._network = core.network
         self._traffic = deps.clients
         self._bcrypt_cost = core.bcrypt_cost
-        self._log = log
-        self._snapshot_receiver = SnapshotReceiver(
-            scheduler=deps.scheduler,
-            network=network,
-            flusher=deps.flush_thread,
-            fs=deps.fs,
-            directory=layout.snap,
-            index=storage.received_index,
-            map_bytes=lambda size: map_bytes(max(size, config.quota_bytes)),
-            log=log,
-        )
-        self._password_hasher = PasswordHasher(loop)
-        self._turns = Turns(deps.scheduler, member.main_loop.step_peer_messages)
-        access = Access(
-            member.applier.auth.checker,
-            member.reads,
-            member.apply_loop,
-            config.client_cert_auth,
-            log,
-        )
-        interceptor = Interceptor(member.leadership, access)
-        self._busy_keys = BusyKeys(loop)
-        self._snapshots = SnapshotService(
-            deps.scheduler,
-            recovered.backend.open_snapshot,
-            layout.snap,
-            interceptor,
-            log,
-            member.sliced_reads.backup_seconds,
-        )
+        self._log = deps.log
+
+        self._snapshot_receiver = self._make_snapshot_receiver(deps, layout)
+        self._password_hasher = PasswordHasher(deps.loop)
+        self._turns = Turns(deps.scheduler, core.member.main_loop.step_peer_messages)
+        self._access = self._make_access()
+        self._interceptor = Interceptor(core.member.leadership, self._access)
+        self._busy_keys = BusyKeys(deps.loop)
+        self._snapshots = self._snapshot_service(core, deps, layout)
         if config.enable_pprof:
-            log.warn("--enable-pprof has no effect; profile this member with py-spy")
-        app = self.monitoring_app = MonitoringApp(
-            member.runtime,
-            member.node,
-            member.state.store,
-            member.state.alarms,
-            member.state.membership,
-            member.storage,
-            member.leadership,
-            member.reads,
-            log,
-        )
-        shares = self._shares = connections_max(raise_limit())
-        limits = TransportLimits(
-            connections_max=shares.clients,
-            concurrent_streams_max=min(config.max_concurrent_streams, 2**31 - 1),
-            ping_interval_seconds_min=config.grpc_keepalive_min_time,
-            keepalive_seconds=config.grpc_keepalive_interval,
-            keepalive_timeout_seconds=config.grpc_keepalive_timeout,
-            sending_threads=min(SENDING_THREADS_MAX, available_cores() - 1),
-        )
-        self._tracing = Tracing(config, log) if config.enable_distributed_tracing else None
-        methods = list(self._methods(interceptor, access))
-        self.clients = self._client_transport(methods, access, app, client_limits(limits, config))
-        raft = RaftHttp(network, self._snapshot_receiver, clock)
-        peers = PeerApp(
-            member.runtime,
-            member.node,
-            member.state,
-            member.reads,
-            member.sliced_reads,
-            member.apply_loop,
-            network.identity,
-            self.member_changes,
-            self._leases,
-            raft,
-            app,
-            lambda: core.recovered.record.history_id,
-        )
-        self.peers = Transport(
-            (),
-            peers,
-            replace(
-                limits,
-                connections_max=shares.peers,
-                accepts_per_iteration=PEER_ACCEPTS_PER_ITERATION,
-                memory_ceiling_bytes=PEER_PORT_BYTES_MAX,
-                http_stream_parse_bytes=SNAPSHOT_READ_BYTES,
-            ),
-            self._transport_log,
-            wants_body_stream=wants_body_stream,
-            kind="peer",
-            turns=Turns(deps.scheduler),
-        )
-        self.corruption = CorruptionChecks(
-            member.runtime,
-            member.node,
-            member.state.store,
-            member.state.membership,
-            member.leadership,
-            member.proposals,
-            member.reads,
-            member.sliced_reads,
-            PeerHashes(network, log),
-            log,
-        )
-        self.monitoring = Transport(
-            (),
-            app.serve_metrics_port,
-            replace(
-                limits,
-                connections_max=shares.metrics,
-                memory_ceiling_bytes=METRICS_PORT_BYTES_MAX,
-            ),
-            self._transport_log,
-            turns=Turns(deps.scheduler),
-        )
-        self._register_metrics(core, interceptor, app, methods)
+            deps.log.warn("--enable-pprof has no effect; profile this member with py-spy")
+        self.monitoring_app = self._make_monitoring_app()
 
-    def _register_metrics(
-        self, core: Core, interceptor: Interceptor, app: MonitoringApp, methods: list[Method]
-    ) -> None:
-        registry = app.registry
-        member = core.member
-        storage = core.storage
-        server_metrics.register_raft(
-            registry,
-            member.runtime,
-            member.node,
-            member.leadership,
-            member.proposals,
-            member.apply_loop,
-        )
-        server_metrics.register_identity(
-            registry, member.node, member.state.membership, self._config.feature_gates
-        )
-        server_metrics.register_requests(registry, member.runtime, member.applier, interceptor)
-        server_metrics.register_health(registry, member.state.alarms, app.health)
-        server_metrics.register_promotions(registry, self.member_changes)
-        server_metrics.register_unused(registry)
-        server_metrics.register_settings(registry, self._config)
-        storage_metrics.register_disk(
-            registry, storage, member.defragmenter, self._snapshot_receiver
-        )
-        storage_metrics.register_repairs(registry, core.recovered.record)
-        register_repair(registry, RepairProgress)
-        storage_metrics.register_store(registry, member.state.store, member.applier, storage)
-        storage_metrics.register_maintenance(
-            registry, member.state.store, member.sliced_reads, member.compactions
-        )
-        storage_metrics.register_watches(registry, member.hub, member.watch_times)
-        storage_metrics.register_leases(registry, member.runtime, member.state.lessor)
-        peer_metrics.register_peers(registry, self._network, member.state.membership)
-        process_metrics.register_process(registry)
-        process_metrics.register_event_loop(registry, core.periodic, app.scrapes)
-        process_metrics.register_memory_budget(registry, self.clients.context.memory)
-        grpc_metrics.register_grpc(registry, methods)
-        if self._config.metrics == "extensive":
-            grpc_metrics.register_handling_times(registry, methods)
-
-    def _client_transport(
-        self, methods: list[Method], access: Access, app: MonitoringApp, limits: TransportLimits
-    ) -> Transport:
-        """Create a transport for clients that serves `methods` and the reflection service."""
-        config = self._config
-        names = {method.path[1:].rpartition("/")[0] for method in methods}
-        methods += ReflectionService(sorted(names)).methods()
-        access.require_rules(methods)
-        mark_writes(methods)
-        self._busy_keys.observe(methods)
-        if self._tracing is not None:
-            self._tracing.wrap(methods)
-        if config.log_level == "debug":
-            recent = self._traffic.recent_slow_calls
-            report_all_calls(methods, call_reporter(config, self._clock, self._log, recent))
-        queue = self._member.runtime.scheduler.gateway
-        gateway = (
-            Gateway(methods, access, queue, self._transport_log, config.max_txn_ops)
-            if config.enable_grpc_gateway
-            else None
-        )
-        client_app = ClientApp(
-            HttpAccessControl(access, config.cors, config.host_whitelist), gateway, app
-        )
-        return Transport(
-            methods,
-            client_app,
-            limits,
-            self._transport_log,
-            error_status,
-            client_app.wants_body_stream,
-            websocket_refusal=client_app.websocket_refusal,
-            traffic=self._traffic,
-            turns=self._turns,
-            is_valid_token=lambda token: bool(access.user_name({"token": token}, "")),
-        )
-
-    def _methods(self, interceptor: Interceptor, access: Access) -> Iterator[Method]:
-        config = self._config
-        member = self._member
-        size = config.max_request_bytes + GRPC_OVERHEAD_BYTES
-        times = ReadTimes(
-            self._clock,
-            self._log,
-            member.runtime.request_times,
-            member.runtime.counters,
-            config.warning_apply_duration,
-        )
-        kv = KVService(
-            member.runtime,
-            member.node,
-            member.state.store,
-            member.state.membership,
-            member.leadership,
-            member.proposals,
-            member.reads,
-            member.sliced_reads,
-            member.applier,
-            member.header,
-            member.quota,
-            member.compactions,
-            interceptor,
-            access,
-            config.max_txn_ops,
-            times,
-            self._turns,
-        )
-        yield from kv.methods(size)
-        guard = LeaderGuard(member.leadership, self._loop, config.election_timeout / 1000)
-        interval = progress_interval(config.watch_progress_notify_interval, self._log)
-        yield from WatchService(
-            member.runtime,
-            member.hub,
-            member.watch_catch_up,
-            interceptor,
-            guard,
-            random.random,
-            interval,
-            access.permit_watch,
-            self._tracing.watch_created if self._tracing else None,
-        ).methods(size)
-        forwarded = LeaseForwarder(
-            member.runtime,
-            member.node,
-            member.state.lessor,
-            member.state.membership,
-            member.leadership,
-            self._network,
-            self._shares.forwarded,
-        )
-        lease = self._leases = LeaseService(
-            member.runtime,
-            member.node,
-            member.state,
-            member.leadership,
-            member.proposals,
-            member.reads,
-            member.apply_loop,
-            member.header,
-            member.quota,
-            member.request_ids,
-            member.revoker,
-            interceptor,
-            guard,
-            forwarded,
-            access.permit_lease_keys,
-        )
-        yield from lease.methods(size)
-        queues = LockQueue(LocalClient(member.hub, member.watch_catch_up, kv, lease, access))
-        yield from LockService(queues, interceptor).methods(size)
-        yield from ElectionService(queues, interceptor, guard).methods(size)
-        self.member_changes = MemberChanges(
-            member.runtime,
-            member.node,
-            member.state.membership,
-            member.leadership,
-            member.proposals,
-            member.reads,
-            member.inbox,
-            self._network,
-            config.strict_reconfig_check,
-        )
-        yield from ClusterService(
-            member.state.membership, member.reads, member.header, interceptor, self.member_changes
-        ).methods(size)
-        health = HealthService()
-        stops_on_defragment = config.has_feature("StopGRPCServiceOnDefrag")
-        yield from MaintenanceService(
-            member.runtime,
-            member.node,
-            member.state.store,
-            member.state.alarms,
-            member.state.membership,
-            member.leadership,
-            member.proposals,
-            member.sliced_reads,
-            member.applier,
-            member.header,
-            member.defragmenter,
-            self._storage,
-            interceptor,
-            access,
-            self.member_changes,
-            health if stops_on_defragment else None,
-        ).methods(size)
-        yield from DowngradeService(
-            member.state.store,
-            member.state.membership,
-            member.proposals,
-            member.reads,
-            member.header,
-            interceptor,
-        ).methods(size)
-        yield from self._snapshots.methods(size)
-        yield from ChangesService(self._storage.authors, interceptor, self._loop).methods(size)
-        yield from ClientsService(
-            self._traffic,
-            self._busy_keys,
-            member.node.id,
-            member.hub,
-            interceptor,
-            access,
-            self._log,
-        ).methods(size)
-        yield from AuthService(
-            member.state.store,
-            member.proposals,
-            member.reads,
-            member.header,
-            member.applier.auth,
-            access,
-            interceptor,
-            self._password_hasher,
-            self._bcrypt_cost,
-            secrets.choice,
-        ).methods(size)
-        yield from health.methods()
+        self._shares = connections_max(raise_limit())
+        limits = self._shared_limits()
+        self._tracing = Tracing(config, deps.log) if config.enable_distributed_tracing else None
+        methods = list(self._methods())
+        self.clients = self._client_transport(methods, client_limits(limits, config))
+        self.peers = self._peer_transport(self._make_peer_app(core), deps, limits)
+        self.corruption = self._make_corruption_checks()
+        self.monitoring = self._monitoring_transport(deps, limits)
+        self._register_metrics(core, methods)
 
     def start(self) -> None:
         """Start the periodic tasks of the client and peer services."""
@@ -493,5 +180,398 @@ class Services:
         if self._tracing is not None:
             self._tracing.stop()
 
+    # -- the gRPC services
+
+    def _methods(self) -> Iterator[Method]:
+        """Build the gRPC services, and yield their methods. Also sets `_leases` and
+        `member_changes`, which the peer port uses too."""
+        config = self._config
+        member = self._member
+        interceptor = self._interceptor
+        bytes_max = config.max_request_bytes + GRPC_OVERHEAD_BYTES
+        kv = self._kv_service()
+        yield from kv.methods(bytes_max)
+        guard = LeaderGuard(member.leadership, self._loop, config.election_timeout / 1000)
+        yield from self._watch_service(guard).methods(bytes_max)
+        self._leases = self._lease_service(guard)
+        yield from self._leases.methods(bytes_max)
+        client = LocalClient(member.hub, member.watch_catch_up, kv, self._leases, self._access)
+        queues = LockQueue(client)
+        yield from LockService(queues, interceptor).methods(bytes_max)
+        yield from ElectionService(queues, interceptor, guard).methods(bytes_max)
+        self.member_changes = self._make_member_changes()
+        yield from self._cluster_service().methods(bytes_max)
+        health = HealthService()
+        yield from self._maintenance_service(health).methods(bytes_max)
+        yield from self._downgrade_service().methods(bytes_max)
+        yield from self._snapshots.methods(bytes_max)
+        yield from ChangesService(self._storage.authors, interceptor, self._loop).methods(bytes_max)
+        yield from self._clients_service().methods(bytes_max)
+        yield from self._auth_service().methods(bytes_max)
+        yield from health.methods()
+
+    def _kv_service(self) -> KVService:
+        member = self._member
+        times = ReadTimes(
+            self._clock,
+            self._log,
+            member.runtime.request_times,
+            member.runtime.counters,
+            self._config.warning_apply_duration,
+        )
+        return KVService(
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.sliced_reads,
+            member.applier,
+            member.header,
+            member.quota,
+            member.compactions,
+            self._interceptor,
+            self._access,
+            self._config.max_txn_ops,
+            times,
+            self._turns,
+        )
+
+    def _watch_service(self, guard: LeaderGuard) -> WatchService:
+        member = self._member
+        interval = progress_interval(self._config.watch_progress_notify_interval, self._log)
+        return WatchService(
+            member.runtime,
+            member.hub,
+            member.watch_catch_up,
+            self._interceptor,
+            guard,
+            random.random,
+            interval,
+            self._access.permit_watch,
+            self._tracing.watch_created if self._tracing else None,
+        )
+
+    def _lease_service(self, guard: LeaderGuard) -> LeaseService:
+        member = self._member
+        forwarder = LeaseForwarder(
+            member.runtime,
+            member.node,
+            member.state.lessor,
+            member.state.membership,
+            member.leadership,
+            self._network,
+            self._shares.forwarded,
+        )
+        return LeaseService(
+            member.runtime,
+            member.node,
+            member.state,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.apply_loop,
+            member.header,
+            member.quota,
+            member.request_ids,
+            member.revoker,
+            self._interceptor,
+            guard,
+            forwarder,
+            self._access.permit_lease_keys,
+        )
+
+    def _cluster_service(self) -> ClusterService:
+        member = self._member
+        return ClusterService(
+            member.state.membership,
+            member.reads,
+            member.header,
+            self._interceptor,
+            self.member_changes,
+        )
+
+    def _maintenance_service(self, health: HealthService) -> MaintenanceService:
+        member = self._member
+        stops_on_defragment = self._config.has_feature("StopGRPCServiceOnDefrag")
+        return MaintenanceService(
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.alarms,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.sliced_reads,
+            member.applier,
+            member.header,
+            member.defragmenter,
+            self._storage,
+            self._interceptor,
+            self._access,
+            self.member_changes,
+            health if stops_on_defragment else None,
+        )
+
+    def _downgrade_service(self) -> DowngradeService:
+        member = self._member
+        return DowngradeService(
+            member.state.store,
+            member.state.membership,
+            member.proposals,
+            member.reads,
+            member.header,
+            self._interceptor,
+        )
+
+    def _snapshot_service(self, core: Core, deps: Dependencies, layout: DataDir) -> SnapshotService:
+        member = self._member
+        return SnapshotService(
+            deps.scheduler,
+            core.recovered.backend.open_snapshot,
+            layout.snap,
+            self._interceptor,
+            self._log,
+            member.sliced_reads.backup_seconds,
+        )
+
+    def _clients_service(self) -> ClientsService:
+        member = self._member
+        return ClientsService(
+            self._traffic,
+            self._busy_keys,
+            member.node.id,
+            member.hub,
+            self._interceptor,
+            self._access,
+            self._log,
+        )
+
+    def _auth_service(self) -> AuthService:
+        member = self._member
+        return AuthService(
+            member.state.store,
+            member.proposals,
+            member.reads,
+            member.header,
+            member.applier.auth,
+            self._access,
+            self._interceptor,
+            self._password_hasher,
+            self._bcrypt_cost,
+            secrets.choice,
+        )
+
+    # -- the other handlers and their helpers
+
+    def _make_access(self) -> Access:
+        member = self._member
+        return Access(
+            member.applier.auth.checker,
+            member.reads,
+            member.apply_loop,
+            self._config.client_cert_auth,
+            self._log,
+        )
+
+    def _make_member_changes(self) -> MemberChanges:
+        member = self._member
+        return MemberChanges(
+            member.runtime,
+            member.node,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.inbox,
+            self._network,
+            self._config.strict_reconfig_check,
+        )
+
+    def _make_snapshot_receiver(self, deps: Dependencies, layout: DataDir) -> SnapshotReceiver:
+        return SnapshotReceiver(
+            scheduler=deps.scheduler,
+            network=self._network,
+            flusher=deps.flush_thread,
+            fs=deps.fs,
+            directory=layout.snap,
+            index=self._storage.received_index,
+            map_bytes=lambda size: map_bytes(max(size, self._config.quota_bytes)),
+            log=self._log,
+        )
+
+    def _make_corruption_checks(self) -> CorruptionChecks:
+        member = self._member
+        return CorruptionChecks(
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.membership,
+            member.leadership,
+            member.proposals,
+            member.reads,
+            member.sliced_reads,
+            PeerHashes(self._network, self._log),
+            self._log,
+        )
+
+    def _make_monitoring_app(self) -> MonitoringApp:
+        member = self._member
+        return MonitoringApp(
+            member.runtime,
+            member.node,
+            member.state.store,
+            member.state.alarms,
+            member.state.membership,
+            member.storage,
+            member.leadership,
+            member.reads,
+            self._log,
+        )
+
+    def _make_peer_app(self, core: Core) -> PeerApp:
+        member = self._member
+        raft = RaftHttp(self._network, self._snapshot_receiver, self._clock)
+        return PeerApp(
+            member.runtime,
+            member.node,
+            member.state,
+            member.reads,
+            member.sliced_reads,
+            member.apply_loop,
+            self._network.identity,
+            self.member_changes,
+            self._leases,
+            raft,
+            self.monitoring_app,
+            lambda: core.recovered.record.history_id,
+        )
+
+    # -- the ports
+
+    def _shared_limits(self) -> TransportLimits:
+        return TransportLimits(
+            connections_max=self._shares.clients,
+            concurrent_streams_max=min(self._config.max_concurrent_streams, 2**31 - 1),
+            ping_interval_seconds_min=self._config.grpc_keepalive_min_time,
+            keepalive_seconds=self._config.grpc_keepalive_interval,
+            keepalive_timeout_seconds=self._config.grpc_keepalive_timeout,
+            sending_threads=min(SENDING_THREADS_MAX, available_cores() - 1),
+        )
+
+    def _client_transport(self, methods: list[Method], limits: TransportLimits) -> Transport:
+        """Create a transport for clients that serves `methods` and the reflection service."""
+        config = self._config
+        access = self._access
+        service_names = {method.path[1:].rpartition("/")[0] for method in methods}
+        methods += ReflectionService(sorted(service_names)).methods()
+        access.require_rules(methods)
+        mark_writes(methods)
+        self._busy_keys.observe(methods)
+        if self._tracing is not None:
+            self._tracing.wrap(methods)
+        if config.log_level == "debug":
+            recent = self._traffic.recent_slow_calls
+            report_all_calls(methods, call_reporter(config, self._clock, self._log, recent))
+        queue = self._member.runtime.scheduler.gateway
+        gateway: Gateway | None = None
+        if config.enable_grpc_gateway:
+            gateway = Gateway(methods, access, queue, self._transport_log, config.max_txn_ops)
+        client_app = ClientApp(
+            HttpAccessControl(access, config.cors, config.host_whitelist),
+            gateway,
+            self.monitoring_app,
+        )
+        return Transport(
+            methods,
+            client_app,
+            limits,
+            self._transport_log,
+            error_status,
+            client_app.wants_body_stream,
+            websocket_refusal=client_app.websocket_refusal,
+            traffic=self._traffic,
+            turns=self._turns,
+            is_valid_token=lambda token: bool(access.user_name({"token": token}, "")),
+        )
+
+    def _peer_transport(
+        self, app: PeerApp, deps: Dependencies, limits: TransportLimits
+    ) -> Transport:
+        return Transport(
+            (),
+            app,
+            replace(
+                limits,
+                connections_max=self._shares.peers,
+                accepts_per_iteration=PEER_ACCEPTS_PER_ITERATION,
+                memory_ceiling_bytes=PEER_PORT_BYTES_MAX,
+                http_stream_parse_bytes=SNAPSHOT_READ_BYTES,
+            ),
+            self._transport_log,
+            wants_body_stream=wants_body_stream,
+            kind="peer",
+            turns=Turns(deps.scheduler),
+        )
+
+    def _monitoring_transport(self, deps: Dependencies, limits: TransportLimits) -> Transport:
+        return Transport(
+            (),
+            self.monitoring_app.serve_metrics_port,
+            replace(
+                limits,
+                connections_max=self._shares.metrics,
+                memory_ceiling_bytes=METRICS_PORT_BYTES_MAX,
+            ),
+            self._transport_log,
+            turns=Turns(deps.scheduler),
+        )
+
     def _transport_log(self, level: str, message: str, fields: dict[str, Any]) -> None:
         getattr(self._log, level, self._log.info)(message, **fields)
+
+    # -- the metrics
+
+    def _register_metrics(self, core: Core, methods: list[Method]) -> None:
+        app = self.monitoring_app
+        registry = app.registry
+        member = core.member
+        storage = core.storage
+        server_metrics.register_raft(
+            registry,
+            member.runtime,
+            member.node,
+            member.leadership,
+            member.proposals,
+            member.apply_loop,
+        )
+        server_metrics.register_identity(
+            registry, member.node, member.state.membership, self._config.feature_gates
+        )
+        server_metrics.register_requests(
+            registry, member.runtime, member.applier, self._interceptor
+        )
+        server_metrics.register_health(registry, member.state.alarms, app.health)
+        server_metrics.register_promotions(registry, self.member_changes)
+        server_metrics.register_unused(registry)
+        server_metrics.register_settings(registry, self._config)
+        storage_metrics.register_disk(
+            registry, storage, member.defragmenter, self._snapshot_receiver
+        )
+        storage_metrics.register_repairs(registry, core.recovered.record)
+        register_repair(registry, RepairProgress)
+        storage_metrics.register_store(registry, member.state.store, member.applier, storage)
+        storage_metrics.register_maintenance(
+            registry, member.state.store, member.sliced_reads, member.compactions
+        )
+        storage_metrics.register_watches(registry, member.hub, member.watch_times)
+        storage_metrics.register_leases(registry, member.runtime, member.state.lessor)
+        peer_metrics.register_peers(registry, self._network, member.state.membership)
+        process_metrics.register_process(registry)
+        process_metrics.register_event_loop(registry, core.periodic, app.scrapes)
+        process_metrics.register_memory_budget(registry, self.clients.context.memory)
+        grpc_metrics.register_grpc(registry, methods)
+        if self._config.metrics == "extensive":
+            grpc_metrics.register_handling_times(registry, methods)
