@@ -85,7 +85,8 @@ def role(reader: Reader, name: str) -> EtcdRole:
 
 def users(reader: Reader, names: list[str]) -> list[EtcdUser]:
     """Read the named users, skipping those that no longer exist."""
-    return [entry for entry in (get_or_none(user, reader, name) for name in names) if entry]
+    entries = [get_or_none(user, reader, name) for name in names]
+    return [entry for entry in entries if entry]
 
 
 def roles(reader: Reader, names: list[str] | tuple[str, ...]) -> list[EtcdRole]:

@@ -39,11 +39,12 @@ class Certificates:
     ) -> dict[str, float]:
         """Return the cached expiry time (Unix time) of each member's certificate, by address.
         With `config`, outdated cache entries are refreshed in the background."""
-        urls = {
-            url
-            for member in members
-            for url in ([member.reached_at] if member.status else member.endpoints)
-        }
+        urls: set[str] = set()
+        for member in members:
+            if member.status:
+                urls.add(member.reached_at)
+            else:
+                urls.update(member.endpoints)
         addresses = {url for url in urls if url.startswith("https://")}
         with self._lock:
             for address in addresses:

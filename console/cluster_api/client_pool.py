@@ -23,7 +23,8 @@ CHECK_SECONDS = 2.0
 
 @dataclass(slots=True)
 class Connection:
-    """A client, which its guard keeps away from other clusters, and the observer that uses it."""
+    """The client of one cluster, and its helpers. `guard` stops the client from using endpoints
+    that belong to another cluster."""
 
     client: Client
     guard: EndpointGuard
@@ -54,7 +55,8 @@ class ClientPool:
         return self.connection(cluster).checked()
 
     def connection(self, cluster: Cluster) -> Connection:
-        now, key = time.monotonic(), (cluster.pk, cluster.credentials, cluster.changed_at)
+        now = time.monotonic()
+        key = (cluster.pk, cluster.credentials, cluster.changed_at)
         with self._lock:
             entry = self._clients.get(key)
             if entry is None:
@@ -74,12 +76,15 @@ class ClientPool:
     def store_id(self, cluster: Cluster) -> None:
         """Store the ID that the cluster has reported, if the connection has none yet. This is a
         separate step, because the threads that poll clusters don't use the database."""
-        if not cluster.etcd_cluster_id and (found := self._id_of(cluster)):
+        if cluster.etcd_cluster_id:
+            return
+        if reported_id := self._id_of(cluster):
             unchanged = Cluster.objects.filter(pk=cluster.pk, changed_at=cluster.changed_at)
-            unchanged.filter(etcd_cluster_id="").update(etcd_cluster_id=f"{found:x}")
+            unchanged.filter(etcd_cluster_id="").update(etcd_cluster_id=f"{reported_id:x}")
 
     def _id_of(self, cluster: Cluster) -> int:
-        """The stored ID, or else the one that a client with these settings has found, or 0."""
+        """Return the stored cluster ID. If there is none, return the ID that the cluster has
+        reported to any client with these settings, or 0."""
         if cluster.etcd_cluster_id:
             return int(cluster.etcd_cluster_id, 16)
         for (pk, _, changed_at), entry in self._clients.copy().items():
@@ -96,7 +101,8 @@ class ClientPool:
         """Drop the clients of expired sessions, and those with older settings of this connection.
         Their channels close when the last call has finished."""
         for key, entry in list(self._clients.items()):
-            is_outdated = key[0] == cluster.pk and key[2] < cluster.changed_at
+            pk, _, changed_at = key
+            is_outdated = pk == cluster.pk and changed_at < cluster.changed_at
             if is_outdated or now - entry.used_at > settings.SESSION_COOKIE_AGE:
                 del self._clients[key]
 
@@ -123,8 +129,8 @@ def client_config(cluster: Cluster) -> ClientConfig:
 
 
 def check_endpoint(text: str, *, prefers_tls: bool = False) -> str:
-    """The endpoint in its normalised form; raises ValueError with the reason. `prefers_tls`
-    decides on the scheme if the text has none."""
+    """Return the endpoint in its normalised form. With `prefers_tls`, an endpoint without a scheme
+    gets https://. Raises `ValueError`."""
     if prefers_tls and "://" not in text:
         text = f"https://{text}"
     return str(Endpoint.parse(text))

@@ -46,7 +46,8 @@ def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
 
 
 def _error(cluster: Cluster, error: CallFailed) -> ClusterError:
-    """These calls are sent without a token if signing in timed out, as it does without a quorum."""
+    """Convert a failure. Without a quorum, signing in times out and the call is sent without a
+    token. The server then reports a missing user, which would be misleading."""
     if error.message == UserEmpty.message and cluster.user_name:
         return Unreachable("UNAVAILABLE", "signing in needs a quorum", error.endpoint)
     return domain_error(error)

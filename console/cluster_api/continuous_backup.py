@@ -1,8 +1,10 @@
 """Records and reads a connection's continuous backup with `kvserver.backup`.
 
-An admin can let a connection lead to another cluster, and each cluster ID gets the next
-target, `<connection's directory>/continuous/<number>`. If a service outside the console records the
-backup, its URL is the only target. Functions that read raise `BackupError` or `OSError`.
+A target is the place where a backup is stored: `<connection's directory>/continuous/<number>`. When
+an admin points the connection at another cluster, the backup continues with the next number. If a
+service outside the console records the backup, that service's URL is the only target.
+
+Functions that read raise `BackupError` or `OSError`.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ def _target(directory: Path, number: int) -> backup.Target:
 class ConnectionRunner(backup.Runner):
     """Backs up the cluster that a connection leads to, with the stored credentials.
 
-    It has a separate client, because it discards its token after a failed call. The pages need
-    theirs while there is no quorum to issue another."""
+    The runner doesn't share the pages' client, because it discards its token after a failed call.
+    The pages must keep their token: a cluster without a quorum can't issue a new token."""
 
     def __init__(self, cluster: Cluster, keep_days: int) -> None:
         self._directory = directory_of(cluster)
@@ -76,7 +78,8 @@ def periods(cluster: Cluster) -> list[backup.Period]:
 
 
 def find(cluster: Cluster, time: datetime | None, revision: int) -> backup.Moment:
-    """Return the moment at a time, or else at a revision (0: the newest)."""
+    """Find the backup's state at `time`, or at `revision` (0: the newest) if `time` is None.
+    Raises `NotRestorable`."""
     known = periods(cluster)
     if not known:
         raise backup.NotRestorable("the continuous backup has stored nothing yet")

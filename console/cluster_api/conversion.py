@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from console.cluster_api import conversion
 from console.domain.keys.txn import Answer, TxnResult
 from console.domain.records import Event, Key
 from kvserver.admin.values.secret_masks import labelled
@@ -47,6 +46,6 @@ def txn_result(txn: Txn, response: rpc_pb2.TxnResponse) -> TxnResult:
 def _answer(operation: Operation, op_response: rpc_pb2.ResponseOp) -> Answer:
     if isinstance(operation, Get):
         found = op_response.response_range
-        keys = tuple(conversion.key(kv, has_value=not operation.keys_only) for kv in found.kvs)
+        keys = tuple(key(kv, has_value=not operation.keys_only) for kv in found.kvs)
         return Answer(operation, keys, found.count)
     return Answer(operation, (), op_response.response_delete_range.deleted)

@@ -52,7 +52,8 @@ class DirectoryCache:
         most `calls_max` calls (default CALLS_MAX), so the result may be incomplete."""
         calls_max = CALLS_MAX if calls_max is None else calls_max
         revision = auth.revision(reader)
-        user_names, role_names = auth.user_names(reader), auth.role_names(reader)
+        user_names = auth.user_names(reader)
+        role_names = auth.role_names(reader)
         known = self._of(reader, revision)
         with known.lock:
             left = _fill(
@@ -76,7 +77,8 @@ class DirectoryCache:
             self._known.clear()
 
     def _of(self, reader: Reader, revision: tuple[int | None, int]) -> _CachedDirectory:
-        cluster, now = reader.cluster, time.monotonic()
+        cluster = reader.cluster
+        now = time.monotonic()
         cache_key = (cluster.pk, cluster.user_name, cluster.changed_at)
         with self._lock:
             known = self._known.pop(cache_key, None)
@@ -90,7 +92,8 @@ class DirectoryCache:
 
 def _is_stale(known: _CachedDirectory, now: float) -> bool:
     """Whether the cached users and roles of a connection must be read again."""
-    has_revision = known.revision[0] is not None
+    auth_revision, _ = known.revision
+    has_revision = auth_revision is not None
     return not has_revision and (known.is_complete or now - known.began_at > KEPT_SECONDS)
 
 

@@ -33,7 +33,7 @@ class NoLeader(Unreachable):
 
 
 class OtherCluster(Unreachable):
-    """The endpoints that respond belong to another cluster than the connection's."""
+    """The endpoints that respond report a different cluster ID than the connection has stored."""
 
 
 class Compacted(ClusterError):

@@ -104,7 +104,8 @@ class Feed:
     ) -> None:
         """Create a feed that keeps an event if `wants(key)` and `is_new(key, revision)` are
         true."""
-        self.wants, self.is_new = wants, is_new
+        self.wants = wants
+        self.is_new = is_new
         self._lock = threading.Lock()
         self._kept: deque[tuple[Any, float]] = deque()
         self._kept_bytes = 0
@@ -112,9 +113,10 @@ class Feed:
         self._total = EventCounts()
         self._gaps: deque[CompactedGap] = deque(maxlen=GAPS_MAX)
         self.kept_max = kept_max
-        self.arrived = self.filtered_out = 0
-        """Two running totals: watch events that were accepted, and events that the key filter
-        rejected."""
+        self.arrived = 0
+        """The total number of accepted events."""
+        self.filtered_out = 0
+        """The total number of events that `wants` has rejected."""
         self.parts: list[Part] = []
 
     def start(self) -> None:
@@ -134,9 +136,13 @@ class Feed:
         """Remove and return the buffered watch events, sorted by revision. Each key range is
         watched independently, so a later call may return older events of another range."""
         with self._lock:
-            kept, self._kept, self._kept_bytes = self._kept, deque(), 0
-            left_out, self._left_out = self._left_out, EventCounts()
-            total, self._total = self._total, EventCounts()
+            kept = self._kept
+            self._kept = deque()
+            self._kept_bytes = 0
+            left_out = self._left_out
+            self._left_out = EventCounts()
+            total = self._total
+            self._total = EventCounts()
             gaps = tuple(self._gaps)
             self._gaps.clear()
             reached = tuple((part.keys, part.next_revision) for part in self.parts)
@@ -161,7 +167,8 @@ class Feed:
     def note_gap(self, part: Part, gap: Gap) -> None:
         with self._lock:
             self._gaps.append(CompactedGap(part.keys, gap.first, gap.last))
-            part.compacted, part.next_revision = gap.last, gap.last + 1
+            part.compacted = gap.last
+            part.next_revision = gap.last + 1
 
     def _keep(self, event: Any) -> None:
         """Buffer an event as raw protobuf, because converting thousands per second is too slow."""

@@ -63,11 +63,12 @@ class LimitedReader(Reader):
         """The readable parts of a range. If there are none, the range itself is returned, so that
         the server rejects it."""
         wanted = span_of(keys.start, keys.end)
-        return [
+        parts = [
             KeyRange(max(span.start, wanted.start), earlier(span.end, wanted.end) or FROM_NUL)
             for span in self.spans
             if span.overlaps(wanted)
-        ] or [keys]
+        ]
+        return parts or [keys]
 
     def prefixes(self, keys: KeyRange) -> list[bytes]:
         """The readable prefixes in a range."""
@@ -77,7 +78,8 @@ class LimitedReader(Reader):
     def _range(self, key: bytes, end: bytes = b"", **options: Any) -> rpc_pb2.RangeResponse:
         if not end:
             return super()._range(key, **options)
-        merged, limit = rpc_pb2.RangeResponse(), options.get("limit", 0)
+        merged = rpc_pb2.RangeResponse()
+        limit = options.get("limit", 0)
         is_by_change = options.get("sort_by") == "mod"
         for keys in self.parts(KeyRange(key, end)):
             if limit and not is_by_change:
@@ -92,7 +94,8 @@ class LimitedReader(Reader):
             merged.count += answer.count
         if is_by_change:
             merged.kvs.sort(key=lambda kv: -kv.mod_revision)
-            del merged.kvs[limit or len(merged.kvs) :]
+            if limit:
+                del merged.kvs[limit:]
         merged.more = merged.count > len(merged.kvs)
         return merged
 

@@ -48,7 +48,9 @@ def defragment(
     `report` is called with the share that a Keydeck member has copied so far."""
     endpoint = Endpoint.parse(member.reached_at)
     verify_member(writer, endpoint, member)
-    if compacted:  # repeating it is refused, but only once it is finished (spec/kv.md Z4)
+    if compacted:
+        # A member rejects a repeated compaction only after it has finished the first
+        # (spec/kv.md Z4), so this call waits for that.
         compact(writer, compacted, endpoint)
     with writer.sending(DEFRAGMENT_SECONDS_MAX, endpoint) as client:
         call = in_thread(client.defragment)
@@ -71,7 +73,7 @@ def verify_member(reader: Reader, endpoint: Endpoint, member: Member) -> MemberS
 
 
 def verified_response(reader: Reader, endpoint: Endpoint, member: Member) -> rpc_pb2.StatusResponse:
-    """Like `verify_member`, but return the whole response."""
+    """Like `verify_member`, but return the whole response. Raises `ClusterError`."""
     [answer] = fan_out(
         reader._client,
         [endpoint],
@@ -83,9 +85,13 @@ def verified_response(reader: Reader, endpoint: Endpoint, member: Member) -> rpc
         assert answer.failure is not None
         raise domain_error(answer.failure)
     if answer.response.header.member_id != member.id:
-        found = f"member {answer.response.header.member_id:x} answers, not {member.hex_id}"
-        raise ClusterError("FAILED_PRECONDITION", found, str(endpoint))
+        message = _wrong_member(member, answer.response.header.member_id)
+        raise ClusterError("FAILED_PRECONDITION", message, str(endpoint))
     return answer.response
+
+
+def _wrong_member(expected: Member, actual_id: int) -> str:
+    return f"expected member {expected.hex_id}, but member {actual_id:x} responded"
 
 
 def compact(writer: Writer, revision: int, endpoint: Endpoint | None = None) -> None:
@@ -120,10 +126,11 @@ def hashes(reader: Reader, members: Sequence[Member], revision: int) -> list[Mem
         else:
             reason = answer.failure.reason if answer.failure else ""
             by_member[member.id] = MemberHash(member.label, None, 0, reason)
-    unreachable = [m for m in members if not m.reached_at]
-    return [by_member[m.id] for m in reached] + [
-        MemberHash(m.label, None, 0, m.failure or "no answer") for m in unreachable
-    ]
+    results = [by_member[member.id] for member in reached]
+    for member in members:
+        if not member.reached_at:
+            results.append(MemberHash(member.label, None, 0, member.failure or "no answer"))
+    return results
 
 
 def _hash_at(reader: Reader, members: Sequence[Member], revision: int) -> list[EndpointResult]:
@@ -138,8 +145,8 @@ def _send_to(
     request: object,
     seconds: float,
 ) -> list[EndpointResult]:
-    """Send a request to each member. A response from another one, as through a load balancer, is
-    a failure."""
+    """Send a request to each member. It counts as a failure if a different member responds, which
+    can happen behind a load balancer."""
     endpoints = [Endpoint.parse(member.reached_at) for member in members]
     results = fan_out(reader._client, endpoints, select_method, request, seconds)
     return [_only_from(member, result) for member, result in zip(members, results, strict=True)]
@@ -148,8 +155,8 @@ def _send_to(
 def _only_from(member: Member, result: EndpointResult) -> EndpointResult:
     if result.response is None or result.response.header.member_id == member.id:
         return result
-    found = f"member {result.response.header.member_id:x} answers, not {member.hex_id}"
-    failure = CallFailed(Code.FAILED_PRECONDITION, found, str(result.endpoint), was_sent=True)
+    message = _wrong_member(member, result.response.header.member_id)
+    failure = CallFailed(Code.FAILED_PRECONDITION, message, str(result.endpoint), was_sent=True)
     return replace(result, response=None, failure=failure)
 
 
@@ -159,7 +166,8 @@ def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
 
     A linearizable read waits until its member has caught up. A member whose revision is still lower
     after that has different data, and is hashed at the lower revision."""
-    members, revision = [row.member for row in health.rows], health.revision
+    members = [row.member for row in health.rows]
+    revision = health.revision
     reached = [member for member in members if member.reached_at]
     reads = _ask(reader, reached, rpc_pb2.RangeRequest(key=b"\0", count_only=True))
     lower = {

@@ -65,14 +65,14 @@ class Reading:
         return Reading(metrics, monotonic_seconds, intervals[-INTERVALS_KEPT:])
 
     def latest_seconds(self, name: str) -> float | None:
-        """The most recent 99th percentile of a latency, which not every interval observes."""
+        """The 99th percentile of the latency `name`, from the last interval that measured it."""
         observed = observed_seconds(self.intervals, name)
         return observed[-1] if observed else None
 
 
 class MemberMetrics:
-    """A thread-safe cache of readings, which polls renew once per interval. A new raft term renews
-    them too, because the member may have restarted with another program or quota."""
+    """A thread-safe cache of the members' metrics. They are read once per interval, and also in
+    each new raft term, because the member may have restarted with another program or quota."""
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(8, thread_name_prefix="metrics")
@@ -115,7 +115,7 @@ class MemberMetrics:
 
 def _fetch(url: str, config: ClientConfig) -> Metrics:
     if not url.startswith("http"):
-        raise OSError("metrics aren't read through a Unix socket")
+        raise OSError("the console can't read metrics through a Unix socket")
     metrics = read_metrics(config, Endpoint.parse(url), READ_SECONDS_MAX, *NAMES)
     if not metrics.total(ETCD_VERSION):
         raise OSError("the response doesn't have the metrics of a member")

@@ -58,7 +58,8 @@ def recent_access(reader: Reader) -> OwnAccess:
     """Return `own_access`, cached for a few seconds. A changed permission takes effect on pages
     after that time; the server checks every request."""
     cluster = reader.cluster
-    cache_key, now = (cluster.pk, hash(cluster.credentials), cluster.changed_at), time.monotonic()
+    cache_key = (cluster.pk, hash(cluster.credentials), cluster.changed_at)
+    now = time.monotonic()
     taken_at, access = _remembered.get(cache_key, (float("-inf"), None))
     if access is None or now - taken_at > REMEMBERED_SECONDS:
         if len(_remembered) >= REMEMBERED_MAX:

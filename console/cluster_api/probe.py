@@ -55,7 +55,7 @@ class Probe:
     user: str
     members: int
     other_endpoints: Sequence[str] = ()
-    """The addresses at which voters respond that no tested endpoint leads to."""
+    """The addresses of responding voters that aren't among the tested endpoints."""
 
     @property
     def is_good(self) -> bool:
@@ -125,7 +125,8 @@ def _result(client: Client, answer: EndpointResult, cluster_id: str) -> ProbeRes
 def _read(client: Client, answers: Sequence[EndpointResult]) -> tuple[str, int]:
     """Read a key and the member list as the connection's user. Returns the error text (empty on
     success) and the number of members."""
-    if not any(a.failure is None or cause_of(a.failure) is Cause.CREDENTIALS for a in answers):
+    failures = [answer.failure for answer in answers]
+    if not any(failure is None or cause_of(failure) is Cause.CREDENTIALS for failure in failures):
         return "No endpoint responds.", 0
     try:
         client.get(b"\0")

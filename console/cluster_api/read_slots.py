@@ -1,8 +1,8 @@
 """Limits how many views have large values in memory at the same time.
 
 The size of a response is known only after it has arrived, and one page can need over 100 MiB. So a
-view takes a slot before it reads several values, and keeps it until it ends unless they were small.
-Jobs and exports have a limited number of threads, and use no slots."""
+view takes a slot before it reads several values. If the values are large, the view keeps the slot
+until it returns. Jobs and exports have a limited number of threads, and use no slots."""
 
 from __future__ import annotations
 
@@ -27,12 +27,14 @@ _taken: queue.Queue[None] = queue.Queue(SLOTS)
 class _ReadSlot(threading.local):
     """The slot of the view that runs in the current thread."""
 
-    _is_in_view = _is_taken = False
+    _is_in_view = False
+    _is_taken = False
     _read_bytes = 0
 
     @contextmanager
     def view_scope(self) -> Iterator[None]:
-        was_in_view, self._is_in_view = self._is_in_view, True
+        was_in_view = self._is_in_view
+        self._is_in_view = True
         try:
             yield
         finally:
@@ -41,10 +43,12 @@ class _ReadSlot(threading.local):
 
     @property
     def is_missing(self) -> bool:
+        """Whether this thread runs a view that has no slot yet."""
         return self._is_in_view and not self._is_taken
 
     @property
     def is_contended(self) -> bool:
+        """Whether this view has no slot yet, and another view has a slot."""
         return self.is_missing and not _taken.empty()
 
     def take(self) -> None:
@@ -60,7 +64,8 @@ class _ReadSlot(threading.local):
         self._read_bytes += size_bytes
 
     def release(self) -> None:
-        read_bytes, self._read_bytes = self._read_bytes, 0
+        read_bytes = self._read_bytes
+        self._read_bytes = 0
         if self._is_taken:
             if read_bytes > GARBAGE_BYTES_MAX:
                 gc.collect()  # Django keeps a rendered template's context in a reference cycle

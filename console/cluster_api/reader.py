@@ -47,7 +47,7 @@ Response = TypeVar("Response", rpc_pb2.RangeResponse, rpc_pb2.TxnResponse)
 
 
 class Reader:
-    """Sends requests that don't change the cluster."""
+    """Sends requests that don't change the cluster. A failed request raises `ClusterError`."""
 
     def __init__(self, cluster: Cluster, *, is_serializable: bool = False) -> None:
         self.cluster = cluster
@@ -90,7 +90,8 @@ class Reader:
         """Return the page that ends where `page` starts. The names before it are read forwards,
         because etcd loads a whole range with its values to return it in descending order."""
         names: deque[bytes] = deque(maxlen=PAGE_KEYS + 1)
-        start, count = page.range.start, 0
+        start = page.range.start
+        count = 0
         while start < page.start:
             part = self.part(KeyRange(start, page.start), NAMES_PER_CALL, page.revision)
             names.extend(key.key for key in part.keys)
@@ -140,7 +141,8 @@ class Reader:
         """Read one key at `revision` (0: newest). Return the key, or None if it doesn't exist,
         together with the cluster's newest revision."""
         answer = self._range(key, revision=revision)
-        read_slot.count(size_bytes := answer.ByteSize())
+        size_bytes = answer.ByteSize()
+        read_slot.count(size_bytes)
         if size_bytes > SMALL_BYTES:
             read_slot.take()  # decoding and rendering need many times the value's size
         found = conversion.key(answer.kvs[0], has_value=True) if answer.kvs else None
@@ -227,7 +229,8 @@ class Reader:
         )
 
     def recent_start(self, newest: int, compacted: int) -> int:
-        """The oldest revision that may be scanned or watched without the user's request."""
+        """The oldest revision that pages scan or watch by default. Replaying more history can
+        delay etcd's writes, so the user has to ask for that."""
         limit = clients.connection(self.cluster).replay_limit
         return self._read(lambda client: limit.recent_start(client, newest, compacted))
 
@@ -243,7 +246,8 @@ class Reader:
         """Yield all events of one revision. Raises a `ClusterError` if some may be missing."""
         scan = self.scan(keys, start=revision, until=revision)
         yield from scan
-        covered, endpoints = scan.covered(), ", ".join(self.cluster.endpoint_list)
+        covered = scan.covered()
+        endpoints = ", ".join(self.cluster.endpoint_list)
         if covered.compacted:
             raise Compacted("OUT_OF_RANGE", f"revision {revision} has been compacted", endpoints)
         if not covered.is_complete:
@@ -274,12 +278,14 @@ class Reader:
         if it has just expired or if the user lacks permission to read its keys."""
         ids = sorted(lease.ID for lease in self._read(Client.list_leases).leases)
         found: list[LeaseTime] = []
-        unseen, why = 0, ""
+        unseen = 0
+        why = ""
         for lease in ids[skip : skip + limit]:
             try:
                 lease_time = self.lease_time(lease, has_keys=True)
             except Denied as error:
-                unseen, why = unseen + 1, error.message
+                unseen += 1
+                why = error.message
                 continue
             if not lease_time.is_gone:
                 found.append(lease_time)
@@ -335,7 +341,8 @@ class Reader:
         was_missing = read_slot.is_missing
         self.take_read_slot(key)
         answer = self._read(call)
-        read_slot.count(size_bytes := answer.ByteSize())
+        size_bytes = answer.ByteSize()
+        read_slot.count(size_bytes)
         if was_missing and size_bytes <= SMALL_BYTES:
             read_slot.release()
         return answer

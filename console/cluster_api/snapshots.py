@@ -64,7 +64,8 @@ def keys_under(path: str, prefix: bytes) -> list[Key]:
     """Return the live keys of a snapshot file that start with `prefix`, in order."""
     records = (record for page in read(path) for record in page)
     last = {record.key: record.kv for record in records if record.key.startswith(prefix)}
-    return [kv for key in sorted(last) if (kv := last[key])]
+    versions = (last[key] for key in sorted(last))
+    return [kv for kv in versions if kv]
 
 
 def key_at(path: str, revision_key: bytes) -> Key | None:

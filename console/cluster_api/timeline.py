@@ -30,8 +30,10 @@ def windows(
     size: int,
     shows: Callable[[bytes], bool],
 ) -> Iterator[Window[TimelineEntry]]:
-    """Yield windows from revision `last` back to `first`, or until the time is up. They have only
-    the keys that `shows` accepts. `size` is the `next_size` of an earlier search, or 0."""
+    """Yield the changes in windows, which are ranges of revisions, from `last` back to `first`.
+
+    The search ends early after SEARCH_SECONDS. It includes only the keys that `shows` accepts.
+    `size` is the `next_size` of an earlier search, or 0. Raises `ClusterError`."""
     deadline = time.monotonic() + SEARCH_SECONDS
 
     def replay(start: int, until: int) -> Iterator[Event]:
@@ -50,8 +52,8 @@ def windows(
 
 
 def _newest_entries(start: int, events: Iterator[Event]) -> tuple[int, list[TimelineEntry]]:
-    """Summarize the events from revision `start`. Return the revision from which they fit in
-    memory, and those entries, newest first."""
+    """Summarize the events from revision `start`. If the entries exceed BYTES_MAX, drop the oldest.
+    Return the first revision that is still covered, and the entries, newest first."""
     kept: deque[TimelineEntry] = deque()
     kept_bytes = 0
     for entry in entries_of(events):
@@ -66,8 +68,8 @@ def _newest_entries(start: int, events: Iterator[Event]) -> tuple[int, list[Time
 def with_previous(reader: Reader, entries: list[TimelineEntry]) -> Iterator[TimelineEntry]:
     """Yield the entries, adding the previous version where their rows need it.
 
-    Windows are replayed without previous values, which can take minutes on etcd. Most are in older
-    entries, and the others are read when they are reached."""
+    Windows are replayed without previous versions, because etcd can take minutes to send them.
+    Most previous versions are found in older entries. The others are read when they are needed."""
     previous = _previous_versions(entries)
     missing = [
         entry.sample[0]
@@ -86,14 +88,16 @@ def with_previous(reader: Reader, entries: list[TimelineEntry]) -> Iterator[Time
 
 
 def _previous_versions(entries: list[TimelineEntry]) -> dict[int, Key | None]:
-    """By revision, the version that each entry's first put replaced, if another entry has it."""
-    written = [key for entry in entries if (key := entry.sample[0].now)]
+    """Find the version that each entry's first put replaced, among the other entries. The result
+    is indexed by the revision of the put."""
+    first_events = [entry.sample[0] for entry in entries]
+    written = [event.now for event in first_events if event.now]
     versions = {(key.key, key.create_revision, key.version): key for key in written}
-    return {
-        key.mod_revision: older
-        for key in written
-        if (older := versions.get((key.key, key.create_revision, key.version - 1)))
-    }
+    previous: dict[int, Key | None] = {}
+    for key in written:
+        if older := versions.get((key.key, key.create_revision, key.version - 1)):
+            previous[key.mod_revision] = older
+    return previous
 
 
 def _needs_previous(entry: TimelineEntry) -> bool:

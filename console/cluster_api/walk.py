@@ -43,7 +43,8 @@ class Walk:
                 has_values = False
                 answer = self._page(start, keys_only=True)
             except Compacted:
-                self.revision, self.restarts = 0, self.restarts + 1
+                self.revision = 0
+                self.restarts += 1
                 continue
             self.revision = self.revision or answer.header.revision
             self.total = self.seen + answer.count

@@ -50,7 +50,7 @@ class Writer(Reader):
     def sending(
         self, seconds: float | None = None, endpoint: Endpoint | None = None
     ) -> Iterator[Client]:
-        """Yield a client for one write, and add the outcome of the body to `sent`. `seconds`
+        """Yield a client for one write, and add the write's outcome to `sent`. `seconds`
         replaces the timeout. With `endpoint`, the write goes to that member only."""
         timeout = seconds or WRITE_SECONDS
         try:
@@ -105,17 +105,27 @@ class Writer(Reader):
         requests = [operation.request_delete_range for operation in txn_request(txn).success]
         try:
             with cluster_errors():
-                done = [client.write(lambda stubs: stubs.kv.DeleteRange, one) for one in requests]
+                responses = [
+                    client.write(lambda stubs: stubs.kv.DeleteRange, request)
+                    for request in requests
+                ]
         except ClusterError as failure:  # some of the keys may have been deleted
             raise OutcomeUnknown(failure.code, failure.message, failure.endpoint) from None
-        header = next((one for one in done if one.deleted), done[0]).header
-        answers = tuple(Answer(op, (), one.deleted) for op, one in zip(txn.then, done, strict=True))
+        first_deletion = next(
+            (response for response in responses if response.deleted), responses[0]
+        )
+        header = first_deletion.header
+        answers = tuple(
+            Answer(operation, (), response.deleted)
+            for operation, response in zip(txn.then, responses, strict=True)
+        )
         return TxnResult(True, header.revision, answers, header.cluster_id)
 
     def _holds(self, guard: Compare) -> bool:
         """Evaluate a guard of `unchanged` or `none_newer`."""
         newest = self.changed_last(KeyRange(guard.key, guard.end), 1)
-        revision, given = newest[0].mod_revision if newest else 0, int(guard.given)
+        revision = newest[0].mod_revision if newest else 0
+        given = int(guard.given)
         return revision == given if guard.sign == "=" else revision < given
 
     def grant_lease(self, seconds: int, lease: int = 0) -> LeaseTime:

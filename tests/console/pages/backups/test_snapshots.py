@@ -572,5 +572,5 @@ def test_snapshot_of_a_real_member_passes_the_integrity_check(
 def test_snapshot_download_fails_when_another_member_answers_at_the_address(cluster) -> None:
     found = Reader(cluster).health().rows[0].member
     wrong = Member(77, "m", False, (), found.status, reached_at=found.reached_at)
-    with pytest.raises(ClusterError, match="answers, not 4d"):
+    with pytest.raises(ClusterError, match="expected member 4d"):
         SnapshotStream(Reader(cluster), wrong)
