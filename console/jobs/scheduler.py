@@ -1,8 +1,8 @@
 """Periodic tasks: scheduled snapshots, cleanup after interrupted jobs, and expiry of uploads.
 
 They run in the process that holds the background lease. A schedule's `next_at` is advanced with a
-conditional UPDATE, so a snapshot starts once even while the lease changes hands. A missed snapshot
-is taken immediately.
+conditional UPDATE, so a snapshot starts once even while another process takes over the lease. A
+missed snapshot is taken immediately.
 """
 
 from __future__ import annotations
@@ -50,11 +50,12 @@ def scheduler() -> Ticker:
 
 def remove_expired_uploads(at: datetime | None = None) -> int:
     """Delete the uploaded backups that have expired by the time `at`; return their number."""
-    snapshots, removed = archive(), 0
+    snapshots = archive()
+    removed = 0
     for path in uploads.expired(snapshots.directory, at or now()):
         backup_index.drop(path)
         path.unlink(missing_ok=True)
-        log.info("removed %s of %s: its days are over", path.name, path.parent.name)
+        log.info("removed %s of %s: the upload has expired", path.name, path.parent.name)
         removed += 1
     return removed
 
@@ -65,10 +66,9 @@ def start_due_snapshots(at: datetime | None = None) -> list[Job]:
     started = []
     for schedule in SnapshotSchedule.objects.filter(is_on=True, next_at__lte=at):
         following = at + timedelta(minutes=schedule.every_minutes)
-        won = SnapshotSchedule.objects.filter(pk=schedule.pk, next_at=schedule.next_at).update(
-            next_at=following
-        )
-        if not won:
+        unchanged = SnapshotSchedule.objects.filter(pk=schedule.pk, next_at=schedule.next_at)
+        is_claimed = unchanged.update(next_at=following)
+        if not is_claimed:
             continue
         try:
             cluster = with_stored_user(schedule.cluster)

@@ -66,7 +66,8 @@ class Stopped(Exception):
 
     def __init__(self, detail: str, state: str = Job.State.STOPPED) -> None:
         super().__init__(detail)
-        self.detail, self.state = detail, state
+        self.detail = detail
+        self.state = state
 
 
 class Busy(Exception):
@@ -133,6 +134,7 @@ def mark_interrupted(older_than_seconds: float = 0, among: Iterable[int] | None 
 
 
 def _unfinished(job: Job) -> tuple[str, str]:
+    """Return the state and the detail for the step during which a job was interrupted."""
     if job.kind in READS_ONLY or job.kind in KEY_WRITES:
         return "interrupted", ""
     return "unknown", "the member may have finished"
@@ -142,7 +144,8 @@ def close(job: Job, state: str, detail: str) -> None:
     for step in job.steps:
         if step["state"] in {"waiting", "blocked"}:
             step["state"] = "not run"
-    job.state, job.detail = state, detail
+    job.state = state
+    job.detail = detail
     _update(job, "state", "detail", "steps", "result")
 
 
@@ -164,14 +167,17 @@ class Worker:
 
     def run(self) -> None:
         try:
-            state, detail = str(Job.State.DONE), self.work()
+            detail = self.work()
+            state = str(Job.State.DONE)
         except Stopped as stopped:
-            state, detail = stopped.state, stopped.detail
+            state = stopped.state
+            detail = stopped.detail
         except OperationalError:
             raise  # the heartbeats end, and the job is marked as interrupted
         except Exception as error:
-            log.exception("job %d", self.job.pk)
-            state, detail = Job.State.STOPPED, f"Internal console error: {type(error).__name__}."
+            log.exception("job %d failed", self.job.pk)
+            state = Job.State.STOPPED
+            detail = f"Internal console error: {type(error).__name__}."
         for step in self.job.steps:
             if step["state"] == "running":
                 step["state"] = "aborted" if state == Job.State.ABORTED else "failed"
@@ -189,12 +195,13 @@ class Worker:
             raise Stopped(self.aborted_text, Job.State.ABORTED)
         role = fresh.account.role_on(fresh.cluster) if fresh.account else None
         if role is None or role < self.needs:
-            raise Stopped(f"{fresh.account_name} is no longer {self.needs.label} here.")
+            raise Stopped(f"{fresh.account_name} no longer has the {self.needs.label} role.")
         if fresh.cluster.is_read_only and self.job.kind not in READS_ONLY:
             raise Stopped("The connection has become read-only.")
 
     def begin(self, step: JobStep, total: int = 0) -> None:
-        step["state"], step["total"] = "running", total
+        step["state"] = "running"
+        step["total"] = total
         self.save()
 
     def count(self, step: JobStep, done: int) -> None:
@@ -206,10 +213,12 @@ class Worker:
             self.check_allowed()
 
     def finish(self, step: JobStep, detail: str = "") -> None:
-        step["state"], step["detail"] = "done", detail
+        step["state"] = "done"
+        step["detail"] = detail
         self.save()
 
     def save(self) -> None:
+        """Save the steps and a heartbeat. Raises `Stopped` if the job was marked as interrupted."""
         self._saved_at = time.monotonic()
         self.job.heartbeat_at = now()
         if not _update(self.job, "steps", "heartbeat_at"):

@@ -14,7 +14,8 @@ from console.monitoring.ticker import Ticker
 TICK_SECONDS = 2.0
 
 Version = tuple[int, datetime, int]
-"""A connection's ID and everything whose change needs a new runner."""
+"""A connection's ID, the time of its last change, and the days to keep. If any of these changes,
+the runner is replaced."""
 
 
 class ContinuousBackups(Ticker):
@@ -37,12 +38,12 @@ class ContinuousBackups(Ticker):
                 turned_on.filter(pk=row.pk).update(error=error)
 
     def stop(self) -> None:
-        """Store the last changes and end."""
+        """Stop all runners. They store their last changes first."""
         super().stop()
         self._stop_runners(list(self._runners))
 
     def _keep_running(self, version: Version, row: ContinuousBackup) -> str:
-        """Start a runner unless there is one, and return why the backup fails."""
+        """Start the backup's runner if necessary. Return the backup's current error, or ""."""
         if not row.cluster.is_monitored:
             return "the connection has no stored etcd user"
         if version not in self._runners:

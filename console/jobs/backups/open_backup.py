@@ -59,7 +59,7 @@ class OpenBackup(Worker):
                 partial(self.count, step),
             )
         except (ArchiveError, BackupError, OSError) as error:
-            message = f"It cannot be opened: {error}."
+            message = f"The snapshot cannot be opened: {error}."
             if isinstance(error, BackupError) and uploads.is_upload(step["member"]):
                 archive().remove(f"{self.job.cluster.snapshot_directory}/{step['member']}")
                 message += " The uploaded file was removed."

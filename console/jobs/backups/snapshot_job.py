@@ -66,10 +66,12 @@ def archive() -> Archive:
 def source(health: Health, wanted: str = "") -> Member | None:
     """Choose the member to take a snapshot from: `wanted` if given, otherwise preferably a healthy
     follower. Learners are the last choice, because they refuse snapshots before etcd 3.4.28
-    (spec/maintenance.md N6). Without a quorum no member catches up, so the newest is chosen."""
+    (spec/maintenance.md N6). Without a quorum no member catches up, so the member with the longest
+    log is chosen."""
     rows = [row for row in health.rows if row.member.status and row.member.reached_at]
     if wanted:
         return next((row.member for row in rows if row.member.hex_id == wanted), None)
+    # Sorting is stable, so the last sort has the highest priority.
     rows.sort(key=lambda row: (row.severity, row.is_leader))
     if health.has_quorum:  # current data matters more than the severity of a full database
         rows.sort(key=lambda row: (row.member.is_learner, not row.is_dependable))
@@ -84,7 +86,8 @@ def intact_source(reader: Reader, health: Health) -> Member | None:
     alarm may name an intact member. Raises `Stopped`."""
     if not health.is_corrupt:
         return source(health)
-    intact = majority(hashes_now(reader, health)[0])
+    hashes, _ = hashes_now(reader, health)
+    intact = majority(hashes)
     if not intact:
         raise Stopped(
             "The members' data differs, and no majority has confirmed the same data. "
@@ -98,7 +101,7 @@ def stages() -> list[JobStep]:
     return [
         stage("Saved", "save"),
         stage("Verified", "verify"),
-        stage("Older ones removed", "retain"),
+        stage("Older snapshots removed", "retain"),
     ]
 
 
@@ -172,7 +175,8 @@ class SnapshotJob(Worker):
             try:
                 stream = self._download(member, file, save)
             except Stopped as stopped:
-                row.outcome, row.detail = Outcome.FAILED, stopped.detail
+                row.outcome = Outcome.FAILED
+                row.detail = stopped.detail
                 raise
             self.begin(verify)
             folder = self._store(snapshot, stream, file)
@@ -201,13 +205,16 @@ class SnapshotJob(Worker):
         snapshot.file = f"{folder}/{stored.name}"
         status = backup_status(str(self.archive.path(snapshot.file)))
         snapshot.state = Snapshot.State.VERIFIED
-        snapshot.size_bytes, snapshot.sha256 = stored.size_bytes, stream.sha256
-        snapshot.revision, snapshot.total_keys = status.revision, status.total_keys
+        snapshot.size_bytes = stored.size_bytes
+        snapshot.sha256 = stream.sha256
+        snapshot.revision = status.revision
+        snapshot.total_keys = status.total_keys
         snapshot.save()
         return folder
 
     def _failed(self, snapshot: Snapshot, reason: str) -> None:
-        snapshot.state, snapshot.detail = Snapshot.State.FAILED, reason
+        snapshot.state = Snapshot.State.FAILED
+        snapshot.detail = reason
         snapshot.save()
         if snapshot.file:  # retention would count it as a good one
             self.archive.remove(snapshot.file)
@@ -224,23 +231,29 @@ def _error_text(error: Exception) -> str:
 
 
 def discard_unfinished(cluster: Cluster | None = None) -> None:
-    """Discard the snapshots of interrupted jobs: those of `cluster`, whose lane the caller holds,
-    or those of all clusters that have no running snapshot job."""
+    """Mark the snapshots of interrupted jobs as failed.
+
+    A snapshot job passes its `cluster` before it begins. Without `cluster`, this applies to all
+    clusters that have no running snapshot job."""
     rows = Snapshot.objects.filter(state=Snapshot.State.WRITING)
     saving = Job.objects.filter(lane=Job.Lane.SNAPSHOT, state=Job.State.RUNNING).values("cluster")
-    for row in rows.filter(cluster=cluster) if cluster else rows.exclude(cluster__in=saving):
-        row.state, row.detail = Snapshot.State.FAILED, "the console stopped while saving it"
+    unfinished = rows.filter(cluster=cluster) if cluster else rows.exclude(cluster__in=saving)
+    for row in unfinished:
+        row.state = Snapshot.State.FAILED
+        row.detail = "the console stopped while saving it"
         row.save()
         if row.is_scheduled:
             retry_sooner(row.cluster)
 
 
 def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
-    """Apply the schedule's retention to the target in `folder`, and return the number of deleted
-    snapshots. Those outside it are deleted as soon as a newer one is, except the last of each
-    earlier cluster."""
+    """Delete the expired snapshots in `folder`, and return the number of deleted snapshots.
+
+    Other folders have snapshots of clusters that this connection used earlier. Such a snapshot is
+    deleted when a newer snapshot expires, but the last snapshot of each cluster is kept."""
     schedule = SnapshotSchedule.objects.filter(cluster=cluster, is_on=True).first()
-    count, days = (schedule.keep_count, schedule.keep_days) if schedule else (0, 0)
+    count = schedule.keep_count if schedule else 0
+    days = schedule.keep_days if schedule else 0
     retention = backup.Retention(seconds=days * 86400.0, snapshots=count)
     deleted = backup.apply_retention(_target(folder), retention, now().timestamp())
     verified = cluster.snapshots.filter(state=Snapshot.State.VERIFIED)
@@ -253,7 +266,8 @@ def apply_retention(cluster: Cluster, folder: str, actor: Any) -> int:
     for row in rows:
         backup_index.drop(archive().path(row.file))
         archive().remove(row.file)
-        row.state, row.detail = Snapshot.State.REMOVED, "by retention"
+        row.state = Snapshot.State.REMOVED
+        row.detail = "by retention"
         row.save()
         note(
             actor,

@@ -1,8 +1,9 @@
 """The job that frees up space. Each of its steps is optional: compact, defragment members one at a
 time, disarm the NOSPACE alarm, and test a write.
 
-`job.result` has the `revision` to compact at, and in `despite` the problems (`plan.problems`) that
-the user has accepted. Before each member, the job waits until the cluster has no other problem."""
+`job.result["revision"]` is the revision to compact at. `job.result["despite"]` lists the problems
+(`plan.problems`) that the user has accepted. Before it defragments a member, the job waits until
+the cluster has no other problem."""
 
 from __future__ import annotations
 
@@ -34,6 +35,8 @@ COMPACT = "compact"
 DISARM = "disarm"
 TEST = "test"
 TITLES = {COMPACT: "Compact the history", DISARM: "Clear the NOSPACE alarm", TEST: "Test a write"}
+FILE_SIZE = 0
+"""An index into a step's `before` and `after`, which are [file size, bytes in use]."""
 HEALTH_CHECKS_MAX = 120
 HEALTH_CHECK_SECONDS = 1.0
 TEST_LEASE_SECONDS = 10
@@ -96,6 +99,10 @@ def _sizes(member: Member) -> list[int] | None:
     return [status.db_size_bytes, status.db_in_use_bytes] if status else None
 
 
+def _freed_bytes(step: JobStep) -> int:
+    return max(0, step["before"][FILE_SIZE] - step["after"][FILE_SIZE])
+
+
 class FreeSpace(Worker):
     aborted_text = "The remaining steps were not run."
 
@@ -123,7 +130,7 @@ class FreeSpace(Worker):
         if growth and growth.bytes_a_day > 0 and room:
             days = max(0, min(room)) // growth.bytes_a_day
             self.job.result |= {"bytes_a_day": growth.bytes_a_day, "days": days}
-        freed = sum(max(0, step["before"][0] - step["after"][0]) for step in self._members)
+        freed = sum(_freed_bytes(step) for step in self._members)
         text = f"Freed {bytesize(freed)}." if self._members else "New writes reuse the space."
         return f"The cluster accepts writes. {text}" if TEST in self._stages else text
 
@@ -191,7 +198,9 @@ class FreeSpace(Worker):
         for _ in range(HEALTH_CHECKS_MAX):
             health = self._requests.read_health()
             self.check_allowed()
-            rejected = [found for found in health.problems if found.id == "credentials-rejected"]
+            rejected = [
+                problem for problem in health.problems if problem.id == "credentials-rejected"
+            ]
             if rejected and health.has_quorum and not any(row.member.status for row in health.rows):
                 raise Stopped(f"{rejected[0].summary} {rejected[0].advice}")  # waiting can't help
             new = [text for about, text in problems(health).items() if about not in accepted]
@@ -217,7 +226,7 @@ class FreeSpace(Worker):
             raise Stopped(f"{member.label} isn't responding.")
         size_bytes = member.status.db_size_bytes
         # A Keydeck member may have defragmented itself since this job's compaction.
-        if not step["before"] or step["before"][0] < size_bytes:
+        if not step["before"] or step["before"][FILE_SIZE] < size_bytes:
             step["before"] = _sizes(member)
         command = self._etcdctl.at(member.reached_at).line("defrag", command_timeout="1h")
 

@@ -127,11 +127,13 @@ class SizeScan(Worker):
     def _history(self, step: JobStep) -> None:
         newest, compacted = self.dependencies.window()
         result = self.job.result
-        result["newest"], result["compacted"] = newest, compacted
+        result["newest"] = newest
+        result["compacted"] = compacted
         step["total"] = newest - max(compacted, 1)
         reclaim = Reclaim(compacted, newest)
         events = 0
-        at, first = compacted + 1, compacted + 1
+        at = compacted + 1
+        first = compacted + 1
         result["read_to"] = at - 1
         while at <= newest:
             replayed, covered = self.dependencies.replay(at, newest)
@@ -146,7 +148,8 @@ class SizeScan(Worker):
             if read_to < at and not covered().is_complete:
                 self.finish(step, f"read up to revision {at - 1} of {newest}: no response")
                 return
-            result["read_to"], at = read_to, read_to + 1
+            result["read_to"] = read_to
+            at = read_to + 1
             if events >= EVENTS_MAX and at <= newest:
                 self.finish(step, f"read up to revision {read_to} of {newest}: scan limit reached")
                 return

@@ -72,6 +72,7 @@ def _versions(reader: Reader, names: Sequence[bytes], revision: int) -> dict[byt
 
 
 def _leases(reader: Reader) -> Callable[[int], bool]:
+    """Return a function that checks whether a lease still exists. It caches its results."""
     return cache(lambda lease: not reader.lease_time(lease).is_gone)
 
 
@@ -94,7 +95,8 @@ def delete_listed(reader: Reader, plan: Plan, keys: list[str]) -> Differences:
 
 
 def move_prefix(reader: Reader, plan: Plan, prefix: str, target: str) -> Differences:
-    """All keys are read at one revision, so the prefixes may overlap, as in /a/ to /a/old/."""
+    """Move the keys under `prefix` to `target`. All keys are read at one revision, so the prefixes
+    may overlap, as in /a/ to /a/old/. Raises `BadPlan` if a key is both moved and replaced."""
     source = parse(prefix)
     new = parse(target)
     revision = reader.newest_revision(prefix_range(source))
@@ -121,7 +123,8 @@ def from_file(
     restores: bool = False,
 ) -> Differences:
     """Write the keys in the plan's source file, which are under `prefix`. With `deletes`, also
-    delete the other keys under it. With `attaches`, the file's leases are of this cluster."""
+    delete the other keys under it. With `attaches`, keys keep the leases that the file names, if
+    these still exist. Raises `BadPlan` if the file has no keys and `deletes` is false."""
     name = parse(prefix)
     may_attach = _leases(reader) if attaches else _no_lease
     seen: set[bytes] = set()
@@ -139,7 +142,9 @@ def from_file(
                 found = difference(None, now, _no_lease)
                 yield found.under(name) if found else None
     elif not seen:
-        raise BadPlan(f"the source has no keys under {prefix}" if prefix else "there are no keys")
+        raise BadPlan(
+            f"the source has no keys under {prefix}" if prefix else "the source has no keys"
+        )
 
 
 def to_revision(
@@ -176,6 +181,7 @@ class _Write:
     value: bytes | None = None
 
     def is_last(self, now: Key | None) -> bool:
+        """Whether the key is still as this write left it. `now` is its current version."""
         if now is None or self.is_deletion:
             return now is None and self.is_deletion
         return now.mod_revision == self.revision if self.revision else now.value == self.value
@@ -206,10 +212,13 @@ def _undone(
                 difference(old[write.key], now[write.key], may_attach, restores=True)
                 for write in step
             ]
-            moved = now[step[0].key] if len(step) == 2 and any(found) else None
-            if moved and (moves_edits or step[0].is_last(moved)):
-                back = move(moved, step[1].key, now[step[1].key])
-                found = [leaving(back, old[moved.key], may_attach)]
+            is_move = len(step) == 2
+            if is_move and any(found):
+                new_name, old_name = step
+                moved = now[new_name.key]
+                if moved and (moves_edits or new_name.is_last(moved)):
+                    back = move(moved, old_name.key, now[old_name.key])
+                    found = [leaving(back, old[moved.key], may_attach)]
             has_changed = not all(write.is_last(now[write.key]) for write in step)
             for undoing in found:
                 yield undoing.with_caution(Caution.CHANGED, when=has_changed) if undoing else None
@@ -344,7 +353,9 @@ def _again(
         found = difference(wanted, now, may_attach, restores=old.is_permanent_put)
     if found is None:
         return None
-    has_changed = [one.base for one in found.changes] != [one.base for one in old.changes]
+    current_bases = [write.base for write in found.changes]
+    previewed_bases = [write.base for write in old.changes]
+    has_changed = current_bases != previewed_bases
     found = replace(found, cautions=found.cautions & ~old.cautions)
     return found.with_caution(Caution.CHANGED, when=has_changed)
 

@@ -81,7 +81,8 @@ class Facts:
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """The rows whose names contain `text`, of one kind, with one caution. Empty means any."""
+    """Selects rows by a `text` in their names, by their `kind`, and by a `caution`. An empty field
+    matches every row."""
 
     text: str = ""
     kind: str = ""
@@ -189,7 +190,7 @@ class Plan:
                     size += sum(change.size_bytes for change in found.changes)
                 if count >= KEYS_MAX or size > BYTES_MAX:
                     limits = f"{KEYS_MAX:,} keys or {BYTES_MAX >> 30} GiB"
-                    raise BadPlan(f"this involves more than {limits}: choose a longer prefix")
+                    raise BadPlan(f"the change involves more than {limits}: choose a longer prefix")
                 if found:
                     self._insert(found)
                 else:
@@ -210,7 +211,7 @@ class Plan:
             (
                 found.kind,
                 int(found.cautions),
-                "\n".join(show(one.key) for one in found.changes).casefold(),
+                "\n".join(show(write.key) for write in found.changes).casefold(),
                 *origin_columns,
                 change.key,
                 change.base,
@@ -285,8 +286,11 @@ class Plan:
             self._tick(page, ticked)
 
     def select(self, shown: Filter, how: str) -> None:
-        """Select "all" or "none" of the matching rows, or "only" them. A row with a caution isn't
-        added unless that caution is included, or is what the filter asks for."""
+        """Change the selection of the rows that match `shown`.
+
+        `how` is "all" to select them, "none" to deselect them, or "only" to select them and
+        deselect all other rows. A row with a caution is added only if the user has accepted that
+        caution (see `include`), or filters by it."""
         is_wanted = "(is_selected OR NOT cautions & ~(:caution | (SELECT included FROM plan)))"
         with self._database:
             self._select("0" if how == "none" else is_wanted, MATCHES, shown.parameters)
@@ -307,7 +311,8 @@ class Plan:
         return [number for (number,) in self._database.execute(query)]
 
     def digest(self, page: Sequence[int]) -> str:
-        """Identify the selection outside a page, which the page's form doesn't contain."""
+        """Return a hash of the selection on all other pages. A form posts this hash, so that
+        `applying` can detect that the selection has changed."""
         others = f"SELECT number FROM rows WHERE is_selected AND number NOT IN ({_list(page)})"
         numbers = self._value(f"SELECT group_concat(number) FROM ({others})") or ""
         return blake2b(numbers.encode(), digest_size=12).hexdigest()

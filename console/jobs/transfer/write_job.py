@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import chain, groupby
+from itertools import chain
 from typing import Any, ClassVar
 
 from console.audit_log import Outcome, etcdctl_for, recorded
@@ -46,6 +46,22 @@ def _command_of(cluster: Cluster, rows: Sequence[Row]) -> str:
     if len(rows) > COMMAND_KEYS_MAX:
         return f"# the first {COMMAND_KEYS_MAX} of {len(rows)} keys\n{command}"
     return command
+
+
+def _consecutive_runs(rows: Sequence[Row]) -> list[list[Row]]:
+    """Split rows at each gap in their numbers: 1, 2, 5 becomes [1, 2] and [5]."""
+    runs: list[list[Row]] = []
+    next_number: int | None = None
+    for row in rows:
+        if row.number != next_number:
+            runs.append([])
+        runs[-1].append(row)
+        next_number = row.number + 1
+    return runs
+
+
+def _leases_of(row: Row) -> set[int]:
+    return {change.lease for change in row.difference.changes if change.lease}
 
 
 def batches_of(plan: Plan, rows: Iterator[Row]) -> Iterator[list[Row]]:
@@ -125,6 +141,7 @@ class WriteJob(_PlanJob):
         rows = plan.selected()
         if plan.facts.listed_at and self.step["total"] > batches.OPS_MAX:
             parts = blocks(rows, RANGE_KEYS_MAX)
+            # Only the parts that can't be deleted as ranges remain for the batches.
             rows = chain.from_iterable(part for part in parts if not self._delete_ranges(part))
         self.rows_max = batches.OPS_MAX
         for batch in batches_of(plan, rows):
@@ -155,8 +172,8 @@ class WriteJob(_PlanJob):
         """Delete neighbouring keys as ranges, in one revision. Returns False if the keys have to
         be deleted one by one: there are too many ranges, or one has changed."""
         ranges: dict[KeyRange, int] = {}
-        for _, run in groupby(enumerate(rows), lambda pair: pair[1].number - pair[0]):
-            keys = [row.difference.key for _, row in run]
+        for run in _consecutive_runs(rows):
+            keys = [row.difference.key for row in run]
             ranges[KeyRange(keys[0], after(keys[-1]))] = len(keys)
         listed_at = self.plan.facts.listed_at
         if len(ranges) > batches.OPS_MAX or self.revision < listed_at:
@@ -175,7 +192,7 @@ class WriteJob(_PlanJob):
     def _write(self, rows: list[Row]) -> set[int]:
         """Write all rows. If that is not possible, return the numbers of those that have changed
         or whose lease has ended."""
-        leases = {row.number: {one.lease for one in row.difference.changes} - {0} for row in rows}
+        leases = {row.number: _leases_of(row) for row in rows}
         used = set(chain.from_iterable(leases.values()))
         if ended := {lease for lease in used if self.writer.lease_time(lease).is_gone}:
             return {number for number, own in leases.items() if own & ended}

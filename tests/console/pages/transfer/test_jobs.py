@@ -137,7 +137,7 @@ def test_undo_ignores_what_others_did_to_unwritten_keys(
     assert [row.outcome for row in AuditRow.objects.order_by("id")] == ["done", "failed"]
 
 
-@pytest.mark.parametrize("loss", ["no longer editor", "become read-only"])
+@pytest.mark.parametrize("loss", ["no longer has the editor role", "become read-only"])
 def test_job_stops_when_its_account_loses_permission(
     as_editor, prefix, page, monkeypatch, loss: str
 ) -> None:
