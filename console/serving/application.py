@@ -54,7 +54,8 @@ class BasePath:
         self._application = application
 
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
-        base, path = settings.BASE_PATH, scope["path"]
+        base = settings.BASE_PATH
+        path = scope["path"]
         if f"{path}/".startswith(f"{base}/"):
             path = path.removeprefix(base) or "/"
         scope["path"] = base + path if scope["type"] == "http" else path

@@ -39,7 +39,9 @@ from kvserver.platform.process_limits import raise_limit
 EXIT_SECONDS_MAX = 10.0
 """Enough for a write in progress to end and be recorded in the audit log."""
 CERTIFICATES_RELOAD_SECONDS = 60.0
-CA, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
+CA = "ca.crt"
+CERTIFICATE = "tls.crt"
+KEY = "tls.key"
 
 
 def prepare(name: str = "", endpoints: Sequence[str] = ()) -> None:
@@ -148,14 +150,16 @@ def read_certificates(*, is_start: bool = False) -> None:
     is_emptied = (cluster.tls_ca and not ca) or (cluster.tls_certificate and not certificate)
     if is_emptied and not is_start:
         raise ValueError(f"{CA} or {CERTIFICATE} is empty; restart the console if that is intended")
-    cluster.tls_ca, cluster.tls_certificate = ca, certificate
+    cluster.tls_ca = ca
+    cluster.tls_certificate = certificate
     _check_certificates(cluster, key)
     cluster.tls_key_encrypted = encrypt(key)
     cluster.save(update_fields=["tls_ca", "tls_certificate", "tls_key_encrypted", "changed_at"])
 
 
 def _check_certificates(cluster: Cluster, key: str) -> None:
-    ca, certificate = cluster.tls_ca.encode(), cluster.tls_certificate.encode()
+    ca = cluster.tls_ca.encode()
+    certificate = cluster.tls_certificate.encode()
     if b"PRIVATE KEY-----" in ca + certificate:
         raise ValueError(f"only {KEY} may contain a private key")
     endpoints = tuple(map(Endpoint.parse, cluster.endpoint_list))

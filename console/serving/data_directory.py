@@ -28,6 +28,7 @@ from console.encryption import create_key, write_secret
 
 
 def create_files(data_dir: Path, console_dir: Path) -> None:
+    """Create the directories and keys that don't exist yet. Raises `CommandError`."""
     try:
         for directory in (data_dir, console_dir):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -30,6 +30,7 @@ def setup_lock() -> Iterator[None]:
 
 
 def check_database() -> None:
+    """Raise `CommandError` if the console's database can't be opened."""
     try:
         connection.ensure_connection()
     except DatabaseError as error:
@@ -40,7 +41,8 @@ def check_database() -> None:
 
 
 def check_keys() -> None:
-    """Reject keys with which sessions or stored secrets would not work."""
+    """Raise `CommandError` if the encryption key is invalid, or if another console process uses a
+    different secret key."""
     try:
         encrypt("test")
     except ValueError:
@@ -55,6 +57,7 @@ def check_keys() -> None:
 
 
 def migrate() -> None:
+    """Create or update the console's tables. Raises `CommandError`."""
     try:
         call_command("migrate", verbosity=0, interactive=False)
     except (DatabaseError, MigrationSchemaMissing) as error:

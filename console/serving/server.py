@@ -1,6 +1,6 @@
 """The daphne web server with three additions. Importing this module installs daphne's reactor.
 
-- A request body above the limit gets status 413, and a URL 414.
+- A request gets status 413 if its body is too large, and 414 if its URL is too long.
 - A response waits for its reader, so that a large download isn't buffered in memory.
 - The connection closes if a view fails during its response, so that the browser stops waiting."""
 

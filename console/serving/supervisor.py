@@ -50,7 +50,8 @@ class LocalMember:
 
     @property
     def listen_client_urls(self) -> str:
-        """The URL on `client_host` and, unless that includes it, the console's `client_url`."""
+        """The value of --listen-client-urls. The member listens on `client_host`, and always on the
+        loopback address, which the console uses."""
         host = f"[{self.client_host}]" if ":" in self.client_host else self.client_host
         url = f"http://{host}:{self.client_port}"
         if self.client_host in (HOST, "localhost", "0.0.0.0", "::"):
@@ -161,7 +162,7 @@ class Child:
             code = self.status()
             if code is not None:
                 raise ChildEnded(
-                    f"{self.name} ended with status {code} before it was ready{self.log_tail()}"
+                    f"{self.name} exited with status {code} before it was ready{self.log_tail()}"
                 )
             if time.monotonic() > deadline:
                 self.stop()
@@ -264,13 +265,13 @@ class Supervisor:
             time.sleep(WATCH_SECONDS)
             for member in [child for child in running if child.status() is not None]:
                 running.remove(member)
-                ended = f"{member.name} ended by itself with status {member.status()}"
+                ended = f"{member.name} exited unexpectedly with status {member.status()}"
                 if not running:
                     raise ChildFailed(ended + member.log_tail())
                 self._report(f"{ended}; the others keep running.{member.log_tail()}")
             if self._console.status() is not None:
                 self._report(
-                    f"the console ended with status {self._console.status()} and is started again."
+                    f"the console exited with status {self._console.status()}; restarting it."
                 )
                 time.sleep(RESTART_SECONDS)
                 self._console.spawn()

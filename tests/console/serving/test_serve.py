@@ -118,7 +118,9 @@ def test_serve_with_three_members_continues_after_one_fails(tmp_path: Path) -> N
         assert urllib.request.urlopen(process.base + "/login").status == 200
         pids = process.member_pids()
         os.kill(pids[1], signal.SIGKILL)
-        process.wait_until(lambda: "keydeck-2 ended by itself with status -9" in process.output())
+        process.wait_until(
+            lambda: "keydeck-2 exited unexpectedly with status -9" in process.output()
+        )
         assert urllib.request.urlopen(process.base + "/login").status == 200
         process.wait_until(lambda: is_written(urls[0]))
     finally:
@@ -170,7 +172,7 @@ def test_killed_console_is_restarted_and_the_member_continues(served: ServeProce
     member, console = served.member_pid(), served.console_pid()
     os.kill(console, signal.SIGKILL)
     served.wait_until(lambda: served.output().count("Ctrl-C stops it.") == 2)
-    assert "the console ended with status -9 and is started again" in served.output()
+    assert "the console exited with status -9; restarting it" in served.output()
     assert urllib.request.urlopen(served.base + "/login").status == 200
     assert served.console_pid() != console
     assert served.member_pid() == member
@@ -211,7 +213,7 @@ def test_serve_exits_when_its_only_member_fails(served: ServeProcess) -> None:
     served.start()
     served.kill_member()
     assert served.wait() == 1
-    assert "the member ended by itself" in served.output()
+    assert "the member exited unexpectedly" in served.output()
 
 
 def test_port_in_use_is_reported(tmp_path: Path) -> None:
@@ -250,7 +252,7 @@ def test_member_that_fails_to_start_is_reported(tmp_path: Path) -> None:
     process = ServeProcess(tmp_path / "data", member=[sys.executable, str(member)])
     process.spawn()
     assert process.wait() == 1
-    assert "the member ended with status" in process.output()
+    assert "the member exited with status" in process.output()
     assert "the disk is missing" in process.output()
 
 
