@@ -119,7 +119,8 @@ class Command(BaseCommand):
         # before its reactor installs a handler, and an exception raised in a finalizer would be
         # lost.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
-        host, port = options["console_host"], options["console_port"]
+        host = options["console_host"]
+        port = options["console_port"]
         command = [
             *(sys.executable, sys.argv[0], "serve", "--no-member"),
             f"--endpoints={','.join(endpoints)}",
@@ -183,8 +184,9 @@ class Command(BaseCommand):
         host = options["console_host"]
         if host in ("0.0.0.0", "::"):  # not addresses for a browser
             host = "localhost"
-        address = f"http://{f'[{host}]' if ':' in host else host}:{options['console_port']}"
-        address += settings.BASE_PATH
+        elif ":" in host:  # IPv6
+            host = f"[{host}]"
+        address = f"http://{host}:{options['console_port']}{settings.BASE_PATH}"
         self.stdout.write("")
         self.stdout.write(f"  Console   {address}")
         self.stdout.write(f"  Cluster   {', '.join(endpoints)}")
