@@ -1,4 +1,6 @@
-"""Raises and resolves alerts. All state is in the database, so a restart repeats and loses none."""
+"""Raises and resolves alerts.
+
+All state is in the database, so a restart neither repeats nor loses an alert."""
 
 from __future__ import annotations
 
@@ -41,7 +43,8 @@ from kvserver.admin.health.diagnosis import Severity
 
 CHECK_SECONDS = 10.0
 PENDING_CHECKS = 5
-"""How many good checks a pending problem outlasts. Checks can miss a short outage."""
+"""A pending alert is kept for this many checks that don't find its problem, because a check can
+miss a short outage."""
 RETENTION = timedelta(days=90)
 
 
@@ -50,7 +53,8 @@ def alert_checks() -> Ticker:
 
 
 def check_clusters() -> None:
-    """Update the alerts of all clusters. An error with one cluster doesn't stop the others."""
+    """Update the alerts of all clusters. An error with one cluster doesn't stop the others; all
+    errors are raised at the end, as an `ExceptionGroup`."""
     orphans = Alert.objects.filter(cluster=None).exclude(scope="")
     _close(orphans, "The connection was removed from the console.")
     errors = []
@@ -185,5 +189,7 @@ def _record(cluster: Cluster | None, problem: Problem) -> None:
         defaults={**current, "cluster": cluster, "key": key, "first_members": _members(problem)},
     )
     checks = min(alert.checks + 1, problem.checks_min)
-    fired_at = alert.fired_at or (now() if checks == problem.checks_min else None)
+    fired_at = alert.fired_at
+    if fired_at is None and checks == problem.checks_min:
+        fired_at = now()
     Alert.objects.filter(pk=alert.pk).update(**current, checks=checks, fired_at=fired_at)

@@ -66,7 +66,7 @@ class Change:
 
     @property
     def time_text(self) -> str:
-        """Everything that is known about the time."""
+        """The time in full, or its known bounds, such as "between … and …"."""
         if self.since is None:
             return f"before {time_text(self.at)}" if self.until else "at an unknown time"
         if self.since == self.until:
@@ -132,7 +132,8 @@ def _verified_records(
 ) -> Iterator[Authorship]:
     store_id = ""
     for record in Authorship.objects.filter(cluster=cluster, revision__in=shown).order_by("pk"):
-        item, change = shown[record.revision], times[record.revision]
+        item = shown[record.revision]
+        change = times[record.revision]
         skew = CLOCK_SKEW_MAX if change.precision == "exact" else timedelta()
         is_outdated = change.since is not None and record.at + skew < change.since
         if isinstance(item, int) or is_outdated or not _has_written(record, item):

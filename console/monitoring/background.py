@@ -23,9 +23,9 @@ from console.monitoring.ticker import Ticker
 
 RENEW_SECONDS = 3.0
 VALID_SECONDS = 12.0
-"""The holder starts no task if its last renewal is older."""
+"""The holder starts tasks only for this long after it has renewed the lease."""
 TAKEOVER_SECONDS = 20.0
-"""Another process takes the lease if the last renewal is older."""
+"""Another process takes the lease if it hasn't been renewed for this long."""
 STALL_SECONDS = 120.0
 """A task has stalled if its next successful run is overdue by this long."""
 
@@ -37,7 +37,9 @@ class Lease:
 
     def __init__(self) -> None:
         self.process = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
-        self._held_since = self._valid_until = self._claimed_at = float("-inf")
+        self._held_since = float("-inf")
+        self._valid_until = float("-inf")
+        self._claimed_at = float("-inf")
 
     @property
     def is_active(self) -> bool:
@@ -55,7 +57,8 @@ class Lease:
 
     def renew(self) -> None:
         """Extend the lease, or take it if it is free or has expired."""
-        started, is_ours = monotonic(), False
+        started = monotonic()
+        is_ours = False
         try:
             is_ours = self._claim()
             self._claimed_at = started
@@ -77,7 +80,8 @@ class Lease:
         available = Q(process=self.process) | ~_is_current()
         if BackgroundLease.objects.filter(available).update(**ours):
             return True
-        return BackgroundLease.objects.get_or_create(pk=1, defaults=ours)[1]
+        _, is_created = BackgroundLease.objects.get_or_create(pk=1, defaults=ours)
+        return is_created
 
 
 lease = Lease()

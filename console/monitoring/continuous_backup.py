@@ -28,7 +28,7 @@ class Span:
 class BackupState:
     setting: ContinuousBackup
     spans: list[Span]
-    """The most recent one is first."""
+    """The periods and gaps, newest first."""
     error: str
 
     @property
@@ -37,23 +37,28 @@ class BackupState:
 
     @cached_property
     def damage(self) -> str:
-        """Why the newest state can't be restored, if so. Lists the last hours' changes."""
+        """Why the newest state can't be restored, or "" if it can. This can be slow, because it
+        lists the stored changes of the last hours."""
+        newest = next((span.period for span in self.spans if span.period), None)
+        if newest is None:
+            return ""
         try:
-            for period in [span.period for span in self.spans if span.period][:1]:
-                period.at_revision(period.last_revision)
+            newest.at_revision(newest.last_revision)
         except BackupError as error:
             return str(error)
         return ""
 
     @property
     def lag_seconds(self) -> float | None:
-        """An end in the future counts too, so that a wrong clock doesn't hide a lag."""
+        """The time between now and the end of the backup. An end in the future also counts as a
+        lag, so that a wrong clock doesn't hide a problem."""
         until = self.restorable_until
         return abs(now() - until).total_seconds() if until else None
 
     @property
     def is_lagging(self) -> bool:
-        """A backup that has just been turned on gets time for its first snapshot."""
+        """Whether the backup is more than LAG_MAX behind. A backup that has just been turned on
+        isn't lagging, because it needs time for its first snapshot."""
         times = filter(None, (self.setting.changed_at, self.restorable_until))
         return self.setting.is_on and all(abs(now() - time) > LAG_MAX for time in times)
 
@@ -72,7 +77,7 @@ def _open_choice(periods: list[Period]) -> str:
     if not periods:
         return ""
     target = periods[-1].target
-    catalog = Catalog(target, tuple(one for one in periods if one.target == target), {})
+    catalog = Catalog(target, tuple(period for period in periods if period.target == target), {})
     if len(catalog.candidates) == 1:
         return ""
     return (

@@ -33,13 +33,14 @@ RETRY_PERIOD = timedelta(hours=24)
 REPEAT_INTERVAL = timedelta(minutes=1)
 """The minimum time between two equal messages about an alert that flaps."""
 
-Event, State = Delivery.Event, Delivery.State
+Event = Delivery.Event
+State = Delivery.State
 
 log = logging.getLogger(__name__)
 
 
 class Dispatcher:
-    """Sends due messages, in one thread per recipient so that a slow one delays no other."""
+    """Sends due messages. Each recipient has a thread, so a slow recipient delays no others."""
 
     def __init__(self) -> None:
         self.threads: dict[int, Thread] = {}
@@ -59,18 +60,25 @@ def alert_deliveries() -> Ticker:
 
 def queue_messages() -> None:
     """Create the missing messages, and hold or release those of silenced alerts."""
-    recipients, silences = list(NotificationTarget.objects.all()), Silence.active()
+    recipients = list(NotificationTarget.objects.all())
+    silences = Silence.active()
     for alert in Alert.objects.firing():
-        is_silenced = any(silence.covers(alert) for silence in silences)
-        old, new = (
-            (State.PENDING, State.SILENCED) if is_silenced else (State.SILENCED, State.PENDING)
-        )
         _detach_superseded(alert)
-        messages = alert.deliveries.filter(event=Event.FIRING, state=old)
-        (messages if is_silenced else messages.filter(title=alert.title)).update(state=new)
+        messages = alert.deliveries.filter(event=Event.FIRING)
+        if any(silence.covers(alert) for silence in silences):
+            state = State.SILENCED
+            messages.filter(state=State.PENDING).update(state=state)
+        else:
+            state = State.PENDING
+            messages.filter(state=State.SILENCED, title=alert.title).update(state=state)
         for recipient in recipients:
             if alert.severity >= recipient.level_min:
-                _queue(alert, recipient, Event.FIRING, new)
+                _queue(alert, recipient, Event.FIRING, state)
+    _queue_resolutions()
+
+
+def _queue_resolutions() -> None:
+    """Create a "resolved" message for each "firing" message whose alert has ended."""
     unanswered = (
         Delivery.objects.filter(event=Event.FIRING, alert__resolved_at__gt=now() - RETRY_PERIOD)
         .exclude(state=State.SILENCED, attempts=0)
@@ -178,7 +186,8 @@ def _send_due(recipient_id: int) -> None:
 
 def attempt(delivery: Delivery) -> None:
     """Send a message and store the result, unless another process has claimed this attempt."""
-    row, number = Delivery.objects.filter(pk=delivery.pk), delivery.attempts + 1
+    row = Delivery.objects.filter(pk=delivery.pk)
+    number = delivery.attempts + 1
     unclaimed = row.filter(state=State.PENDING, attempts=delivery.attempts)
     is_ours = unclaimed.update(attempts=number, attempted_at=now(), next_at=now() + CLAIM)
     if not (is_ours and delivery.recipient):

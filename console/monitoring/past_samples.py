@@ -18,8 +18,12 @@ def revisions_before(cluster: Cluster) -> list[tuple[str, int]]:
     """Suggest revisions to compact at, as (label, revision) pairs. Each one keeps the history of
     one of the periods in KEPT_HOURS."""
     sampled = sampled_revisions(cluster)
-    found = {hours: sampled.bounds(now() - timedelta(hours=hours))[0] for hours in KEPT_HOURS}
-    return [(f"the last {hours} h", revision) for hours, revision in found.items() if revision]
+    suggestions = []
+    for hours in KEPT_HOURS:
+        lowest, _ = sampled.bounds(now() - timedelta(hours=hours))
+        if lowest:
+            suggestions.append((f"the last {hours} h", lowest))
+    return suggestions
 
 
 def sizes_in_use(cluster: Cluster) -> list[tuple[datetime, int]]:

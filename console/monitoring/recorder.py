@@ -29,7 +29,8 @@ from kvserver.admin.health.diagnosis import Health
 SAMPLE_SECONDS = 10
 THIN_EVERY_SECONDS = 300.0
 CLUSTERS_AT_ONCE = 8
-HOUR, DAY = 3600, 24 * 3600
+HOUR = 3600
+DAY = 24 * 3600
 
 
 class SamplingTask:
@@ -55,7 +56,8 @@ def recorder() -> Ticker:
 
 
 def health_polls() -> Ticker:
-    """Return the ticker that keeps the menus' health current in a process that doesn't record."""
+    """Return the ticker that polls the clusters while another process records the samples. The
+    menus need these polls to show each cluster's health."""
 
     def poll() -> None:
         if not lease.is_held:
@@ -103,7 +105,8 @@ def record(cluster: Cluster, health: Health, second: int) -> None:
 
 def _rows(cluster: Cluster, health: Health, second: int) -> Iterable[Sample]:
     for row in health.rows:
-        member, status = row.member, row.member.status
+        member = row.member
+        status = row.member.status
         sample = Sample(
             cluster=cluster,
             second=second,

@@ -1,4 +1,4 @@
-"""Warns that a cluster's revision has gone back. It looks healthy in any single poll."""
+"""Warns that a cluster's revision has gone back, which a single poll can't detect."""
 
 from __future__ import annotations
 
@@ -21,12 +21,14 @@ class RevisionDrop:
         """Add a poll, and return the finding if the revision has gone back recently."""
         leader = health.leader.status if health.leader else None
         if not was_restored(health.revision - self._revision):
-            self._revision, self._lower_in_term = health.revision, 0
+            self._revision = health.revision
+            self._lower_in_term = 0
         elif health.has_quorum and leader and not leader.applied_lag:
             # One poll isn't enough: a new leader may not know yet which entries are committed.
             # It does after that poll's linearizable read, so the second must be in the same term.
             if self._lower_in_term == health.term:
-                self._finding, self._found_at = _finding(self._revision, health.revision), now
+                self._finding = _finding(self._revision, health.revision)
+                self._found_at = now
                 self._revision = health.revision
             self._lower_in_term = health.term
         return self._finding if now - self._found_at < SHOWN_SECONDS else None

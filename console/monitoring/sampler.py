@@ -45,15 +45,18 @@ class Poll:
     last_status: dict[int, Member]
     taken_at: datetime = field(default_factory=lambda: datetime.now(UTC))
     is_tunnel: bool = False
-    """Whether the connection leads to only some of the running members, and always has."""
+    """Whether some running members have never been reachable, as through an SSH tunnel."""
     endpoints_to_add: Sequence[str] = ()
     """The addresses of the other voters, if the connection depends on one member or is down."""
 
     def servers(self, member: Member | None = None) -> list[Server]:
         """The server that `member` ran when it last responded. If that is unknown, the servers of
-        the other members, or else both."""
+        the other members, or else both Keydeck and etcd."""
         seen = [*self.last_status.values(), *(row.member for row in self.health.rows)]
-        known = {each.id: each.status.server for each in seen if each.status and each.status.server}
+        known: dict[int, Server] = {}
+        for other in seen:
+            if other.status and other.status.server:
+                known[other.id] = other.status.server
         if member and member.id in known:
             return [known[member.id]]
         return sorted(set(known.values()) or Server)
@@ -61,6 +64,8 @@ class Poll:
 
 @dataclass(slots=True)
 class _Slot:
+    """The last poll of one connection, and the state that is kept between its polls."""
+
     lock: threading.Lock = field(default_factory=threading.Lock)
     taken_at: float = float("-inf")
     poll: Poll | None = None
@@ -69,6 +74,17 @@ class _Slot:
     revision_drop: RevisionDrop = field(default_factory=RevisionDrop)
     divergence: Finding | None = None
     stamp: object = None
+    """The connection's `changed_at`. Changed settings get a new slot."""
+
+    def remember(self, members: Sequence[Member], now: float) -> None:
+        """Store the status of the members that responded, and drop that of removed members."""
+        for member in members:
+            if member.status:
+                self.seen_at[member.id] = now
+                self.last[member.id] = member
+        self.last = {
+            member.id: self.last[member.id] for member in members if member.id in self.last
+        }
 
 
 class Sampler:
@@ -147,13 +163,7 @@ class Sampler:
         health = Reader(cluster).health()
         members = [row.member for row in health.rows]
         now = time.monotonic()
-        for member in members:
-            if member.status:
-                slot.seen_at[member.id] = now
-                slot.last[member.id] = member
-        slot.last = {
-            member.id: slot.last[member.id] for member in members if member.id in slot.last
-        }
+        slot.remember(members, now)
         seen = {
             member.id: now - slot.seen_at[member.id] if member.id in slot.seen_at else None
             for member in members
@@ -177,16 +187,25 @@ class Sampler:
         slot.divergence = _divergence(cluster, health, slot.divergence)
         if slot.divergence:
             health = _with_finding(health, slot.divergence)
-        voters = [m for m in members if m.status and not m.is_learner]
-        is_direct = any(m.reached_at in used.intersection(m.endpoints) for m in voters)
-        others = [m.reached_at for m in voters if m.reached_at not in used]
-        to_add = others if not used or (is_direct and len(used) == 1) else []
+        to_add = _endpoints_to_add(members, used)
         return Poll(health, seen, dict(slot.last), is_tunnel=is_tunnel, endpoints_to_add=to_add)
 
 
+def _endpoints_to_add(members: Sequence[Member], used: set[str]) -> list[str]:
+    """Compute `Poll.endpoints_to_add`. `used` has the connection's endpoints that respond."""
+    voters = [member for member in members if member.status and not member.is_learner]
+    is_direct = any(voter.reached_at in used.intersection(voter.endpoints) for voter in voters)
+    depends_on_one_member = is_direct and len(used) == 1
+    if not used or depends_on_one_member:
+        return [voter.reached_at for voter in voters if voter.reached_at not in used]
+    return []
+
+
 def _divergence(cluster: Cluster, health: Health, known: Finding | None) -> Finding | None:
-    """Find different data without an alarm. A `known` finding lasts as long as the gap, because
-    writes between the reads can hide it from them."""
+    """Return a finding if the members' data differs although there is no CORRUPT alarm.
+
+    Concurrent writes can hide the difference from one check. So an earlier finding, `known`, is
+    kept for as long as the members report different revisions."""
     if not health.has_quorum or health.is_corrupt or not has_revision_gap(health):
         return None
     return Reader(cluster).compare_revisions(health) or known
@@ -213,7 +232,7 @@ def _stopped_responding(health: Health, members: Sequence[Member]) -> Health:
 
 
 def _through_tunnel(health: Health) -> Health:
-    """Remove the findings that only say how little a tunnel shows."""
+    """Remove the warnings about unreachable members, which are expected behind a tunnel."""
     quorum = health.quorum_finding
     if quorum.severity is Severity.OK:
         quorum = replace(quorum, summary="The cluster has a quorum.")

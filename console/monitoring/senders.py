@@ -21,7 +21,7 @@ TIMEOUT_SECONDS = 15.0
 ADDRESS_CHARS_MAX = 2000
 HTTP_SCHEMES = ("http", "https")
 ANY_HOST_SCHEMES = (*HTTP_SCHEMES, "json", "jsons", "form", "forms", "xml", "xmls")
-"""Schemes that can request any path. In most others, the place of the host holds a token."""
+"""Schemes that can request any path. Most other schemes have a token instead of a host name."""
 METADATA_NETWORKS = tuple(
     map(ip_network, ("169.254.0.0/16", "fe80::/10", "fd00:ec2::254", "100.100.100.200"))
 )
@@ -62,7 +62,10 @@ def send(address: str, payload: dict[str, Any]) -> None:
         try:
             _check_host(address)
             service = _service(address)
-            _notify(service, payload) if service else _post(address, payload)
+            if service:
+                _notify(service, payload)
+            else:
+                _post(address, payload)
             result.set_result(None)
         except SendError as error:
             result.set_exception(error)
@@ -91,18 +94,21 @@ def _service(address: str) -> Any:
         raise SendError(INVALID)
     if FILE_OPTION.search(unquote(address)):
         raise SendError("Options that read files, such as template, aren't allowed.")
-    service.redirects, service.overflow_mode = False, OverflowMode.TRUNCATE
+    service.redirects = False
+    service.overflow_mode = OverflowMode.TRUNCATE
     return service
 
 
 def _check_host(address: str) -> None:
+    """Raise `SendError` if the host resolves to a link-local or cloud metadata address."""
     is_host = address.partition("://")[0].lower() in ANY_HOST_SCHEMES
     flags = 0 if is_host else socket.AI_NUMERICHOST  # a token must not be sent to DNS
     try:
         found = socket.getaddrinfo(unquote(urlsplit(address).hostname or ""), None, flags=flags)
     except (OSError, UnicodeError):
         return  # a proxy may resolve the name; otherwise the request fails
-    for *_, (host, *_) in found:
+    for *_, socket_address in found:
+        host = socket_address[0]
         ip = ip_address(host)
         ip = getattr(ip, "ipv4_mapped", None) or ip
         if any(ip in network for network in METADATA_NETWORKS):
@@ -134,7 +140,8 @@ def _notify(service: Any, payload: dict[str, Any]) -> None:
     from apprise import Apprise
 
     is_resolved = payload["state"] == "resolved"
-    label = payload["state" if payload["state"] != "firing" else "severity"].capitalize()
+    label = payload["severity"] if payload["state"] == "firing" else payload["state"]
+    label = label.capitalize()
     title = f"[{label}] {payload['cluster'] or 'Keydeck'}: {payload['title']}"
     kind = {"Resolved": "success", "Critical": "failure", "Warning": "warning"}.get(label, "info")
     if service.service_name == "Pager Duty":
@@ -150,4 +157,6 @@ def _notify(service: Any, payload: dict[str, Any]) -> None:
     with Apprise(service).notify(body, title, kind) as result:
         if not result:
             status = re.search(r"error=(\d{3})\b", " ".join(log.message for log in result.logs()))
-            raise SendError(f"HTTP {status[1]}" if status else "Not accepted or not reachable")
+            if status:
+                raise SendError(f"HTTP {status[1]}")
+            raise SendError("The service is unreachable or rejected the message")

@@ -24,7 +24,8 @@ from kvserver.admin.health.facts import MemberStatus
 WAIT_SECONDS = 0.8
 HOUR_SECONDS = 3600
 SLOT_SECONDS = 120
-SPARK_WIDTH, SPARK_HEIGHT = 84, 20
+SPARK_WIDTH = 84
+SPARK_HEIGHT = 20
 UNKNOWN = Verdict(Severity.WARN, "Unknown", "Waiting for a health check.", is_known=False)
 SIGN_IN = Verdict(
     Severity.WARN,
@@ -88,7 +89,11 @@ class Summary:
 
 def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     """The summary of each cluster, the one with the most serious problem first."""
-    polled = [c if c.credentials else with_stored_user(c) for c in clusters if _can_poll(c)]
+    polled = [
+        cluster if cluster.credentials else with_stored_user(cluster)
+        for cluster in clusters
+        if _can_poll(cluster)
+    ]
     polls = dict(zip(polled, sampler.all_within(polled, WAIT_SECONDS), strict=True))
     verified = Snapshot.objects.filter(state=Snapshot.State.VERIFIED, cluster__in=clusters)
     backups = dict(verified.values_list("cluster").annotate(Max("taken_at")))
@@ -108,7 +113,8 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
 
 
 def last_poll(cluster: Cluster) -> Poll | None:
-    """The recent poll of the background tasks, or else of this person. It makes no request."""
+    """Return the latest background poll, without making a request. If the cluster isn't monitored,
+    return the latest poll with this person's credentials."""
     return sampler.latest(with_stored_user(cluster) if cluster.is_monitored else cluster)
 
 
@@ -150,6 +156,8 @@ def _writes(clusters: Sequence[Cluster]) -> dict[int, Writes]:
 
 
 def _line(revisions: dict[int, int], first: int, until: int) -> Writes:
+    """Compute the write rate and the SVG paths of its chart. `revisions` has the revision in each
+    time slot from `first` to `until`."""
     rates = {
         slot: write_rate(revisions[slot] - revisions[slot - 1], SLOT_SECONDS) or 0.0
         for slot in range(first + 1, until + 1)
@@ -164,7 +172,8 @@ def _line(revisions: dict[int, int], first: int, until: int) -> Writes:
         for slot, rate in rates.items()
     ]
     line = "M" + " L".join(points)
-    start, end = (point.split(",")[0] for point in (points[0], points[-1]))
-    area = f"{line} L{end},{SPARK_HEIGHT} L{start},{SPARK_HEIGHT}Z"
+    first_x, _ = points[0].split(",")
+    last_x, _ = points[-1].split(",")
+    area = f"{line} L{last_x},{SPARK_HEIGHT} L{first_x},{SPARK_HEIGHT}Z"
     complete = [slot for slot in rates if slot < until]  # the newest slot is still being sampled
     return Writes(rates[max(complete or rates)], line, area)

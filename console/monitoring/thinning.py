@@ -59,7 +59,8 @@ def _thin_span(first: int, until: int) -> int:
     ]
     with transaction.atomic():
         Sample.objects.bulk_create(rows, ignore_conflicts=True)
-        return fine.delete()[0]
+        deleted, _ = fine.delete()
+        return deleted
 
 
 def by_slot(

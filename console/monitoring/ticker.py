@@ -39,6 +39,6 @@ class Ticker:
             except OperationalError as error:
                 log.error("%s: database error: %s", self._name, error)
             except Exception:
-                log.exception("%s", self._name)
+                log.exception("%s: the background task failed", self._name)
             finally:
                 connections.close_all()  # a connection doesn't survive a restart of the database

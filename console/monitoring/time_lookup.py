@@ -43,7 +43,8 @@ class SampledRevisions:
         self._members: set[str] = set()
         self._applied_index = 0
         self._surplus_min = -inf
-        """A lower bound for the Raft index minus the revision. Only a restore lowers that."""
+        """A lower bound for the Raft index minus the revision. Each revision takes a log entry, so
+        only a restore can reduce this difference."""
         self._read_until = 0
 
     def update(self, cluster: Cluster) -> None:
@@ -67,17 +68,25 @@ class SampledRevisions:
                 if not revision or not leaders:
                     continue
                 if self._members.isdisjoint(members) or not self.continues(revision, committed):
-                    del self._revisions[:], self._reached_by[:], self._current_until[:]
-                    self._members, self._surplus_min = set(), -inf
+                    self._clear()  # the cluster was replaced or restored
                 else:
-                    # A member doesn't report both at one instant, so take the earlier index.
+                    # A member doesn't read its index and its revision at the same instant, so
+                    # use the index of the previous sample.
                     self._surplus_min = max(self._surplus_min, self._applied_index - revision)
                 self._members.update(members)
                 self._add(second, grain, revision)
-                self._applied_index, self._read_until = applied, second
+                self._applied_index = applied
+                self._read_until = second
+
+    def _clear(self) -> None:
+        del self._revisions[:]
+        del self._reached_by[:]
+        del self._current_until[:]
+        self._members = set()
+        self._surplus_min = -inf
 
     def continues(self, revision: int, raft_index: int) -> bool:
-        """Whether a cluster in this state can have the history of the samples."""
+        """Whether this revision and Raft index can follow the samples without a restore."""
         newest = max(self._revisions[-1:], default=0)
         surplus_min = max(self._surplus_min, self._applied_index - revision)
         index_min = newest + surplus_min
@@ -142,7 +151,9 @@ def revision_bounds(cluster: Cluster, health: Health, at: datetime, newest: int)
     highest = min(filter(None, (highest, latest)), default=0)
     if highest == 1:  # the empty store
         return 1, 1
-    return (0 if 0 < highest < lowest else lowest), highest
+    if 0 < highest < lowest:  # the samples contradict the cluster
+        return 0, highest
+    return lowest, highest
 
 
 class NoRevisionAtTime(Exception):
