@@ -94,7 +94,7 @@ def highlight(found: Excerpt, is_value: bool = False) -> SafeString:
 
 @register.filter
 def path_id(path: bytes) -> str:
-    """The id of a folder's rows in the tree, and the start of other ids for this key or folder."""
+    """Return an HTML id for a key or folder. Related elements add a suffix, such as `-row`."""
     return f"t{blake2s(path, digest_size=8).hexdigest()}"
 
 
@@ -108,7 +108,8 @@ def value_html(value: Decoded | str) -> SafeString:
 @register.filter
 def diff_line(row: Row) -> SafeString:
     """A line of a diff, with its changed words and invisible characters marked."""
-    html, at = "", 0
+    html = ""
+    at = 0
     for start, end in row.changed:
         html += f"{escape(row.text[at:start])}<mark>{escape(row.text[start:end])}</mark>"
         at = end
@@ -124,7 +125,8 @@ def difference_html(difference: Difference, characters_max: int) -> SafeString:
             text = text[:characters_max] + "…"
         return value_html(visible(text.replace("\r", "␍").replace("\n", "↵")))
 
-    old, new = shown(difference.old), shown(difference.new)
+    old = shown(difference.old)
+    new = shown(difference.new)
     if difference.is_hidden:
         change = format_html('<span class="remark">{}</span>', HIDDEN_CHANGE)
     elif old and new:
@@ -134,7 +136,8 @@ def difference_html(difference: Difference, characters_max: int) -> SafeString:
     else:
         change = format_html('<del class="alone">{}</del>', old)
     path = format_html("<b>{}:</b> ", visible(difference.path)) if difference.path else ""
-    lead, trail = visible(difference.lead), visible(difference.trail)
+    lead = visible(difference.lead)
+    trail = visible(difference.trail)
     return format_html("{}{}{}{}", path, lead, change, trail)
 
 
@@ -146,13 +149,15 @@ def preview(value: bytes) -> SafeString:
 
 @register.filter
 def summary_html(summary: Summary) -> SafeString:
-    return mark_safe(mark_invisible(escape(summary.text) + " " * summary.has_trailing_space))
+    trailing_space = " " if summary.has_trailing_space else ""
+    return mark_safe(mark_invisible(escape(summary.text) + trailing_space))
 
 
 @register.inclusion_tag("_reveal.html", takes_context=True)
 def reveal_bar(context: Context) -> dict[str, Any]:
     """The bar that reveals or hides secrets. It must come after the values of a page."""
-    request, state = context.get("request"), masking.current()
+    request = context.get("request")
+    state = masking.current()
     if request is None or request.method != "GET":
         return {}
     query = request.GET.copy()
@@ -289,7 +294,8 @@ def key_url(
     view_options = context.get("view_options")
     params = view_options.params() if view_options and view in VIEW_OPTION_PAGES else {}
     params |= {name.rstrip("_"): value for name, value in more.items()}
-    return key_urls.key_url(cluster, key, view, **{k: v for k, v in params.items() if v})
+    nonempty = {name: value for name, value in params.items() if value}
+    return key_urls.key_url(cluster, key, view, **nonempty)
 
 
 @register.simple_tag(takes_context=True)
@@ -312,7 +318,8 @@ def same_place(context: Context, other: Cluster) -> str:
 def export_url(context: Context, kind: str) -> str:
     """The URL that exports the listed keys in the format `kind`."""
     path = reverse("export_keys", args=[context["cluster"].slug])
-    view_options = {n: v for n, v in context["view_options"].params().items() if n != "sep"}
+    params = context["view_options"].params()
+    view_options = {name: value for name, value in params.items() if name != "sep"}
     return key_urls.query_url(path, prefix=show(context["prefix"]), format=kind, **view_options)
 
 
@@ -331,7 +338,8 @@ def under(context: Context, keys: KeyRange) -> SafeString | str:
     if keys.is_everything:
         reader = getattr(context.get("request"), "reader", None)
         return "in your ranges" if isinstance(reader, LimitedReader) else "in the whole cluster"
-    start, end = show(keys.start), show(keys.end) if keys.has_end else "∞"
+    start = show(keys.start)
+    end = show(keys.end) if keys.has_end else "∞"
     if keys.is_prefix:
         return format_html('under <code title="[{}, {})">{}</code>', start, end, start)
     return format_html("in <code>[{}, {})</code>", start, end)
@@ -345,7 +353,10 @@ def words(text: str) -> list[str]:
 @register.filter
 def undo_url(tags: str) -> str:
     """Extract the URL of the Undo button from the tags of a Django message."""
-    return next((t.removeprefix("undo:") for t in tags.split(" ") if t.startswith("undo:")), "")
+    for tag in tags.split(" "):
+        if tag.startswith("undo:"):
+            return tag.removeprefix("undo:")
+    return ""
 
 
 @register.filter

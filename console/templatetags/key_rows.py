@@ -53,8 +53,9 @@ def changed(changes: Mapping[int, Change], revision: int) -> SafeString:
 @register.simple_tag(takes_context=True)
 def key_row(context: Context, item: Key, match: Excerpt | None = None) -> SafeString:
     """A row of the list. If the key was read without its value, value and size are left out.
-    A search passes its `match`, which is in the value if that was read, and else in the name."""
-    name, url = escape(show(item.key)), escape(key_url(context, context["cluster"], item.key))
+    `match` is a search result. It refers to the value if the value was read, else to the name."""
+    name = escape(show(item.key))
+    url = escape(key_url(context, context["cluster"], item.key))
     lease = f' <span class="chip info" title="Lease {item.lease_hex}">Lease</span>'
     value = size = ""
     label = _relative_name(item.key, context["folder"])
@@ -100,17 +101,23 @@ def tree_row(
     """A row of the tree. The caller closes its `li`, after the rows of an open folder."""
     name = escape(show(node.name)) or '<i data-state="same-name">(same name)</i>'
     if node.is_folder:
-        url, group = prefix_url(context, context["cluster"], node.path), path_id(node.path)
-        state = f'true" aria-owns="{group}' if is_open else "false"
-        attributes = f' aria-expanded="{state}" data-group="{group}"'
+        url = prefix_url(context, context["cluster"], node.path)
+        group = path_id(node.path)
+        if is_open:
+            attributes = f' aria-expanded="true" aria-owns="{group}" data-group="{group}"'
+        else:
+            attributes = f' aria-expanded="false" data-group="{group}"'
         chip = '<span class="chip" title="A key with this exact name also exists">Key</span>\n'
         count = "…" if node.count is None else num(node.count)
         details = f'{chip if node.key else ""}<span class="cnt">{count}</span>'
     else:
-        url, attributes = key_url(context, context["cluster"], node.path), ""
+        url = key_url(context, context["cluster"], node.path)
+        attributes = ""
         details = '<span class="chip info">Lease</span>' if node.key and node.key.lease else ""
-    classes = "mono" + " folder" * node.is_folder + " current" * is_current
-    attributes += ' aria-current="true"' * is_current
+    classes = "mono folder" if node.is_folder else "mono"
+    if is_current:
+        classes += " current"
+        attributes += ' aria-current="true"'
     row_id = f"{path_id(node.path)}-{'folder' if node.is_folder else 'key'}"
     return mark_safe(
         f'<li role="none" id="{row_id}" data-path="{escape(show(node.path))}">'

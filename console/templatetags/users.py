@@ -31,7 +31,10 @@ def interval(span: Span) -> str:
 def oddity(permission: Permission) -> str:
     """Return a warning if a permission's key range is probably a mistake, else ""."""
     warning = unusual_range(permission)
-    return warning[2] if warning else ""
+    if warning is None:
+        return ""
+    _rule, _level, description, _remedy = warning
+    return description
 
 
 @register.simple_tag
