@@ -1,1 +1,1 @@
-"""Code that all pages share: access control, layout, errors, template tags, WebSockets."""
+"""Code that all pages share: access control, layout, errors, forms, WebSockets."""

@@ -48,17 +48,20 @@ class Who(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """Who may open a view. `writes`: its POST changes the cluster, which a read-only connection
-    forbids. `own_ranges`: its reader leaves out keys that the etcd user may not read. `all_keys`:
-    it shows stored results about all keys, so a personal etcd user needs the root role."""
+    """Says who may open a view, and what the view may do."""
 
     who: Who | Role
     methods: tuple[str, ...] = ("GET", "HEAD")
     writes: bool = False
+    """A POST changes the cluster, which a read-only connection forbids."""
     before_password_change: bool = False
+    """The view is open to accounts that still have to change their password."""
     before_etcd_sign_in: bool = False
+    """The view is open to people who haven't entered their etcd credentials yet."""
     own_ranges: bool = False
+    """The view's reader leaves out the keys that the etcd user may not read."""
     all_keys: bool = False
+    """The view shows stored results about all keys, so a personal etcd user needs the root role."""
 
 
 class ReadOnly(PermissionDenied):
@@ -97,7 +100,7 @@ def allow(
     all_keys: bool = False,
 ) -> Callable[[View], View]:
     """Return a decorator that enforces who may open a view. By default only GET is allowed."""
-    verbs = tuple(dict.fromkeys(v for m in methods or ("GET",) for v in _with_head(m)))
+    verbs = _with_head(methods or ("GET",))
     rule = Rule(
         who, verbs, writes, before_password_change, before_etcd_sign_in, own_ranges, all_keys
     )
@@ -123,13 +126,20 @@ def allow(
     return decorate
 
 
-def _with_head(method: str) -> tuple[str, ...]:
-    return ("GET", "HEAD") if method == "GET" else (method,)
+def _with_head(methods: tuple[str, ...]) -> tuple[str, ...]:
+    """Add HEAD after GET, and remove duplicates."""
+    allowed = []
+    for method in methods:
+        allowed.append(method)
+        if method == "GET":
+            allowed.append("HEAD")
+    return tuple(dict.fromkeys(allowed))
 
 
 def admit(request: HttpRequest, rule: Rule, kwargs: dict[str, Any]) -> HttpResponse | None:
     """Check a request against a view's access rule. If access is allowed, add the account's and
-    cluster's attributes to the request and return None. Otherwise return a redirect or raise."""
+    cluster's attributes to the request and return None. Otherwise return a redirect, or raise
+    `PermissionDenied` or `Http404`."""
     if rule.who is Who.ANYONE:
         return None
     account = request.user
@@ -149,8 +159,10 @@ def admit(request: HttpRequest, rule: Rule, kwargs: dict[str, Any]) -> HttpRespo
 
 @contextmanager
 def as_console_admin(request: HttpRequest) -> Iterator[None]:
-    """A transaction during which the request's account is a console admin. Use it for every write
-    that gives access: the account may have lost its own since the request was admitted."""
+    """Open a transaction during which the request's account stays a console admin.
+
+    Use it for every write that gives access. Raises `PermissionDenied` if the account has stopped
+    being an admin since the request began."""
     with transaction.atomic():
         # All admins are locked in one order, so that two who change each other can't deadlock.
         admins = list(Account.objects.filter(is_admin=True).select_for_update(no_key=True))
@@ -162,8 +174,10 @@ def as_console_admin(request: HttpRequest) -> Iterator[None]:
 def enter_cluster(
     request: HttpRequest, account: Account, rule: Rule, slug: str
 ) -> HttpResponse | None:
-    """Find the cluster `slug` and check the account's role on it against `rule`. A cluster that the
-    account may not see is treated as missing."""
+    """Find the cluster `slug` and check the account's role on it against `rule`.
+
+    Returns a redirect if the person must sign in to etcd first. Raises `PermissionDenied`, or
+    `Http404` if the cluster doesn't exist or the account has no role on it."""
     assert isinstance(rule.who, Role)
     cluster = Cluster.objects.filter(slug=slug).first()
     role = account.role_on(cluster) if cluster else None
@@ -171,7 +185,8 @@ def enter_cluster(
         if cluster is not None:
             note_refusal(request, f"The account has no role on {cluster.name}.", cluster)
         raise Http404("This cluster doesn't exist, or you don't have access to it.")
-    request.cluster, request.role = cluster, role  # type: ignore[attr-defined]
+    request.cluster = cluster  # type: ignore[attr-defined]
+    request.role = role  # type: ignore[attr-defined]
     request.reader = Reader(cluster)  # type: ignore[attr-defined]
     clients.store_id(cluster)
     if request.session.get("cluster") != slug:

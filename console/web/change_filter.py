@@ -1,4 +1,4 @@
-"""The part of an address that hides keys from History and Watch, and folds repeated changes."""
+"""The URL parameters that hide keys from History and Watch, and fold repeated changes."""
 
 from __future__ import annotations
 

@@ -33,7 +33,8 @@ class Row:
 
     @property
     def shows_one_revision(self) -> bool:
-        """Whether the newest change has all the lines, so that undoing it undoes what they show."""
+        """Whether all lines of the row come from its newest revision. Only then does undoing that
+        revision undo everything that the row shows."""
         return all(line.revision == self.entry.revision for line in self.fold.places.values())
 
     @property

@@ -17,6 +17,7 @@ class _TypedName(Form):
 def is_confirmed(request: ConsoleRequest) -> bool:
     """Whether a destructive action is confirmed. On a production cluster, the user must have typed
     its name."""
-    cluster, form = request.cluster, _TypedName.posted(request)
+    cluster = request.cluster
+    form = _TypedName.posted(request)
     is_typed = form.is_valid() and form.cleaned_data["confirm"] == cluster.name
     return is_typed or not cluster.is_production

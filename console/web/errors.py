@@ -94,7 +94,7 @@ REJECTIONS = {
     ),
     "is a future revision": ("This revision doesn't exist yet", 404, "Enter an earlier one."),
 }
-"""The states for some rejections, by the end of etcd's message."""
+"""The headline, HTTP status and explanation of some errors, by the end of etcd's message."""
 
 OUTCOMES = {
     "applied": "The change was applied before this error occurred.",
@@ -106,8 +106,8 @@ OUTCOMES = {
 
 
 def _outcome(request: HttpRequest) -> str:
-    """What a failed request has done to the cluster, as a key of OUTCOMES. It is empty for a
-    request that may not write, because that may be the page after a write."""
+    """What a failed request has done to the cluster, as a key of OUTCOMES. A request that can't
+    write gets "" instead of "unchanged", because it may be the redirect after a write."""
     writer = getattr(request, "writer", None)
     if writer is None:
         return ""
@@ -123,7 +123,8 @@ def _state(request: HttpRequest, error: ClusterError) -> tuple[dict[str, str], i
     known = (state for end, state in REJECTIONS.items() if error.message.endswith(end))
     headline, status, explanation = next(known, STATES[type(error)])
     if error.is_database_full:
-        headline, status = "The database is full", 507
+        headline = "The database is full"
+        status = 507
         explanation = "The cluster accepts no new data until you free up space."
     outcome = "unknown" if isinstance(error, OutcomeUnknown) else _outcome(request)
     if outcome == "applied":
@@ -136,12 +137,15 @@ class FailedAttempt(Exception):
     """A `ClusterError` with the arguments of its error page."""
 
     def __init__(self, error: ClusterError, tried: str, context: dict[str, Any]) -> None:
-        self.error, self.tried, self.context = error, tried, context
+        self.error = error
+        self.tried = tried
+        self.context = context
 
 
 @contextmanager
 def attempt(tried: str, **context: Any) -> Iterator[None]:
-    """Turn a `ClusterError` in the `with` block into an error page. `tried` names the action."""
+    """Turn a `ClusterError` in the `with` block into `FailedAttempt`, for which the middleware
+    shows an error page. `tried` names the action."""
     try:
         yield
     except ClusterError as error:
@@ -211,7 +215,7 @@ class ErrorPagesMiddleware(MiddlewareMixin):
         if isinstance(error, BadPlan):
             return plain(request, "This change can't be previewed", sentence(error), 422)
         if isinstance(error, Expired):
-            text = "A preview is kept for an hour, and Undo for a day. History has older changes."
+            text = "Previews last an hour, and Undo lasts a day. Older changes are in History."
             return plain(request, "This preview has expired", text, 410)
         if isinstance(error, FailedAttempt):
             return cluster_error(request, error.error, error.tried, **error.context)
@@ -283,4 +287,5 @@ def _message(exception: Exception | None) -> str:
 
 
 def sentence(error: Exception) -> str:
+    """Return an error's message with a capital first letter and a full stop."""
     return f"{str(error)[:1].upper()}{str(error)[1:].removesuffix('.')}."

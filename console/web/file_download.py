@@ -7,6 +7,7 @@ the failure. `serving/server.py` provides flow control for slow readers.
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import TypeVar
@@ -18,7 +19,7 @@ from django.http.response import HttpResponseBase
 Response = TypeVar("Response", bound=HttpResponseBase)
 BLOCK_BYTES = 256 * 1024
 
-DISCONNECTED = "the browser went away"
+DISCONNECTED = "the browser disconnected"
 
 
 class FileDownload(StreamingHttpResponse):
@@ -67,7 +68,10 @@ async def _blocks(chunks: Iterator[bytes], on_end: _Once) -> AsyncIterator[bytes
 
 def _next_block(chunks: Iterator[bytes]) -> bytes:
     block = bytearray()
-    while len(block) < BLOCK_BYTES and (chunk := next(chunks, None)) is not None:
+    while len(block) < BLOCK_BYTES:
+        chunk = next(chunks, None)
+        if chunk is None:
+            break
         block += chunk
     return bytes(block)
 
@@ -75,7 +79,7 @@ def _next_block(chunks: Iterator[bytes]) -> bytes:
 def file_name(key: bytes) -> str:
     """A safe file name made of the last part of the key."""
     last = key.rstrip(b"/").rsplit(b"/", 1)[-1]
-    text = "".join(chr(b) if (chr(b).isalnum() and b < 128) or b in b"._-" else "_" for b in last)
+    text = re.sub(rb"[^A-Za-z0-9._-]", b"_", last).decode()
     return text.strip("._")[:80] or "value"
 
 

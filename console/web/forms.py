@@ -86,7 +86,9 @@ class Form(forms.Form):
             if isinstance(field, RevisionField):
                 value = self.cleaned_data.get(name, value) or None
             values = value if isinstance(value, list) else [value]
-            pairs += [(name, str(one)) for one in values if one is not None and one is not False]
+            for item in values:
+                if item is not None and item is not False:
+                    pairs.append((name, str(item)))
         return pairs
 
 
@@ -108,8 +110,9 @@ class PasswordField(forms.CharField):
 
 
 class ParsedField(forms.Field):
-    """A field whose text `parse` converts, or rejects with `BadAddress`. `clean` turns that error
-    into a `ValidationError`, and returns `empty` if there is no text."""
+    """The base class of fields that parse their text. Subclasses implement `parse`, which raises
+    `BadAddress` for invalid text. `clean` turns that error into a `ValidationError`, and returns
+    `empty` if there is no text."""
 
     widget = CodeInput
     empty: Any = 0
@@ -157,8 +160,8 @@ class NumberField(ParsedField):
 
 
 class RevisionField(ParsedField):
-    """A revision, or a time in the user's zone, as a revision of the request's cluster. After
-    cleaning, `note` says which revision a time stands for."""
+    """Accepts a revision, or a time in the user's zone, and returns a revision of the request's
+    cluster. After cleaning, `note` says which revision a time stands for."""
 
     widget = CodeInput({"placeholder": "Revision, or a time: 10 min ago"})  # type: ignore[assignment]
     request: Any

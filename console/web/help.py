@@ -66,7 +66,7 @@ AREAS: dict[str, tuple[str, ...]] = {
         "Restore, Copy, Import, Move and Delete first list every key that would change. Only the "
         "selected keys are written, and none that has changed since the preview.",
         "Keys with a lease, and keys in other folders that match the prefix, are left alone unless "
-        "you select them. The result has Undo for a day, or until the history is compacted.",
+        "you select them. You can undo the change for a day, or until the history is compacted.",
     ),
     "audit": (
         "Every write made with this console: time, account, cluster, the equivalent etcdctl "
@@ -121,7 +121,7 @@ PAGES: dict[str, tuple[str, ...]] = {
     "member": (
         "The console reads the member's /metrics every ten seconds. Each point of a chart is the "
         "highest value in its period. Requests and errors include the console's health checks.",
-        "Request latency is measured in the member, without the way to the client. Before etcd "
+        "Request latency is measured in the member, without the network's delay. Before etcd "
         "3.7, every transaction counts as a write.",
         "Slow disk syncs or round trips delay every write. If the processor is busy, look at the "
         "requests and watchers.",

@@ -75,7 +75,8 @@ def page_url(cluster: Cluster, route: str, /, **params: object) -> str:
 
 @lru_cache(1024)
 def _path(script_prefix: str, route: str, slug: str) -> str:
-    """Cached, because a list has hundreds of links. `reverse` depends on the script prefix."""
+    """Cache `reverse`, because a list has hundreds of links. `script_prefix` is only part of the
+    cache key: the result of `reverse` depends on it."""
     return reverse(route, args=[slug])
 
 
@@ -95,12 +96,13 @@ def path_parts(key: bytes, separator: bytes = SEPARATOR) -> list[tuple[bytes, by
     including the segment) pairs; the last segment has None as its prefix."""
     parts: list[tuple[bytes, bytes | None]] = []
     start = 0
-    while separator and -1 < (at := key.find(separator, start)) < len(key) - len(separator):
-        end = at + len(separator)
+    while separator and len(parts) < PARTS_MAX:
+        position = key.find(separator, start)
+        end = position + len(separator)
+        if position == -1 or end == len(key):
+            break
         parts.append((key[start:end], key[:end]))
         start = end
-        if len(parts) == PARTS_MAX:
-            break
     parts.append((key[start:], None))
     return parts
 

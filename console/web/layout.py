@@ -88,7 +88,9 @@ def context(request: HttpRequest) -> dict[str, Any]:
     cluster = getattr(request, "cluster", None)
     if cluster is None and not (match and match.url_name in ABOUT_ALL_CLUSTERS):
         cluster = remembered(request, clusters)
-    role = getattr(request, "role", None) or (account.role_on(cluster) if cluster else None)
+    role = getattr(request, "role", None)
+    if not role:
+        role = account.role_on(cluster) if cluster else None
     return page | {
         "clusters": clusters,
         "cluster": cluster,
@@ -124,25 +126,27 @@ def editing(cluster: Cluster | None, role: Role | None) -> dict[str, Any]:
 def remembered(request: HttpRequest, clusters: list[Cluster]) -> Cluster | None:
     """The cluster that this session viewed last, or else the first one."""
     slug = request.session.get("cluster")
-    return next((c for c in clusters if c.slug == slug), clusters[0] if clusters else None)
+    for cluster in clusters:
+        if cluster.slug == slug:
+            return cluster
+    return clusters[0] if clusters else None
 
 
 def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> list[Group]:
     groups = []
     if cluster:
-        groups += [
-            Group(
-                label,
-                tuple(
-                    MenuEntry(n, t, reverse(n, args=[cluster.slug]), k)
-                    for n, t, k in pages
-                    if role is not None and role >= NEEDS.get(n, Role.VIEWER)
-                ),
+        for heading, pages in CLUSTER_PAGES:
+            entries = tuple(
+                MenuEntry(route, label, reverse(route, args=[cluster.slug]), key)
+                for route, label, key in pages
+                if role is not None and role >= NEEDS.get(route, Role.VIEWER)
             )
-            for label, pages in CLUSTER_PAGES
-        ]
-    allowed = CONSOLE_PAGES if account.is_admin else CONSOLE_PAGES[:2]
-    console = [MenuEntry(route, label, reverse(route), key) for route, label, key in allowed]
+            groups.append(Group(heading, entries))
+    console = [
+        MenuEntry(route, label, reverse(route), key)
+        for route, label, key in CONSOLE_PAGES
+        if account.is_admin or route != "audit"
+    ]
     return [*groups, Group("Console", tuple(console))]
 
 

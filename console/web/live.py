@@ -94,7 +94,8 @@ class LiveConsumer(AsyncWebsocketConsumer):
     def as_request(self, account: Account) -> HttpRequest:
         """Describe the handshake as a request of `account`, for the audit log."""
         request = ASGIRequest({**self.scope, "method": "GET"}, BytesIO())
-        request.user, request.cluster = account, self.cluster  # type: ignore[attr-defined]
+        request.user = account
+        request.cluster = self.cluster  # type: ignore[attr-defined]
         return request
 
     async def _check_access(self) -> int | None:
@@ -158,4 +159,6 @@ def is_trusted_origin(scope: dict[str, Any]) -> bool:
 
 def _name(netloc: str) -> str:
     """Strip the port from `netloc`, for comparison with ALLOWED_HOSTS."""
-    return netloc.rsplit(":", 1)[0] if not netloc.endswith("]") and ":" in netloc else netloc
+    if netloc.endswith("]"):  # an IPv6 address without a port
+        return netloc
+    return netloc.rsplit(":", 1)[0]

@@ -45,7 +45,8 @@ class _State(Collector):
 
 
 def _stored_metrics() -> Iterator[GaugeMetricFamily]:
-    stalled, beats = stalled_tasks(), list(Heartbeat.objects.all())
+    stalled = stalled_tasks()
+    beats = list(Heartbeat.objects.all())
     yield _gauge(
         "task_stalled",
         "Whether a background task hangs or keeps failing.",

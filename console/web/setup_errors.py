@@ -62,7 +62,8 @@ def _proxy_error(request: HttpRequest) -> HttpResponse | None:
 
 def rejected_origin(request: HttpRequest) -> HttpResponse:
     """Explain why a form's Origin header failed the CSRF check."""
-    origin, host = request.headers.get("Origin", "")[:260], request.get_host()
+    origin = request.headers.get("Origin", "")[:260]
+    host = request.get_host()
     if origin == f"https://{host}":
         return _https_not_detected(403)
     text = (

@@ -56,7 +56,8 @@ def begin(username: str, source: str, *, is_known: bool = False) -> Attempt:
 
 
 def _check(rows: QuerySet[LoginFailure], username: str, source: str, is_known: bool) -> None:
-    by_account, by_source = rows.filter(username=username), rows.filter(address=source)
+    by_account = rows.filter(username=username)
+    by_source = rows.filter(address=source)
     limits = [
         (by_account.filter(address=source), throttle.FREE_ATTEMPTS),
         (by_source, throttle.FREE_ATTEMPTS_ADDRESS),
@@ -64,9 +65,10 @@ def _check(rows: QuerySet[LoginFailure], username: str, source: str, is_known: b
     if not is_known:
         limits.append((by_account, throttle.FREE_ATTEMPTS_ACCOUNT))
     now = timezone.now().timestamp()
-    wait = max(
-        throttle.wait_seconds([at.timestamp() for at in found.values_list("at", flat=True)], now, n)
-        for found, n in limits
-    )
+    waits = []
+    for failures, free_attempts in limits:
+        times = [at.timestamp() for at in failures.values_list("at", flat=True)]
+        waits.append(throttle.wait_seconds(times, now, free_attempts))
+    wait = max(waits)
     if wait:
         raise TooManyAttempts(wait)

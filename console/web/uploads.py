@@ -39,7 +39,8 @@ def receive_piece(request: HttpRequest, bytes_max: int) -> HttpResponse:
     """Store one piece of a file of up to `bytes_max`. Pieces must arrive in order, and may be
     repeated. The response has status 204, or is JSON with an `error` for the user."""
     given = _Piece.posted(request).checked()
-    offset, piece = given["offset"], given["piece"]
+    offset = given["offset"]
+    piece = given["piece"]
     size_bytes = max(given["size"], offset + piece.size)
     if size_bytes > bytes_max:
         return _error(f"The file is larger than {bytesize(bytes_max)}.", 413)

@@ -1,4 +1,4 @@
-"""Who may see stored results on a connection where each person has their own etcd user.
+"""Decides who may see stored results on a connection where each person has their own etcd user.
 
 Backups, size reports and jobs contain keys that were read with one person's permissions. Others see
 them only if their own etcd user has the root role.
