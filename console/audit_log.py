@@ -51,33 +51,35 @@ def recorded(
     revision_before: int | None = None,
     writer: Writer | None = None,
 ) -> Iterator[AuditRow]:
-    """Record a write to `request.cluster`, and the author of the revisions that it creates. The
-    outcome is `done` unless the body of the `with` statement sets another one, or fails before a
-    write is applied. `writer` defaults to the request's. Raises `PermissionDenied` if the account
-    has lost the view's role since the request was admitted."""
+    """Record a write to `request.cluster`, and the author of the revisions that it creates.
+
+    The outcome is `done`, unless the `with` block sets another outcome, or fails before a write is
+    applied. `writer` defaults to `request.writer`. Raises `PermissionDenied` if the account has
+    lost the required role since the request began."""
     if hasattr(request, "required_role"):  # jobs check their account themselves
         _check_role(request)
     row = start_row(request, action, target, command=command, revision_before=revision_before)
     writer = writer or getattr(request, "writer", None)
     sent = writer.sent if writer else []
-    first = len(sent)
+    earlier_count = len(sent)
     try:
         yield row
         if row.outcome == Outcome.SENT:
             row.outcome = Outcome.DONE
     except Exception as error:
-        last = sent[-1] if sent[first:] else None
+        last = sent[-1] if len(sent) > earlier_count else None
         if isinstance(error, ClusterError):
             row.outcome = _outcome(error)
             row.detail = " · ".join(filter(None, [row.detail, error.message]))
         elif row.outcome == Outcome.SENT:
-            row.outcome, row.detail = Outcome.FAILED, type(error).__name__
+            row.outcome = Outcome.FAILED
+            row.detail = type(error).__name__
         if last and (last.is_applied or last.is_unknown):
             row.outcome = Outcome.DONE if last.is_applied else Outcome.SENT
         raise
     finally:
         row.save()
-        for write in sent[first:]:
+        for write in sent[earlier_count:]:
             if writer and write.txn:
                 record_author(writer.cluster, row.account_name, write.txn)
 
@@ -118,7 +120,8 @@ def note(
 ) -> None:
     """Write an audit log row for an action in the console itself, such as a sign-in."""
     row = _row(request, action, target, cluster)
-    row.outcome, row.detail = outcome, detail
+    row.outcome = outcome
+    row.detail = detail
     if account_name is not None:
         row.account_name = account_name
     row.save()

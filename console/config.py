@@ -44,7 +44,7 @@ VARIABLES = {
         "", "Addresses or networks whose `X-Forwarded-For` is trusted, separated by commas."
     ),
     "KEYDECK_TRUSTED_ORIGINS": Variable(
-        "", "Further origins of forms and WebSockets, such as `https://ops.example.com`."
+        "", "Other trusted origins of forms and WebSockets, such as `https://ops.example.com`."
     ),
     "KEYDECK_SESSION_HOURS": Variable("10", "The time from sign-in to the end of a session."),
     "KEYDECK_OIDC_ISSUER": Variable(
@@ -110,6 +110,7 @@ def listed(name: str) -> list[str]:
 
 
 def positive_number(name: str) -> float:
+    """Read a positive number from an environment variable. Raises `ValueError`."""
     try:
         number = float(text(name) or VARIABLES[name].default)
     except ValueError:
@@ -120,6 +121,7 @@ def positive_number(name: str) -> float:
 
 
 def log_level(name: str) -> str:
+    """Read a log level from an environment variable. Raises `ValueError`."""
     level = (text(name) or VARIABLES[name].default).upper()
     if level not in logging.getLevelNamesMapping():
         raise ValueError(f"{name} must be DEBUG, INFO, WARNING or ERROR")
@@ -127,7 +129,8 @@ def log_level(name: str) -> str:
 
 
 def base_path(name: str) -> str:
-    """Read a URL path such as /keydeck. It has no trailing slash, so the root is empty."""
+    """Read a URL path such as /keydeck. The result has no trailing slash, so the root is "".
+    Raises `ValueError`."""
     path = f"/{text(name).strip('/')}".rstrip("/")
     if not re.fullmatch(r"(/[\w~-][\w.~-]*)*", path, re.ASCII):
         raise ValueError(f"{name} must be a path such as /keydeck, without scheme and host")
@@ -135,18 +138,18 @@ def base_path(name: str) -> str:
 
 
 def origins(name: str) -> list[str]:
-    """Read a comma-separated list of origins such as https://example.com."""
-    found = [word.rstrip("/") for word in listed(name)]
-    if not all(re.fullmatch(r"https?://[^/]+", word) for word in found):
+    """Read a comma-separated list of origins such as https://example.com. Raises `ValueError`."""
+    urls = [word.rstrip("/") for word in listed(name)]
+    if not all(re.fullmatch(r"https?://[^/]+", url) for url in urls):
         raise ValueError(f"{name} must list origins such as https://example.com, without a path")
-    return found
+    return urls
 
 
 Network = IPv4Network | IPv6Network
 
 
 def networks(name: str) -> list[Network]:
-    """Parse an environment variable with comma-separated IP addresses and networks."""
+    """Read a comma-separated list of IP addresses and networks. Raises `ValueError`."""
     try:
         return [ip_network(word, strict=False) for word in listed(name)]
     except ValueError as error:
@@ -156,17 +159,17 @@ def networks(name: str) -> list[Network]:
 def client_address(peer: str, forwarded_for: str, proxies: list[Network]) -> str:
     """Return the client's IP address. If `peer` is a trusted proxy, that is the last address in
     X-Forwarded-For that isn't a trusted proxy; earlier addresses can be forged."""
-    found = peer
+    client = peer
     for word in reversed([*forwarded_for.split(","), peer]):
         try:
             address = ip_address(word.strip())
         except ValueError:
-            return found
+            return client
         address = getattr(address, "ipv4_mapped", None) or address
-        found = str(address)
+        client = str(address)
         if not any(address in network for network in proxies):
-            return found
-    return found
+            return client
+    return client
 
 
 def read_or_random(path: Path) -> str:
@@ -180,7 +183,7 @@ def read_or_random(path: Path) -> str:
 
 def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
     """Convert a database URL to Django's database settings. Without a URL, use SQLite in
-    `directory`."""
+    `directory`. Raises `ValueError`."""
     if not url:
         return sqlite(directory / "console.sqlite3")
     try:

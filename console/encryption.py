@@ -18,11 +18,12 @@ class SecretLost(Exception):
 
 
 def encrypt(text: str) -> str:
-    """The encrypted text; an empty one stays empty."""
+    """Encrypt a text. An empty text stays empty."""
     return _fernet().encrypt(text.encode()).decode() if text else ""
 
 
 def decrypt(stored: str) -> str:
+    """Decrypt a result of `encrypt`. Raises `SecretLost` if the key has changed."""
     if not stored:
         return ""
     try:

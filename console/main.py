@@ -14,7 +14,7 @@ COMMANDS = {
     "reset-password": "give an account a temporary password",
 }
 MACHINE_COMMANDS = {
-    "init": "found a secure cluster on this machine",
+    "init": "create a secure cluster on this machine",
     "invite": "write an invitation for another machine",
     "join": "make this machine a member, or replace a member",
     "certificate": "give an application a user and a certificate",
@@ -24,7 +24,7 @@ MACHINE_COMMANDS = {
 
 
 def main() -> None:
-    if sys.argv[1:2] and sys.argv[1] in MACHINE_COMMANDS:
+    if _first_argument() in MACHINE_COMMANDS:
         from kvserver.machine.main import main as run_machine_command  # a slow import
 
         run_machine_command()
@@ -39,8 +39,12 @@ def main() -> None:
         commands.add_parser(name, help=summary, add_help=False)
     chosen, arguments = parser.parse_known_args(sys.argv[1:] or ["--help"])
     if chosen.command in MACHINE_COMMANDS:
-        parser.error(f"options must follow the word {chosen.command}")
+        parser.error(f"options must come after the command: keydeck {chosen.command} [OPTIONS]")
     _run(chosen.command, arguments)
+
+
+def _first_argument() -> str:
+    return sys.argv[1] if len(sys.argv) > 1 else ""
 
 
 def _run(name: str, arguments: list[str]) -> None:
@@ -60,10 +64,10 @@ def _run(name: str, arguments: list[str]) -> None:
 
 
 def manage() -> None:
-    if sys.argv[1:2] and sys.argv[1] in COMMANDS:
+    if _first_argument() in COMMANDS:
         main()
         return
-    if sys.argv[1:2] == ["test"]:
+    if _first_argument() == "test":
         sys.exit("Keydeck's tests use pytest. Run: make test")
     from django.conf import settings
     from django.core.management import CommandError, execute_from_command_line
@@ -84,7 +88,7 @@ def _load_settings() -> None:
         if word == "--data-dir" and position + 1 < len(sys.argv):
             os.environ["KEYDECK_DATA_DIR"] = sys.argv[position + 1]
         elif word.startswith("--data-dir="):
-            os.environ["KEYDECK_DATA_DIR"] = word.partition("=")[2]
+            os.environ["KEYDECK_DATA_DIR"] = word.removeprefix("--data-dir=")
     os.environ["DJANGO_SETTINGS_MODULE"] = "console.settings"  # it may name another project's
     try:
         import_module("console.settings")

@@ -207,7 +207,7 @@ class Cluster(models.Model):
 
     @property
     def is_from_init(self) -> bool:
-        """Whether `keydeck init` has founded the cluster, so that `keydeck join` adds members."""
+        """Whether `keydeck init` has created the cluster, so that `keydeck join` adds members."""
         return self.slug == LOCAL and bool(settings.CLUSTER_ID)
 
     @property
@@ -225,7 +225,7 @@ class Cluster(models.Model):
 
 
 class ClusterGrant(models.Model):
-    """One account's role on one cluster. An admin needs none."""
+    """One account's role on one cluster. A console admin needs no grant."""
 
     account = models.ForeignKey(Account, on_delete=models.CASCADE, related_name="grants")
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="grants")
@@ -233,7 +233,8 @@ class ClusterGrant(models.Model):
     sign_in_encrypted = models.TextField(blank=True, default="")
     """The etcd credentials that were generated with the account (`personal_credentials.sealed`)."""
     needs_own_user = models.BooleanField(default=False)
-    """The role was given with a team's access, so it never includes the connection's etcd user."""
+    """Whether the role applies only while people sign in with their own etcd users. This is set
+    for the accounts of a team, which must not get the permissions of the connection's etcd user."""
 
     class Meta:
         constraints: ClassVar = [
@@ -241,7 +242,7 @@ class ClusterGrant(models.Model):
         ]
 
     def applies_to(self, cluster: Cluster) -> bool:
-        """Whether the role counts with the settings of `cluster`, which a request will use."""
+        """Whether the role applies, given the settings in `cluster` (see `needs_own_user`)."""
         return cluster.asks_sign_in or not self.needs_own_user
 
     @property
@@ -371,7 +372,7 @@ class BackgroundLease(models.Model):
     process = models.CharField(max_length=150)
     renewed_at = models.DateTimeField()
     key_digest = models.CharField(max_length=16)
-    """Reveals whether another process has the same secret key."""
+    """A digest of the process's secret key. Other processes compare it with theirs."""
 
 
 class Heartbeat(models.Model):
@@ -458,7 +459,7 @@ class Snapshot(models.Model):
 
     @property
     def name(self) -> str:
-        """The name in pages, in the audit log and of downloads."""
+        """The file name that pages, the audit log and downloads use."""
         return f"{self.cluster.slug}-{self.taken_at:%Y%m%dT%H%M%SZ}-{self.pk}.db"
 
 
@@ -584,7 +585,7 @@ class Alert(models.Model):
     )
     cluster_name = models.CharField(max_length=80, blank=True)
     scope = models.CharField(max_length=20, blank=True)
-    """The cluster's ID, which outlives the cluster; empty for alerts about the console."""
+    """The connection's ID, which stays after its removal. Empty for alerts about the console."""
     kind = models.CharField(max_length=40)
     severity = models.PositiveSmallIntegerField(choices=Severity.choices)
     title = models.CharField(max_length=200)
@@ -593,7 +594,7 @@ class Alert(models.Model):
     first_members = models.JSONField(default=list)
     """The names of the members that had the problem at `started_at`, if it is about members."""
     resolution = models.TextField(blank=True, default="")
-    """Why the alert ended, if not because the problem did."""
+    """Why the alert was closed, such as a removed connection. Empty if its problem has ended."""
     checks = models.PositiveSmallIntegerField(default=0)
     clear_checks = models.PositiveSmallIntegerField(default=0)
     """The number of consecutive checks that didn't find the problem."""

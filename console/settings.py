@@ -27,9 +27,8 @@ CHECKOUT = PACKAGE.parent
 FILES_DIR = CHECKOUT if (CHECKOUT / "manage.py").exists() else PACKAGE
 """The directory that contains `templates` and `static`, in a checkout or in the installed
 package."""
-DATA_DIR = Path(
-    text("KEYDECK_DATA_DIR") or (CHECKOUT if FILES_DIR == CHECKOUT else Path()) / "data"
-).resolve()
+_default_data_dir = CHECKOUT / "data" if FILES_DIR == CHECKOUT else Path("data")
+DATA_DIR = Path(text("KEYDECK_DATA_DIR") or _default_data_dir).resolve()
 CONSOLE_DIR = DATA_DIR / "console"
 SNAPSHOT_DIR = Path(text("KEYDECK_SNAPSHOT_DIR") or DATA_DIR / "snapshots").resolve()
 
