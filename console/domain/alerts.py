@@ -14,9 +14,11 @@ CHECKS_MIN = 3
 BACKUP_GRACE = timedelta(minutes=30)
 LAG_MAX = timedelta(minutes=5)
 """How far a continuous backup may be behind."""
-RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 5, 300
+RETRY_SECONDS_MIN = 5
+RETRY_SECONDS_MAX = 300
 
-BACKUP_FAILED, BACKUP_OVERDUE = "backup-failed", "backup-overdue"
+BACKUP_FAILED = "backup-failed"
+BACKUP_OVERDUE = "backup-overdue"
 BACKUP_KINDS = (BACKUP_FAILED, BACKUP_OVERDUE)
 PART_OF_OUTAGE = ("member-down", "member-unknown", "election")
 """Findings that add nothing to an alert about the quorum."""
@@ -81,7 +83,7 @@ def backup_problems(failure: str | None, due_at: datetime, now: datetime) -> lis
     if failure is not None:
         text = f"The latest backup failed. {failure}"
         problems.append(
-            Problem(BACKUP_FAILED, Severity.WARN, "Backup failed", text, "snapshots", 1)
+            Problem(BACKUP_FAILED, Severity.WARN, "Backup failed", text, "snapshots", checks_min=1)
         )
     if now > due_at + BACKUP_GRACE:
         text = f"The backup that was due on {due_at:%Y-%m-%d at %H:%M} UTC has not been saved."
@@ -111,9 +113,12 @@ def stall_problems(tasks: Sequence[str]) -> list[Problem]:
         f"These console tasks have stopped or keep failing: {', '.join(tasks)}. "
         "Backups, charts or alerts may be missing. Check the console's log."
     )
-    return [Problem("console-stalled", Severity.DANGER, "Background work stalled", text, "", 1)]
+    return [
+        Problem("console-stalled", Severity.DANGER, "Background work stalled", text, checks_min=1)
+    ]
 
 
 def retry_delay(attempts: int) -> timedelta:
     """The delay after this number of failed attempts. It doubles up to a limit."""
-    return timedelta(seconds=min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN << min(attempts - 1, 16)))
+    doublings = min(attempts - 1, 16)
+    return timedelta(seconds=min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN << doublings))

@@ -13,7 +13,7 @@ from kvserver.client.key_ranges import KeyRange, prefix_end
 # The Unicode categories of visible characters: letters, marks, numbers, punctuation and symbols.
 # Control, bidirectional, zero-width, private and unassigned characters are escaped.
 VISIBLE = frozenset("LMNPS")
-ESCAPE = re.compile(r"\\(?:x([0-9a-fA-F]{2})|(\\))|(\\)")
+ESCAPE = re.compile(r"\\(?:x(?P<hex>[0-9a-fA-F]{2})|\\)|(?P<invalid>\\)")
 
 
 def range_words(start: bytes, end: bytes | None) -> str:
@@ -49,12 +49,12 @@ def parse(text: str) -> bytes:
     """Convert the output of `show` back to bytes. Raises ValueError for an invalid escape."""
     parts: list[bytes] = []
     end = 0
-    for found in ESCAPE.finditer(text):
-        parts.append(text[end : found.start()].encode())
-        end = found.end()
-        if found[3]:
+    for escape in ESCAPE.finditer(text):
+        parts.append(text[end : escape.start()].encode())
+        end = escape.end()
+        if escape["invalid"]:
             raise ValueError(r"enter a backslash as \\ and a byte as \xNN")
-        parts.append(bytes([int(found[1], 16)]) if found[1] else b"\\")
+        parts.append(bytes.fromhex(escape["hex"]) if escape["hex"] else b"\\")
     parts.append(text[end:].encode())
     return b"".join(parts)
 

@@ -10,5 +10,8 @@ FORM = re.compile(r"(\d{1,10})\s*([smhd]?)", re.ASCII)
 
 def parse_seconds(text: str) -> int:
     """Convert a duration to seconds. Returns 0 if the text is invalid."""
-    found = FORM.fullmatch(text.strip().lower())
-    return int(found[1]) * UNITS[found[2]] if found else 0
+    match = FORM.fullmatch(text.strip().lower())
+    if match is None:
+        return 0
+    number, unit = match.groups()
+    return int(number) * UNITS[unit]

@@ -39,8 +39,8 @@ class Access:
     clusters: dict[str, Role]
 
     def role_on(self, cluster: str) -> Role | None:
-        found = [role for role in (self.everywhere, self.clusters.get(cluster)) if role]
-        return max(found, default=None)
+        roles = [role for role in (self.everywhere, self.clusters.get(cluster)) if role]
+        return max(roles, default=None)
 
     @property
     def is_any(self) -> bool:
@@ -49,15 +49,15 @@ class Access:
 
 def parse_roles(text: str) -> list[GroupRole]:
     """Parse the value of KEYDECK_OIDC_ROLES. Raises ValueError if it is invalid."""
-    found = []
+    rules = []
     for part in filter(None, (part.strip() for part in text.split(","))):
         group, separator, granted = part.rpartition("=")
-        role, at, cluster = granted.strip().partition("@")
-        if not separator or not group.strip() or role not in ROLES or (at and not cluster):
+        role, at_sign, cluster = granted.strip().partition("@")
+        if not separator or not group.strip() or role not in ROLES or (at_sign and not cluster):
             known = ", ".join(ROLES)
             raise ValueError(f"{part!r} is not GROUP=ROLE or GROUP=ROLE@CLUSTER; roles: {known}")
-        found.append(GroupRole(group.strip(), ROLES[role], cluster.strip()))
-    return found
+        rules.append(GroupRole(group.strip(), ROLES[role], cluster.strip()))
+    return rules
 
 
 def access_of(rules: Sequence[GroupRole], groups: Iterable[str]) -> Access:

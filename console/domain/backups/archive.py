@@ -28,10 +28,10 @@ class Archive:
     def path(self, file: str) -> Path:
         """Return the path of a snapshot file. Raises ArchiveError if it is outside the snapshot
         directory."""
-        found = (self.directory / file).resolve()
-        if not found.is_relative_to(self.directory.resolve()):
+        resolved = (self.directory / file).resolve()
+        if not resolved.is_relative_to(self.directory.resolve()):
             raise ArchiveError(f"{file!r} is not in the snapshot directory")
-        return found
+        return resolved
 
     def free_bytes(self) -> int:
         """The free space on the file system of the directory, which need not exist yet."""
@@ -41,6 +41,7 @@ class Archive:
         return shutil.disk_usage(existing).free
 
     def check_space(self, wanted_bytes: int) -> None:
+        """Raise ArchiveError unless a snapshot of this size leaves SPARE_BYTES free."""
         free = self.free_bytes()
         if free < wanted_bytes + SPARE_BYTES:
             raise ArchiveError(
@@ -49,7 +50,7 @@ class Archive:
             )
 
     def remove(self, file: str) -> None:
-        """Delete a snapshot file if it exists."""
+        """Delete a snapshot file if it exists. Raises ArchiveError."""
         try:
             self.path(file).unlink(missing_ok=True)
         except OSError as error:

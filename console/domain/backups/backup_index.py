@@ -48,8 +48,8 @@ class Facts:
 def index_path(snapshot: Path) -> Path:
     """Return the path of a snapshot's key index. The name includes the snapshot's size and
     modification time, so a changed snapshot gets a new index."""
-    found = snapshot.stat()
-    name = f"{snapshot.name}.{found.st_size}-{found.st_mtime_ns}.sqlite3"
+    stat = snapshot.stat()
+    name = f"{snapshot.name}.{stat.st_size}-{stat.st_mtime_ns}.sqlite3"
     return snapshot.parent / DIRECTORY / name
 
 
@@ -73,10 +73,12 @@ def build(
             database.execute("PRAGMA synchronous=OFF")
             database.executescript(SCHEMA)
             database.execute("BEGIN")
-            records = revision = 0
+            records = 0
+            newest_revision = 0
             for page in pages:
-                for main, entry, key in page:
-                    records, revision = records + 1, main
+                for revision, entry, key in page:
+                    records += 1
+                    newest_revision = revision
                     if entry is None:
                         database.execute("DELETE FROM keys WHERE key = ?", (key,))
                     else:
@@ -84,9 +86,10 @@ def build(
                             "REPLACE INTO keys VALUES (?, ?, ?, ?, ?, ?, ?)", _row(entry)
                         )
                 on_progress(records)
-            database.execute("INSERT INTO facts VALUES (?, ?)", (revision, records))
+            database.execute("INSERT INTO facts VALUES (?, ?)", (newest_revision, records))
             database.execute("COMMIT")
-        drop(path.parent.parent / path.name.rsplit(".", 2)[0])
+        snapshot_name, *_ = path.name.rsplit(".", 2)  # the reverse of `index_path`
+        drop(path.parent.parent / snapshot_name)
         part.rename(path)
     finally:
         part.unlink(missing_ok=True)

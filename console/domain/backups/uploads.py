@@ -12,7 +12,7 @@ from pathlib import Path
 PREFIX = "upload-"
 KEPT = timedelta(days=7)
 NAME_CHARACTERS_MAX = 60
-NAME = re.compile(rf"{PREFIX}(\d{{8}}T\d{{6}}Z)-[\w.-]*\.db", re.ASCII)
+NAME = re.compile(rf"{PREFIX}(?P<time>\d{{8}}T\d{{6}}Z)-[\w.-]*\.db", re.ASCII)
 
 
 def name_for(original_name: str, at: datetime) -> str:
@@ -28,9 +28,9 @@ def is_upload(name: str) -> bool:
 
 def ends_at(name: str) -> datetime:
     """The time at which an upload expires, computed from the upload time in its name."""
-    found = NAME.fullmatch(name)
-    assert found, "not asked of others"
-    return datetime.strptime(found[1], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC) + KEPT
+    match = NAME.fullmatch(name)
+    assert match, f"{name!r} is not the name of an upload"
+    return datetime.strptime(match["time"], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC) + KEPT
 
 
 def expired(directory: Path, now: datetime) -> Iterator[Path]:

@@ -79,11 +79,16 @@ def fitted_span(first: int, until: int, oldest: int | None, slot_seconds_min: in
 
 def runs(seconds: Iterable[int], slot_seconds: int) -> list[tuple[int, int]]:
     """Join adjacent slots into periods, as (first, until)."""
-    found: list[tuple[int, int]] = []
+    periods: list[tuple[int, int]] = []
     for second in sorted(seconds):
-        first = found.pop()[0] if found and found[-1][1] == second else second
-        found.append((first, second + slot_seconds))
-    return found
+        first = second
+        if periods:
+            previous_first, previous_until = periods[-1]
+            if previous_until == second:
+                periods.pop()
+                first = previous_first
+        periods.append((first, second + slot_seconds))
+    return periods
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,15 +107,15 @@ def by_member(
     samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float | None]
 ) -> list[Line]:
     """Return one chart line per member, sorted by name. `pick` selects a sample's value."""
-    found: dict[str, dict[int, float]] = defaultdict(dict)
+    values: dict[str, dict[int, float]] = defaultdict(dict)
     names: dict[str, str] = {}
     for sample in samples:
         names[sample.member] = sample.name
         value = pick(sample) if sample.is_up else None
         if value is not None:
-            found[sample.member][sample.second] = value
+            values[sample.member][sample.second] = value
     return [
-        Line(names[member], tuple((slot, found[member].get(slot)) for slot in span.slots))
+        Line(names[member], tuple((slot, values[member].get(slot)) for slot in span.slots))
         for member in sorted(names, key=lambda member: (names[member], member))
     ]
 
@@ -135,10 +140,12 @@ def free_percent(sample: SlotSample) -> float:
 
 def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
     """Return a chart line: for each time slot, how many members responded to every poll."""
-    found: dict[int, int] = defaultdict(int)
+    counts: dict[int, int] = {}
     for sample in samples:
-        found[sample.second] += sample.is_up and not sample.was_down
-    return Line(name, tuple((slot, found.get(slot)) for slot in span.slots))
+        counts.setdefault(sample.second, 0)
+        if sample.is_up and not sample.was_down:
+            counts[sample.second] += 1
+    return Line(name, tuple((slot, counts.get(slot)) for slot in span.slots))
 
 
 def write_rate(revisions: float, seconds: int) -> float | None:
@@ -155,7 +162,8 @@ def rate(line: Line, slot_seconds: int) -> Line:
         if value is None or before is None:
             points.append((second, None))
         else:
-            points.append((second, write_rate(value - before[1], second - before[0])))
+            second_before, value_before = before
+            points.append((second, write_rate(value - value_before, second - second_before)))
         if value is not None:
             before = (second, value)
     return Line(line.name, tuple(points))
@@ -167,11 +175,16 @@ def predicted(line: Line, seconds_on: int) -> float | None:
     known = [(second, value) for second, value in line.points if value is not None]
     if not known:
         return None
-    newest = known[-1][0]
-    recent = [(s - newest, v) for s, v in known if s >= newest - GROWTH_WINDOW_SECONDS]
-    if len(recent) < 3 or recent[0][0] > -GROWTH_WINDOW_SECONDS / 4:
+    newest, _ = known[-1]
+    recent = [
+        (second, value) for second, value in known if second >= newest - GROWTH_WINDOW_SECONDS
+    ]
+    oldest, _ = recent[0]
+    if len(recent) < 3 or newest - oldest < GROWTH_WINDOW_SECONDS / 4:
         return None
-    slope, intercept = linear_regression([x for x, _ in recent], [y for _, y in recent])
+    offsets = [second - newest for second, _ in recent]
+    values = [value for _, value in recent]
+    slope, intercept = linear_regression(offsets, values)
     return intercept + slope * seconds_on
 
 
@@ -181,6 +194,7 @@ def trend_findings(size: Line, quota_bytes: int, change_ages: Iterable[int]) -> 
     if 0 < quota_bytes < (predicted(size, GROWTH_WINDOW_SECONDS) or 0):
         text = "At its recent growth rate, the database will reach its quota within 4 hours."
         yield Finding("database-growing", Severity.WARN, "Database growing", text)
-    if (count := sum(age < LEADER_CHANGES_SECONDS for age in change_ages)) >= LEADER_CHANGES_MAX:
+    count = sum(age < LEADER_CHANGES_SECONDS for age in change_ages)
+    if count >= LEADER_CHANGES_MAX:
         text = f"The leader changed {count} times within 15 minutes."
         yield Finding("leader-changes", Severity.WARN, "Frequent leader changes", text)

@@ -41,6 +41,7 @@ class Replacement:
 
 
 def follow(health: Health, old_id: int, name: str, peer_urls: Sequence[str]) -> Replacement:
+    """Return the progress of replacing the member `old_id` with a member at `peer_urls`."""
     old = next((row for row in health.rows if row.member.id == old_id), None)
     wanted = set(peer_urls)
     new = next(
@@ -58,9 +59,9 @@ def follow(health: Health, old_id: int, name: str, peer_urls: Sequence[str]) -> 
         ("start", f"Start {name or 'it'}", bool(member and member.is_started)),
         ("promote", "Promote it once it has caught up", bool(member and _is_voter(member))),
     )
-    first = next((key for key, _, is_done in states if not is_done), "")
+    next_key = next((key for key, _, is_done in states if not is_done), "")
     steps = tuple(
-        ReplacementStep(key, text, is_done, key == first) for key, text, is_done in states
+        ReplacementStep(key, text, is_done, key == next_key) for key, text, is_done in states
     )
     unmet = plan_promote(health, new).unmet if new else []
     reason = next((check.text for check in unmet if check.is_required), "")

@@ -56,7 +56,9 @@ def verdict_for(health: Health, seen_seconds: Mapping[int, float | None]) -> Ver
         reason = summary.removeprefix(f"{finding.title} (").removesuffix(").")
         summary = f"{reason[:1].upper()}{reason[1:]}."
     texts = ["" if summary == f"{finding.title}." else summary, finding.advice]
-    if minutes := int((seen_seconds.get(finding.member_id) or 0) // 60):
+    silent_seconds = seen_seconds.get(finding.member_id) or 0
+    minutes = int(silent_seconds // 60)
+    if minutes:
         age = f"{minutes} min" if minutes < 120 else f"{minutes // 60} h"
         texts.insert(1, f"The last response was {age} ago.")
     text = " ".join(filter(None, texts))

@@ -25,7 +25,8 @@ HAD_LEASE = "Had a lease, which may have expired"
 @dataclass(frozen=True, slots=True)
 class Line:
     """One fact about a change: a `difference`, a `remark`, or the `preview` of a whole value.
-    `times` counts this change and the older ones to the same `place` that it stands for."""
+
+    Repeated changes to the same `place` share one line, and `times` is their number."""
 
     key: bytes
     revision: int
@@ -38,14 +39,14 @@ class Line:
     def place(self) -> tuple[object, ...]:
         """Identifies the changed field or word. An added or removed word or unnamed item is also
         identified by its text, because different ones can have the same position."""
-        found = self.difference
-        if found is None:
+        difference = self.difference
+        if difference is None:
             return self.key, self.remark
-        is_word = bool(found.position or found.trail) or not found.path
-        is_named = not is_word and not LIST_INDEX.search(found.path)
-        if is_named or (found.old and found.new):
-            return self.key, found.path, found.position
-        return self.key, found.path, found.position, found.old, found.new
+        is_word = bool(difference.position or difference.trail) or not difference.path
+        is_named = not is_word and not LIST_INDEX.search(difference.path)
+        if is_named or (difference.old and difference.new):
+            return self.key, difference.path, difference.position
+        return self.key, difference.path, difference.position, difference.old, difference.new
 
 
 def lines_of(event: Event) -> list[Line]:
@@ -74,10 +75,10 @@ def lines_of(event: Event) -> list[Line]:
 
 def _difference_lines(line: Line, differences: tuple[Difference, ...]) -> list[Line]:
     lines = []
-    for found in differences[:DIFFERENCES_MAX]:
-        old = found.old[:KEPT_CHARACTERS_MAX]
-        new = found.new[:KEPT_CHARACTERS_MAX]
-        lines.append(replace(line, difference=replace(found, old=old, new=new)))
+    for difference in differences[:DIFFERENCES_MAX]:
+        old = difference.old[:KEPT_CHARACTERS_MAX]
+        new = difference.new[:KEPT_CHARACTERS_MAX]
+        lines.append(replace(line, difference=replace(difference, old=old, new=new)))
     if more := len(differences) - len(lines):
         lines.append(replace(line, remark=f"{more} more in revision {line.revision}"))
     return lines

@@ -58,9 +58,9 @@ def union(ranges: Iterable[KeyRange]) -> tuple[KeyRange, ...]:
 
 
 def overlap(first: KeyRange, second: KeyRange) -> bool:
-    return (not first.has_end or second.start < first.end) and (
-        not second.has_end or first.start < second.end
-    )
+    is_first_before = first.has_end and first.end <= second.start
+    is_second_before = second.has_end and second.end <= first.start
+    return not (is_first_before or is_second_before)
 
 
 def starts(
@@ -70,15 +70,16 @@ def starts(
 
     `seen` holds the browser's progress in earlier ranges. A range starts at the lowest revision of
     those that overlap it. If none overlaps, the positions in `fresh` are used instead."""
-    seen, fresh = tuple(seen), tuple(fresh)
-    found = []
+    seen = tuple(seen)
+    fresh = tuple(fresh)
+    cursors = []
     for keys in ranges:
-        left = [cursor.revision for cursor in seen if overlap(cursor.keys, keys)]
-        page = [cursor.revision for cursor in fresh if overlap(cursor.keys, keys)]
-        revision = min(left or page, default=0)
+        seen_revisions = [cursor.revision for cursor in seen if overlap(cursor.keys, keys)]
+        fresh_revisions = [cursor.revision for cursor in fresh if overlap(cursor.keys, keys)]
+        revision = min(seen_revisions or fresh_revisions, default=0)
         if revision:
-            found.append(Cursor(keys, revision))
-    return found
+            cursors.append(Cursor(keys, revision))
+    return cursors
 
 
 def was_seen(key: bytes, revision: int, seen: Iterable[Cursor]) -> bool:
@@ -91,7 +92,8 @@ def pack(position: Position) -> str:
     return json.dumps(
         {
             "at": [
-                [c.keys.start.hex(), c.keys.end.hex(), str(c.revision)] for c in position.cursors
+                [cursor.keys.start.hex(), cursor.keys.end.hex(), str(cursor.revision)]
+                for cursor in position.cursors
             ],
             "since": str(position.since),
             "counted": [str(number) for number in position.counted],
@@ -112,11 +114,11 @@ def unpack(text: object) -> Position:
         creates, puts, deletes = map(_number, data["counted"])
         return Position(cursors, _number(data["since"]), (creates, puts, deletes))
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
-        raise InvalidPosition("not a position in a watch") from None
+        raise InvalidPosition("the watch position is malformed") from None
 
 
 def _number(text: object) -> int:
     """Parse a 64-bit number, which is sent as a string."""
     if not (isinstance(text, str) and text.isascii() and text.isdecimal() and len(text) < 20):
-        raise ValueError("no number")
+        raise ValueError("expected a string of at most 19 digits")
     return min(int(text), INT64_MAX)

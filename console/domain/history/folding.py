@@ -1,9 +1,8 @@
-"""Folds repeated changes into the rows of History and Watch.
+"""Folds repeated changes into the rows of the History and Watch pages.
 
-Changes that do the same to the same key share a row. Every change is compared with the version
+Changes of the same kind to the same key share a row. Every change is compared with the version
 before it, and the row has a line for each field that any of them changed. So a controller's status
-update never hides the edit that caused it.
-"""
+update never hides the edit that caused it."""
 
 from __future__ import annotations
 
@@ -16,20 +15,20 @@ from console.domain.history.changes import Line, lines_of
 from console.domain.history.timeline import TimelineEntry
 
 RARE_TIMES_MAX = 3
-"""Fields that changed at most so often in a row are equally rare, and listed newest first."""
+"""Fields with at most this many changes count as equally rare, and are listed newest first."""
 HEARTBEAT_TIMES_MIN = 10
 REPORTED_FIELDS = ("status.", "metadata.")
 """Fields that usually report the effects of a change. Only heartbeats are listed after them."""
 FOLDER_ROWS_MAX = 8
 LINES_MAX = 2000
 PROCESSOR_SECONDS_MAX = 2.0
-"""A list ends when it has taken this long, because a change is never folded without comparing."""
+"""The processor time after which a list ends early. Each folded change costs a comparison."""
 
 
 @dataclass(slots=True)
 class Fold:
-    """One row. `entry` is the newest of its `times` changes, and `since` the revision of the
-    oldest. `places` has the newest line for each `Line.place`."""
+    """A row that stands for `times` changes. `entry` is the newest change, and `since` is the
+    revision of the oldest change. `places` has the newest line for each `Line.place`."""
 
     entry: TimelineEntry
     places: dict[object, Line]
@@ -38,7 +37,8 @@ class Fold:
 
     @classmethod
     def of(cls, entry: TimelineEntry) -> Fold:
-        """Describe one entry. If it has several keys, only the lease of a deleted one is noted."""
+        """Create the row for one entry. An entry with several keys gets no lines, except for a
+        remark if it is a deletion whose first key had a lease."""
         lines = []
         if entry.is_one_key:
             lines = lines_of(entry.sample[0])
@@ -47,7 +47,7 @@ class Fold:
         return cls(entry, {line.place: line for line in lines}, entry.revision)
 
     def absorb(self, older: Fold) -> None:
-        """Add the changes of a row with older changes to the same key, or with another key."""
+        """Merge an older row into this row. The rows may be about different keys."""
         self.times += older.times
         self.since = min(self.since, older.since)
         for place, line in older.places.items():
@@ -73,10 +73,11 @@ def _rank(line: Line) -> tuple[bool, bool, int, int]:
 
 
 class Timeline:
-    """Collects up to `rows_max` rows, newest first, in one thread.
+    """Collects up to `rows_max` rows, newest first. Only one thread may use it.
 
-    Without `folds`, each entry gets a row. With `folds_folders`, more than FOLDER_ROWS_MAX rows
-    that do the same in one folder become one, so that pods and their events don't fill a page."""
+    Without `folds`, each entry gets a row. With `folds_folders`, a folder's rows with the same kind
+    of change are merged if there are more than FOLDER_ROWS_MAX. That keeps pods and their events
+    from filling a page."""
 
     def __init__(self, rows_max: int, *, folds: bool, folds_folders: bool = False) -> None:
         self.rows: list[Fold] = []

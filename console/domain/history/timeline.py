@@ -30,7 +30,8 @@ class TimelineEntry:
     deletions: list[Event] = field(default_factory=list)
 
     def add(self, event: Event) -> None:
-        self.first, self.last = min(self.first, event.key), max(self.last, event.key)
+        self.first = min(self.first, event.key)
+        self.last = max(self.last, event.key)
         self.kinds[event.kind] += 1
         if len(self.sample) < SAMPLE_EVENTS:
             self.sample.append(event)
@@ -56,7 +57,10 @@ class TimelineEntry:
 
     @property
     def verb(self) -> str:
-        return VERBS[next(iter(self.kinds)) if len(self.kinds) == 1 else "put"]
+        if len(self.kinds) != 1:
+            return VERBS["put"]
+        [kind] = self.kinds
+        return VERBS[kind]
 
     @property
     def size_bytes(self) -> int:

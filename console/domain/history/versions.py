@@ -78,6 +78,8 @@ class Window:
 def window(compacted: int, newest: int, revisions: Iterable[int] = ()) -> Window:
     start = COMPACTED_WIDTH if compacted else 0
     span = max(1, newest - compacted)
-    inside = (r for r in revisions if compacted < r <= newest)
-    positions = {start + (r - compacted) * (BAR_WIDTH - start - 4) // span for r in inside}
+    inside = (revision for revision in revisions if compacted < revision <= newest)
+    positions = {
+        start + (revision - compacted) * (BAR_WIDTH - start - 4) // span for revision in inside
+    }
     return Window(compacted, newest, tuple(sorted(positions))[-TICKS_MAX:])

@@ -17,11 +17,13 @@ from console.domain.values.masking import masked
 from kvserver.admin.values.secret_masks import MASK
 from kvserver.client.key_ranges import KeyRange, after
 
-KEYS_PER_CALL, CALLS_PER_STEP = 5000, 4
+CALLS_PER_STEP = 4
+KEYS_PER_CALL = 5000
 """etcd counts all remaining keys in each call, so a few large calls cost it less than many."""
 
 VALUES_PER_CALL_MAX = 1000
-VALUES_PER_CALL, VALUE_CALLS_PER_STEP = 100, 40
+VALUES_PER_CALL = 100
+VALUE_CALLS_PER_STEP = 40
 BYTES_PER_CALL = 2 * 1024 * 1024
 """After the first call, small values are read in larger pages of about this size."""
 
@@ -87,7 +89,8 @@ class Needle:
 
     @cached_property
     def _unspaced(self) -> Needle | None:
-        """The search for texts after `_unspaced`; None if spacing can't matter to it."""
+        """A copy of this needle with normalized white space, so that `a: 1` also finds `a:1`. None
+        if white space can't affect the search."""
         parts = (self.data, *self.following)
         if not any(mark in part for part in parts for mark in (b" ", b"\t", *PUNCTUATION)):
             return None
@@ -103,7 +106,8 @@ class Needle:
         at, end = span
         if not self.in_values:
             return Excerpt(haystack[:at], haystack[at:end], haystack[end:])
-        start, stop = max(0, at - EXCERPT_BYTES), min(end + EXCERPT_BYTES, at + HIT_BYTES_MAX)
+        start = max(0, at - EXCERPT_BYTES)
+        stop = min(end + EXCERPT_BYTES, at + HIT_BYTES_MAX)
         return Excerpt(
             haystack[start:at],
             haystack[at : min(end, stop)],
@@ -217,14 +221,18 @@ def scan(
     shown: range,
     is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> SearchStep:
-    """Continue a search, up to a size or time limit. All matches are counted, from 0, and those
-    whose numbers are in `shown` are returned."""
+    """Continue a search from the progress `before`, up to a size or time limit. Matches are
+    numbered from 0, and only the matches whose numbers are in `shown` are returned."""
     limit = VALUES_PER_CALL if needle.in_values else KEYS_PER_CALL
     calls_max = VALUE_CALLS_PER_STEP if needle.in_values else CALLS_PER_STEP
-    revision, last_key = before.revision, before.last_key
-    scanned, found = before.scanned, before.found
+    revision = before.revision
+    last_key = before.last_key
+    scanned = before.scanned
+    match_count = before.found
     matches: list[Match] = []
-    total = read_bytes = matched_bytes = 0
+    total = 0
+    read_bytes = 0
+    matched_bytes = 0
     for _ in range(calls_max):
         start = keys.start if last_key is None else after(last_key)
         part = read(KeyRange(start, keys.end), limit, revision)
@@ -239,10 +247,10 @@ def scan(
             last_key = key.key
             if needle.find(key) is None:
                 continue
-            if found in shown:
+            if match_count in shown:
                 matches.append(Match(key, _without_secrets(needle, key)))
                 matched_bytes += key.size_bytes or 0
-            found += 1
+            match_count += 1
             if matched_bytes >= MATCHED_BYTES_PER_STEP:
                 break
         is_full = matched_bytes >= MATCHED_BYTES_PER_STEP or read_bytes > BYTES_PER_STEP
@@ -251,4 +259,4 @@ def scan(
         if needle.in_values:
             fitting = BYTES_PER_CALL * (scanned - before.scanned) // max(1, read_bytes)
             limit = max(1, min(VALUES_PER_CALL_MAX, fitting))
-    return SearchStep(tuple(matches), Progress(revision, last_key, scanned, found), total)
+    return SearchStep(tuple(matches), Progress(revision, last_key, scanned, match_count), total)

@@ -25,7 +25,8 @@ DEPTH_MAX = 12
 FOLDERS_MAX = 256
 """The depth from which separators count as part of a name."""
 
-FEW_KEYS, MANY_KEYS = 4, 128
+FEW_KEYS = 4
+MANY_KEYS = 128
 """The Range limits for listing a folder: small while it yields subfolders, large for plain keys."""
 
 
@@ -68,7 +69,9 @@ def read_branch(
     level = _Level(prefix, separator, nodes_max)
     keys = prefix_range(prefix)
     position: bytes | None = start or keys.start
-    limit, calls, total = MANY_KEYS // 4, 0, 0
+    limit = MANY_KEYS // 4
+    calls = 0
+    total = 0
     while position is not None and level.wants_more and calls < CALLS_MAX:
         if calls and is_out_of_time():
             break
@@ -77,7 +80,8 @@ def read_branch(
         part = read(KeyRange(position, keys.end), limit, revision)
         calls += 1
         if calls == 1:
-            revision, total = revision or part.newest, part.count
+            revision = revision or part.newest
+            total = part.count
         position, was_skipped = level.take(part, position)
         limit = max(FEW_KEYS, limit // 2) if was_skipped else min(MANY_KEYS, limit * 2)
     return Branch(prefix, tuple(level.nodes), total, revision, position, calls)
@@ -148,7 +152,12 @@ class _Level:
 def natural_order(name: bytes) -> tuple[bytes, bytes]:
     """A sort key with which `n2` comes before `n10`. Pages are cut in byte order, so it is
     only for lists that fit on one page."""
-    return re.sub(rb"0*([0-9]+)", lambda found: b"%09d" % len(found[1]) + found[1], name), name
+
+    def with_length(number: re.Match[bytes]) -> bytes:
+        digits = number["digits"]
+        return b"%09d" % len(digits) + digits
+
+    return re.sub(rb"0*(?P<digits>[0-9]+)", with_length, name), name
 
 
 def folder_of(key: bytes, prefix: bytes, separator: bytes) -> bytes | None:
@@ -167,13 +176,13 @@ def folder_of(key: bytes, prefix: bytes, separator: bytes) -> bytes | None:
 def folders_of(path: bytes, separator: bytes) -> list[bytes]:
     """Return the folders that contain `path`, outermost first, including `path` if it is a
     folder."""
-    found: list[bytes] = []
-    while separator and len(found) < FOLDERS_MAX:
-        folder = folder_of(path, found[-1] if found else b"", separator)
+    folders: list[bytes] = []
+    while separator and len(folders) < FOLDERS_MAX:
+        folder = folder_of(path, folders[-1] if folders else b"", separator)
         if folder is None:
             break
-        found.append(folder)
-    return found
+        folders.append(folder)
+    return folders
 
 
 def base_of(prefix: bytes, separator: bytes) -> bytes:

@@ -29,12 +29,12 @@ class TxnResult:
     @property
     def writes(self) -> list[Put | Delete]:
         """The operations that changed keys. Without any, `revision` is that of an earlier write."""
-        return [
-            operation
-            for answer in self.answers
-            if isinstance(operation := answer.operation, Put)
-            or (isinstance(operation, Delete) and answer.count)
-        ]
+        writes: list[Put | Delete] = []
+        for answer in self.answers:
+            operation = answer.operation
+            if isinstance(operation, Put) or (isinstance(operation, Delete) and answer.count):
+                writes.append(operation)
+        return writes
 
 
 def none_newer(keys: KeyRange, revision: int) -> Compare:

@@ -59,14 +59,14 @@ class ViewOptions:
 
     def params(self) -> dict[str, Any]:
         """Return the options as URL parameters, omitting those with default values."""
-        found: dict[str, Any] = {}
+        params: dict[str, Any] = {}
         if self.separator != SEPARATOR:
-            found["sep"] = self.separator_text
+            params["sep"] = self.separator_text
         if self.revision:
-            found["rev"] = self.revision
+            params["rev"] = self.revision
         if self.is_serializable:
-            found["read"] = "serializable"
-        return found
+            params["read"] = "serializable"
+        return params
 
 
 PLAIN = ViewOptions()
@@ -74,6 +74,7 @@ PLAIN = ViewOptions()
 
 
 def bytes_of(text: str) -> bytes:
+    """Convert text with escapes (byte_text.py) to bytes. Raises BadAddress."""
     try:
         return parse(text)
     except ValueError as error:

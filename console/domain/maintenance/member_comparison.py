@@ -64,9 +64,9 @@ def compare_readings(readings: Sequence[Reading]) -> list[ComparedReading]:
         key=lambda answer: answer.revision,
         default=MemberAnswer(),
     )
-    answered = [r.pinned.state for r in readings if r.pinned.is_answer]
+    answered = [reading.pinned.state for reading in readings if reading.pinned.is_answer]
     majority = max(answered, key=answered.count, default=None)
-    return [_mark(r, newest, majority) for r in readings]
+    return [_mark(reading, newest, majority) for reading in readings]
 
 
 def _mark(
@@ -100,12 +100,14 @@ def summarize(rows: Sequence[ComparedReading], pinned_at: int) -> tuple[str, str
             "Compare their hashes first."
         )
     seen = max(row.reading.serializable.revision for row in rows)
-    if lower := [row.reading.label for row in rows if 0 < row.reading.linearizable.revision < seen]:
+    lower = [row.reading.label for row in rows if 0 < row.reading.linearizable.revision < seen]
+    if lower:
         return "danger", (
             f"The members' data differs: revision {seen} is missing on {', '.join(lower)}. "
             "Compare their hashes."
         )
-    level, sentences = "ok", [f"At revision {pinned_at} all {len(answered)} members agree."]
+    level = "ok"
+    sentences = [f"At revision {pinned_at} all {len(answered)} members agree."]
     if len(answered) == 1:
         sentences = [f"Only one member responded for revision {pinned_at}."]
     old = [row.reading.label for row in rows if row.is_old]

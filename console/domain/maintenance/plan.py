@@ -57,22 +57,24 @@ def successor(health: Health, leader: Member) -> Member | None:
 def problems(health: Health) -> dict[str, str]:
     """The reasons to be careful with a defragmentation now, by what they are about: a member's ID,
     "leader" or "corrupt". Empty for a healthy cluster."""
-    found = {} if health.leader else {"leader": "there is no leader"}
+    reasons = {} if health.leader else {"leader": "there is no leader"}
     for row in health.rows:
         if row.member.status is None or row.state is State.BEHIND:
-            found[row.member.hex_id or "unknown"] = f"{row.member.label} is {row.state}"
+            reasons[row.member.hex_id or "unknown"] = f"{row.member.label} is {row.state}"
         elif row.is_cut_off or (row.state is State.NO_LEADER and health.leader):
-            found[row.member.hex_id or "unknown"] = f"{row.member.label} has no leader"
+            reasons[row.member.hex_id or "unknown"] = f"{row.member.label} has no leader"
         elif row.is_stalled:
-            found[row.member.hex_id] = f"{row.member.label} has stalled"
+            reasons[row.member.hex_id] = f"{row.member.label} has stalled"
     if any(alarm.kind == "CORRUPT" for alarm in health.alarms):
-        found["corrupt"] = "the members' data differs"
-    return found
+        reasons["corrupt"] = "the members' data differs"
+    return reasons
 
 
 def stops_writes(health: Health, member: Member) -> bool:
     """Whether the cluster has no quorum while this member is defragmented."""
-    others = [r for r in health.rows if not r.member.is_learner and r.member.id != member.id]
+    others = [
+        row for row in health.rows if not row.member.is_learner and row.member.id != member.id
+    ]
     return sum(row.can_acknowledge for row in others) < health.quorum
 
 
@@ -108,7 +110,7 @@ def verdict(hashes: Sequence[MemberHash]) -> tuple[str, str]:
     answered = [result for result in hashes if result.hash is not None]
     if not answered:
         return "danger", "No member returned a hash."
-    if len(answered) == 1 < len(hashes):
+    if len(answered) == 1 and len(hashes) > 1:
         return "danger", f"Only {answered[0].label} returned a hash, so nothing was compared."
     is_same_revision = len({result.lower_revision for result in answered}) == 1
     if is_same_revision and len({result.compacted for result in answered}) > 1:

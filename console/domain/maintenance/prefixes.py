@@ -43,7 +43,8 @@ class Groups(Generic[Sum]):
         depth: int = DEPTH_MAX,
         groups_max: int = GROUPS_MAX,
     ) -> None:
-        self._new, self._merge = new, merge
+        self._new = new
+        self._merge = merge
         self._groups_max = groups_max
         self.depth = depth
         self.sums: dict[bytes, Sum] = {}
@@ -52,14 +53,14 @@ class Groups(Generic[Sum]):
         """Return the statistics object for the key's prefix. Callers must not keep it, because a
         later call may merge it with others."""
         group = group_of(key, self.depth)
-        found = self.sums.get(group)
-        if found is None:
+        group_sum = self.sums.get(group)
+        if group_sum is None:
             while len(self.sums) >= self._groups_max and self.depth:
                 self.sums = rolled_up(self.sums, self.depth - 1, self._new, self._merge)
                 self.depth -= 1
                 group = group_of(key, self.depth)
-            found = self.sums.setdefault(group, self._new())
-        return found
+            group_sum = self.sums.setdefault(group, self._new())
+        return group_sum
 
 
 def rolled_up(
@@ -77,4 +78,5 @@ def largest(
     sums: dict[bytes, Sum], by: Callable[[Sum], int], count: int
 ) -> list[tuple[bytes, Sum]]:
     """Return the `count` (prefix, sum) pairs with the largest `by(sum)`, the largest first."""
-    return sorted(sums.items(), key=lambda pair: (-by(pair[1]), pair[0]))[:count]
+    prefixes = sorted(sums, key=lambda prefix: (-by(sums[prefix]), prefix))
+    return [(prefix, sums[prefix]) for prefix in prefixes[:count]]

@@ -42,17 +42,19 @@ def space_checks(health: Health) -> list[Check]:
 
 
 def _space(row: MemberHealth) -> Check:
-    label, status = row.member.label, row.member.status
+    label = row.member.label
+    status = row.member.status
     if status is None:
         return Check(label, "warn", f"not responding ({row.member.failure or row.state})")
-    size, quota = status.db_size_bytes, status.db_quota_bytes
+    size = status.db_size_bytes
+    quota = status.db_quota_bytes
     if quota == 0:
         return Check(label, "warn", f"{bytesize(size)}; this version doesn't report its quota")
     if quota < 0:
         return Check(label, "ok", f"{bytesize(size)}, no quota")
     description = f"{bytesize(size)} of {bytesize(quota)}, {100 * size // quota} %"
     if size > quota * SPACE_SHARE_MAX:
-        return Check(label, "danger", f"{description}: it would be raised again")
+        return Check(label, "danger", f"{description}: the alarm would be raised again")
     return Check(label, "ok", description)
 
 

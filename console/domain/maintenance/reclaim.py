@@ -13,7 +13,7 @@ RECORD_OVERHEAD_BYTES = 60
 """The bytes that the database stores for each version besides its key and value: the revision (17),
 the KeyValue's numbers (up to 25) and a bbolt element header (16)."""
 STEP_FACTOR = 1.02
-"""A running total is kept whenever it has grown by this factor: under 1,000 times for 8 GiB."""
+"""A step is recorded whenever the total has grown by this factor. 8 GiB need under 1,000 steps."""
 
 
 def record_bytes(key: bytes, value_bytes: int | None) -> int:
@@ -42,7 +42,7 @@ class Reclaim:
     def add(self, revision: int, size_bytes: int) -> None:
         """Count the bytes that a change made obsolete. Changes must be added in order."""
         self.history_bytes += size_bytes
-        last_bytes = self.steps[-1][1] if self.steps else 0
+        _, last_bytes = self.steps[-1] if self.steps else (0, 0)
         if self.history_bytes > STEP_FACTOR * last_bytes:
             self.steps.append((revision, self.history_bytes))
 

@@ -59,8 +59,10 @@ class PrefixUsage:
     def live(self, key: Key) -> None:
         self.live_keys += 1
         self.live_bytes += record_bytes(key.key, key.size_bytes)
-        self.leased_keys += bool(key.lease)
-        self.untouched_keys += key.version == 1 and not key.lease
+        if key.lease:
+            self.leased_keys += 1
+        elif key.version == 1:
+            self.untouched_keys += 1
 
     def change(self, event: Event) -> None:
         """Add the old version that an event replaced, and any tombstone, to the history size."""
@@ -108,9 +110,10 @@ def findings(
 ) -> list[Finding]:
     """Return the reasons for the database's size, the most serious first. `groups` must be sorted
     by size, the largest first."""
-    found = [*_largest(groups), *_of_files(files), *_of_history(files, groups, window_revisions)]
-    found += [finding for prefix, usage in groups for finding in _of_prefix(prefix, usage, groups)]
-    return sorted(found, key=lambda finding: finding.level == "info")
+    reasons = [*_largest(groups), *_of_files(files), *_of_history(files, groups, window_revisions)]
+    for prefix, usage in groups:
+        reasons += _of_prefix(prefix, usage, groups)
+    return sorted(reasons, key=lambda finding: finding.level == "info")
 
 
 def _largest(groups: Sequence[tuple[bytes, PrefixUsage]]) -> list[Finding]:
@@ -157,16 +160,15 @@ def _of_prefix(
     prefix: bytes, usage: PrefixUsage, groups: Sequence[tuple[bytes, PrefixUsage]]
 ) -> list[Finding]:
     overall = total(other for _, other in groups)
-    found = []
-    if usage.old_versions >= RECORDS_MIN and usage.old_versions >= CHURN_MIN * max(
-        1, usage.live_keys
-    ):
-        per_key = usage.old_versions // max(1, usage.live_keys)
+    reasons = []
+    per_key = usage.old_versions // max(1, usage.live_keys)
+    if usage.old_versions >= RECORDS_MIN and per_key >= CHURN_MIN:
+        average = f", {per_key} each" if usage.live_keys else ""
         description = (
             f"is rewritten often: {usage.old_versions} old versions of {usage.live_keys} keys"
-            f"{f', {per_key} each' if usage.live_keys else ''}. Write less often, or retain less."
+            f"{average}. Write less often, or retain less."
         )
-        found.append(Finding("info", description, "free_space", prefix))
+        reasons.append(Finding("info", description, "free_space", prefix))
     if (
         usage.untouched_keys >= RECORDS_MIN
         and usage.untouched_keys >= UNTOUCHED_SHARE * overall.live_keys
@@ -176,8 +178,8 @@ def _of_prefix(
             f"holds {usage.untouched_keys} keys that were written once and have no lease: "
             "if they are temporary, a lease would remove them."
         )
-        found.append(Finding("info", description, "keys", prefix))
-    return found
+        reasons.append(Finding("info", description, "keys", prefix))
+    return reasons
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,15 +196,18 @@ class Forecast:
 def forecast(points: Sequence[tuple[datetime, int]], quota_bytes: int) -> Forecast | None:
     """Estimate a database's growth per day from past sizes (`points`, oldest first). Returns None
     if there are too few points or they are too close in time."""
-    if len(points) < 2 or points[-1][0] - points[0][0] < FORECAST_SPAN_MIN:
+    if len(points) < 2:
         return None
-    (began, first), (ended, last) = points[0], points[-1]
+    began, first_bytes = points[0]
+    ended, last_bytes = points[-1]
+    if ended - began < FORECAST_SPAN_MIN:
+        return None
     seconds = (ended - began).total_seconds()
-    per_day = int((last - first) * 86400 / seconds)
-    left = None
+    per_day = int((last_bytes - first_bytes) * 86400 / seconds)
+    days_left = None
     if quota_bytes > 0 and per_day > 0:
-        left = max(0, quota_bytes - last) // per_day
-    return Forecast(per_day, seconds, left)
+        days_left = max(0, quota_bytes - last_bytes) // per_day
+    return Forecast(per_day, seconds, days_left)
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,7 +221,8 @@ class Segment:
 
 def bar(parts: Sequence[tuple[str, int]], total_amount: int) -> list[Segment]:
     """Divide a bar into proportional segments. Every part that isn't zero gets a visible width."""
-    segments, x = [], 0
+    segments = []
+    x = 0
     for kind, amount in parts:
         width = 1000 * amount // total_amount if total_amount > 0 else 0
         width = min(1000 - x, max(width, 2 if amount > 0 else 0))

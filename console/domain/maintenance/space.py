@@ -13,8 +13,8 @@ from kvserver.admin.health.diagnosis import QUOTA_SHARE_MAX, is_defragmenting_en
 from kvserver.admin.health.facts import MemberStatus
 
 TARGET_SHARE = 0.5
-"""The share of the quota that a proposed compaction leaves in use, unless current values need much
-of that. Then the history keeps half of the room below `QUOTA_SHARE_MAX`."""
+"""The share of the quota that a proposed compaction leaves in use. If the current values are large,
+the target is higher: halfway between their size and `QUOTA_SHARE_MAX`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,8 @@ class Space:
         return None if freed is None else min(freed, self.sizes.in_use_bytes)
 
     def size_after(self, revision: int) -> int | None:
-        """The size of the file after that compaction and a defragmentation, if it is measured."""
+        """The file's size after a compaction at `revision` and a defragmentation; None if not
+        measured."""
         freed = self.freed_at(revision)
         return None if freed is None else self.sizes.in_use_bytes - freed
 
@@ -67,7 +68,8 @@ class Space:
 
     @property
     def needs_more_than_defragmenting(self) -> bool:
-        """False if the quota is unknown."""
+        """Whether the database would be almost full even after a defragmentation. False if the
+        quota is unknown."""
         quota = self.quota_bytes
         return quota > 0 and not is_defragmenting_enough(self.sizes.in_use_bytes, quota)
 

@@ -20,15 +20,15 @@ class Caution(IntFlag):
     """The reasons to leave a key alone unless the user selects it."""
 
     NEIGHBOUR = 1
-    """It matches the prefix, but is in another folder."""
+    """The key matches the prefix, but is in another folder."""
     CHANGED = 2
-    """It has changed after the change that is undone, or after an earlier preview."""
+    """The key has changed after the change that is undone, or after an earlier preview."""
     TAKEN = 4
-    """Its new name exists."""
+    """A key with the new name already exists."""
     LEASED = 8
-    """It has a lease, or had one."""
+    """The key has a lease, or had one."""
     PERMANENT = 16
-    """It had a lease, and would be created without one."""
+    """The key had a lease, and would be created without one."""
 
 
 NO_CAUTION = Caution(0)
@@ -36,8 +36,10 @@ NO_CAUTION = Caution(0)
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A guarded write. In a move, `origin` deletes the old name in the same transaction, or
-    gives it an earlier value. The two halves are never selected or written separately."""
+    """A write that succeeds only if its key is unchanged.
+
+    In a move, `change` writes the new key, and `origin` deletes the old key or restores its earlier
+    value. Both are always selected together, and written in one transaction."""
 
     change: Change
     cautions: Caution = NO_CAUTION
@@ -75,16 +77,18 @@ def difference(
     *,
     restores: bool = False,
 ) -> Difference | None:
-    """Return what turns the key `now` into `wanted`, or None if they are the same. None stands for
-    a key that doesn't exist. `may_attach` says whether a lease can be used. With `restores`, a key
-    that was permanent loses its current lease, whose end would delete the restored value."""
+    """Return the write that turns the key `now` into `wanted`, or None if they are the same.
+
+    `wanted` or `now` is None for a key that doesn't exist. `may_attach` says whether a lease can be
+    used. With `restores`, the key loses its current lease if `wanted` has none, because the lease's
+    expiry would delete the restored value."""
     if wanted is None:
         if now is None:
             return None
         deletion = Difference(Change(now.key, now.mod_revision, None))
         return deletion.with_caution(Caution.LEASED, when=now.lease)
-    version = (wanted.key, wanted.value or b"", wanted.lease, now.mod_revision if now else 0)
-    change = Leased.ATTACH.change(*version, may_attach)
+    base = now.mod_revision if now else 0
+    change = Leased.ATTACH.change(wanted.key, wanted.value or b"", wanted.lease, base, may_attach)
     if change is None:
         return Difference(Change(wanted.key, 0, wanted.value or b""), Caution.PERMANENT)
     lease_now = now.lease if now else 0
@@ -101,9 +105,8 @@ def move(key: Key, name: bytes, taken: Key | None) -> Difference:
     put = Change(name, taken.mod_revision if taken else 0, key.value, key.lease)
     moved = Difference(put, origin=Change(key.key, key.mod_revision, None))
     is_leased = key.lease or (taken and taken.lease)
-    return moved.with_caution(Caution.TAKEN, when=taken).with_caution(
-        Caution.LEASED, when=is_leased
-    )
+    moved = moved.with_caution(Caution.TAKEN, when=taken)
+    return moved.with_caution(Caution.LEASED, when=is_leased)
 
 
 def leaving(
@@ -122,6 +125,8 @@ def effect(counts: Mapping[str, int], *, is_past: bool = False) -> str:
     kinds = [kind for kind in ("create", "change", "move", "delete") if counts.get(kind)]
     if not kinds:
         return ""
-    *first, last = (f"{kind}{'d' * is_past} {counts[kind]:,}" for kind in kinds)
+    ending = "d" if is_past else ""
+    *first, last = (f"{kind}{ending} {counts[kind]:,}" for kind in kinds)
     text = f"{', '.join(first)} and {last}" if first else last
-    return f"{text.capitalize()} key{'s' * (counts[kinds[-1]] != 1)}"
+    noun = "key" if counts[kinds[-1]] == 1 else "keys"
+    return f"{text.capitalize()} {noun}"

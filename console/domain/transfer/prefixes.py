@@ -1,4 +1,4 @@
-"""Tells a folder from a byte prefix: `/config/prod` also matches `/config/prod-eu/`."""
+"""Distinguishes a folder from a byte prefix: `/config/prod` also matches `/config/prod-eu/`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,24 @@ def _ends_in_name(prefix: bytes) -> bool:
 
 
 def neighbour(prefix: bytes, key: bytes) -> bytes:
-    """Return the other folder or key through which `key` matches `prefix`. It is empty if the key
-    is the prefix itself, or is in the folder of that name."""
-    separators = b"/" if b"/" in prefix else b"/:" if re.search(b"[/:]", key) else b"."
-    name, *found = re.split(b"([%b])" % separators, key[len(prefix) :], maxsplit=1)[:2]
-    return b"".join([prefix, name, *found]) if name and _ends_in_name(prefix) else b""
+    """Return the folder or key that `prefix` probably matches by accident.
+
+    For the prefix `/prod` and the key `/prod-eu/a`, that is `/prod-eu/`. The result is empty for
+    the keys `/prod` and `/prod/a`."""
+    separators = _likely_separators(prefix, key)
+    rest_of_name = re.match(b"[^%b]+[%b]?" % (separators, separators), key[len(prefix) :])
+    if rest_of_name and _ends_in_name(prefix):
+        return prefix + rest_of_name.group()
+    return b""
+
+
+def _likely_separators(prefix: bytes, key: bytes) -> bytes:
+    """Guess which characters separate the folders of this key."""
+    if b"/" in prefix:
+        return b"/"
+    if b"/" in key or b":" in key:
+        return b"/:"
+    return b"."
 
 
 def aligned(source: bytes, target: bytes) -> tuple[bytes, bytes]:

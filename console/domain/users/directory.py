@@ -14,7 +14,8 @@ from console.domain.users.spans import SHAPES, Span, earlier, shape_of, span_of,
 ROOT = "root"
 """The name of the user and of the role that may do everything."""
 
-READ, WRITE = "read", "write"
+READ = "read"
+WRITE = "write"
 RIGHTS = (READ, WRITE)
 
 KINDS = {"read": "read", "write": "write", "readwrite": "read and write"}
@@ -60,8 +61,9 @@ class EtcdRole:
         return {held for held in self.permissions if held.span == wanted.span} == {wanted}
 
     def outlasting(self, new: Permission) -> Permission | None:
-        """A permission on the range of `new` whose other rights would remain after `new` is
-        granted. A grant replaces only the first permission with its key (spec/auth.md §3)."""
+        """Return a permission on the same range as `new` that would still give additional rights
+        after `new` is granted, or None. That can happen because a grant replaces only the first
+        permission with the same key (spec/auth.md §3)."""
         later = [held for held in self.permissions if held.key == new.key][1:]
         same = (held for held in later if held.range_end == new.range_end)
         return next((held for held in same if set(held.rights) - set(new.rights)), None)
@@ -102,8 +104,8 @@ class Directory:
     def roles_of(self, user: EtcdUser) -> tuple[EtcdRole, ...]:
         """The roles of a user. A user can have the role root although it was never added
         (spec/auth.md §3)."""
-        found = {role.name: role for role in self.roles}
-        return tuple(found.get(name, EtcdRole(name)) for name in user.roles)
+        by_name = {role.name: role for role in self.roles}
+        return tuple(by_name.get(name, EtcdRole(name)) for name in user.roles)
 
     def holders_of(self, role: str) -> tuple[str, ...]:
         return tuple(user.name for user in self.users if role in user.roles)
@@ -178,21 +180,15 @@ def _near(span: Span, others: Sequence[Grant]) -> tuple[Grant, ...]:
 def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
     """Split the key range `span` into consecutive pieces, each covered by one grant or by none."""
     at = span.start
-    while not (rest := Span(at, span.end)).is_empty:
+    while not Span(at, span.end).is_empty:
         best = _farthest(at, grants)
         if best is not None:
             end = earlier(best.permission.span.end, span.end)
         else:
-            starts = [
-                granted
-                for granted in (grant.permission.span for grant in grants)
-                if granted.start > at
-            ]
-            inside = [
-                granted.start
-                for granted in starts
-                if granted.start in rest and not granted.is_empty
-            ]
+            # The uncovered piece ends where the next grant begins.
+            spans = [grant.permission.span for grant in grants]
+            starts = [granted.start for granted in spans if not granted.is_empty]
+            inside = [start for start in starts if start > at and start in span]
             end = min(inside, default=span.end)
         yield Piece(Span(at, end), best)
         if end is None:
@@ -201,6 +197,8 @@ def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
 
 
 def _farthest(at: bytes, grants: Iterable[Grant]) -> Grant | None:
+    """Return the grant that covers the key `at` and ends last, or None if no grant covers the
+    key."""
     best: Grant | None = None
     for grant in grants:
         span = grant.permission.span
@@ -261,9 +259,9 @@ def principals_with_access(
     `span`."""
     users = [range_access(user.name, directory.roles_of(user), span) for user in directory.users]
     roles = [range_access(role.name, [role], span) for role in directory.roles]
-    return tuple(access for access in users if access.is_any), tuple(
-        access for access in roles if access.is_any
-    )
+    users_with_access = tuple(access for access in users if access.is_any)
+    roles_with_access = tuple(access for access in roles if access.is_any)
+    return users_with_access, roles_with_access
 
 
 def reach(roles: list[EtcdRole]) -> list[tuple[str, tuple[object, ...]]]:

@@ -22,7 +22,9 @@ SEPARATORS = b"/:.-_|#"
 GUESTS = {"guest", "anonymous", "nobody", "public", "everyone", "default"}
 EVERYTHING = Span(FROM_NUL, None)
 
-DANGER, WARN, NOTE = "danger", "warn", "note"
+DANGER = "danger"
+WARN = "warn"
+NOTE = "note"
 LEVELS = (DANGER, WARN, NOTE)
 
 
@@ -43,12 +45,12 @@ class Finding:
 def lint(directory: Directory, *, is_enabled: bool) -> list[Finding]:
     """Return the likely mistakes in a cluster's users and roles, the most serious first.
     `is_enabled` says whether authentication is on."""
-    found = [*_of_ranges(directory), *_of_roles(directory), *_of_users(directory)]
+    findings = [*_of_ranges(directory), *_of_roles(directory), *_of_users(directory)]
     if not is_enabled and directory.users:
         what = "Authentication is off: any client that can reach the cluster has full access."
         remedy = "Enable authentication once users and roles are complete."
-        found.append(Finding("auth-off", WARN, what, remedy))
-    return sorted(found, key=lambda finding: LEVELS.index(finding.level))
+        findings.append(Finding("auth-off", WARN, what, remedy))
+    return sorted(findings, key=lambda finding: LEVELS.index(finding.level))
 
 
 def _of_ranges(directory: Directory) -> Iterator[Finding]:
@@ -64,7 +66,8 @@ def _of_ranges(directory: Directory) -> Iterator[Finding]:
 def unusual_range(permission: Permission) -> tuple[str, str, str, str] | None:
     """Check a permission for bounds that are probably a mistake. Returns (rule, level, description,
     remedy), or None."""
-    key, end = permission.key, permission.range_end
+    key = permission.key
+    end = permission.range_end
     shape = shape_of(key, end)
     if permission.span.is_empty:
         return (

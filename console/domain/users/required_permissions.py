@@ -50,7 +50,9 @@ def checks_whole_watch(version: str) -> bool:
         major, minor, patch = (int(part) for part in version.partition("-")[0].split("."))
     except ValueError:
         return True
-    return patch >= WATCH_CHECKED_WHOLE.get((major, minor), 0 if (major, minor) > (3, 7) else 10**9)
+    if (major, minor) in WATCH_CHECKED_WHOLE:
+        return patch >= WATCH_CHECKED_WHOLE[major, minor]
+    return (major, minor) > (3, 7)
 
 
 def requirements_of(
@@ -69,13 +71,13 @@ def requirements_of(
     if verb == "watch" and span.end is None and not watches_whole:
         why = "an open-ended watch, for which this version checks only the first key"
         return [Requirement(READ, span_of(span.start, b""), why)]
-    found = [Requirement(VERBS[verb].right, span, VERBS[verb].why)]
+    requirements = [Requirement(VERBS[verb].right, span, VERBS[verb].why)]
     if sees_previous and VERBS[verb].right == WRITE:
-        found.append(Requirement(READ, span, "the previous value (prev_kv)"))
+        requirements.append(Requirement(READ, span, "the previous value (prev_kv)"))
     if verb == "attach":
         why = "a key already attached to the lease"
-        found += [Requirement(WRITE, span_of(key, b""), why) for key in lease_keys]
-    return found
+        requirements += [Requirement(WRITE, span_of(key, b""), why) for key in lease_keys]
+    return requirements
 
 
 @dataclass(frozen=True, slots=True)

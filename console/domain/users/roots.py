@@ -35,8 +35,8 @@ def roots_of(spans: Iterable[Span], within: Span) -> tuple[Root, ...]:
         for permitted in spans
         if permitted.overlaps(within)
     )
-    found = (root for span in shared for root in _cut(span))
-    return tuple(islice(found, ROOTS_MAX))
+    roots = (root for span in shared for root in _cut(span))
+    return tuple(islice(roots, ROOTS_MAX))
 
 
 def _cut(span: Span) -> tuple[Root, ...]:
@@ -51,12 +51,14 @@ def pieces_of(span: Span) -> Iterator[Root]:
         yield Root(span, prefix=b"")
         return
     while at is not None and not Span(at, span.end).is_empty:
-        end = None if (bound := prefix_end(at)) == FROM_NUL else bound
+        bound = prefix_end(at)
+        end = None if bound == FROM_NUL else bound
         prefix_span = Span(at, end)
-        if at and not Span(at, after(at)).covers(span) and span.covers(prefix_span):
+        key_span = Span(at, after(at))
+        if at and not key_span.covers(span) and span.covers(prefix_span):
             yield Root(prefix_span, prefix=at)
             at = end
         else:
             # The end is inside this prefix: its first key, then the rest.
-            yield Root(Span(at, after(at)), key=at)
+            yield Root(key_span, key=at)
             at = after(at)

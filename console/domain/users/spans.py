@@ -48,12 +48,17 @@ def request_range(span: Span) -> tuple[bytes, bytes]:
     that."""
     if span.is_one_key:
         return span.start, b""
-    return span.start or FROM_NUL, FROM_NUL if span.end is None else span.end
+    key = span.start or FROM_NUL
+    range_end = FROM_NUL if span.end is None else span.end
+    return key, range_end
 
 
 def earlier(first: bytes | None, second: bytes | None) -> bytes | None:
-    if first is None or second is None:
-        return second if first is None else first
+    """Return the lower of two range ends. None means unbounded."""
+    if first is None:
+        return second
+    if second is None:
+        return first
     return min(first, second)
 
 

@@ -125,8 +125,8 @@ class _Shown(dict[int, int | str]):
     def __missing__(self, code: int) -> int | str:
         char = chr(code)
         is_hidden = unicodedata.category(char) in HIDDEN and char not in "\t\n"
-        self[code] = found = _escape_char(char) if is_hidden else code
-        return found
+        self[code] = _escape_char(char) if is_hidden else code
+        return self[code]
 
 
 _shown = _Shown()
@@ -223,7 +223,8 @@ def decode_hex(value: bytes) -> Decoded:
 
 
 def _hex_line(at: int, row: bytes) -> str:
-    left, right = row[:8].hex(" "), row[8:].hex(" ")
+    left = row[:8].hex(" ")
+    right = row[8:].hex(" ")
     printable = "".join(chr(byte) if 32 <= byte < 127 else "·" for byte in row)
     return f"{at:08x}  {left:<23}  {right:<23}  {printable}"
 
@@ -265,9 +266,11 @@ def _yaml_html(text: str) -> Iterator[str]:
     is_key = False
     for token in yaml.scan(text, Loader=YamlReader):
         if isinstance(token, yaml.ScalarToken):
-            start, end = token.start_mark.index, token.end_mark.index
-            colour = "nt" if is_key else "s2" if token.style in ("'", '"') else ""
-            if colour:
+            start = token.start_mark.index
+            end = token.end_mark.index
+            is_quoted = token.style in ("'", '"')
+            if is_key or is_quoted:
+                colour = "nt" if is_key else "s2"  # Pygments' classes for tags and strings
                 yield escape(text[at:start])
                 yield f'<span class="{colour}">{escape(text[start:end])}</span>'
                 at = end
@@ -292,7 +295,7 @@ def is_kubernetes(value: bytes) -> bool:
 
 def decode_kubernetes(value: bytes) -> Decoded:
     """Show a Kubernetes object like `kubectl get -o yaml`. The text values of a Secret are shown
-    under `stringData`; its binary values stay in base64."""
+    under `stringData`; its binary values stay in base64. Raises ObjectError."""
     text = to_yaml(readable_object(value))
     if len(text) > YAML_BYTES_MAX:
         return _cut_text(text, len(value))
@@ -311,7 +314,8 @@ def decode_gzip(value: bytes) -> Decoded:
 
 
 def is_base64(value: bytes) -> bool:
-    """Whether the value is base64 with padding or of a known format. Many words are valid too."""
+    """Whether the value is probably base64. Many ordinary words are valid base64 too, so the value
+    must end with padding or decode to a known format."""
     content = from_base64(value)
     if not content:
         return False

@@ -73,14 +73,16 @@ def compare(before: str, after: str) -> Diff:
     diff = _compare_lines(before, after)
     if not before or not after or before == after:
         return diff
-    found = tuple(differences(before, after))
-    return replace(diff, differences=found, is_formatting=not found)
+    changed = tuple(differences(before, after))
+    return replace(diff, differences=changed, is_formatting=not changed)
 
 
 def _compare_lines(before: str, after: str) -> Diff:
-    old, new = _lines(before), _lines(after)
+    old = _lines(before)
+    new = _lines(after)
     if old and new and before.endswith("\n") != after.endswith("\n"):
-        (new if before.endswith("\n") else old)[-1] += NO_NEWLINE
+        unterminated = new if before.endswith("\n") else old
+        unterminated[-1] += NO_NEWLINE
     if max(len(old), len(new)) > LINES_MAX:
         return Diff((), 0, 0, is_too_long=before != after)
     rows: list[Row] = []
@@ -94,43 +96,62 @@ def _compare_lines(before: str, after: str) -> Diff:
         shown = hunk.old.stop
     if rows:
         _gap(rows, len(old) - shown)
-    added, removed = (sum(row.kind == kind for row in rows) for kind in ("add", "del"))
+    added = sum(row.kind == "add" for row in rows)
+    removed = sum(row.kind == "del" for row in rows)
     _mark_changes(rows)
     return Diff(tuple(rows), added, removed)
 
 
 def _mark_changes(rows: list[Row]) -> None:
     """Pair removed lines with the added lines that follow, and mark the words that differ."""
-    runs = [list(run) for _, run in groupby(range(len(rows)), lambda at: rows[at].kind)]
-    pairs = [
-        pair
-        for first, second in pairwise(runs)
-        if (rows[first[0]].kind, rows[second[0]].kind) == ("del", "add")
-        for pair in zip(first, second, strict=False)
-    ]
-    for pair in pairs[:MARKED_PAIRS_MAX]:
-        sides = [WORD.findall(rows[at].text) for at in pair]
-        for at, words, spans in zip(pair, sides, _changed_words(*sides), strict=True):
-            offsets = [0, *accumulate(map(len, words))]
-            changed = tuple((offsets[start], offsets[end]) for start, end in spans if start < end)
-            if changed != ((0, offsets[-1]),):  # the row's colour shows that all of it differs
-                rows[at] = replace(rows[at], changed=changed)
+    groups = groupby(range(len(rows)), lambda index: rows[index].kind)
+    runs = [(kind, list(indexes)) for kind, indexes in groups]
+    pairs: list[tuple[int, int]] = []
+    for (kind, indexes), (next_kind, next_indexes) in pairwise(runs):
+        if kind == "del" and next_kind == "add":
+            pairs += zip(indexes, next_indexes, strict=False)
+    for old_index, new_index in pairs[:MARKED_PAIRS_MAX]:
+        old_words = WORD.findall(rows[old_index].text)
+        new_words = WORD.findall(rows[new_index].text)
+        old_spans, new_spans = _changed_words(old_words, new_words)
+        rows[old_index] = _marked(rows[old_index], old_words, old_spans)
+        rows[new_index] = _marked(rows[new_index], new_words, new_spans)
 
 
-def _changed_words(old: list[str], new: list[str]) -> list[list[tuple[int, int]]]:
-    """For each of two lines, the ranges of words that the other doesn't have."""
+def _marked(row: Row, words: list[str], spans: list[range]) -> Row:
+    """Return the row with some of its `words` marked. `spans` has the indexes of these words."""
+    offsets = [0, *accumulate(map(len, words))]
+    changed = tuple((offsets[span.start], offsets[span.stop]) for span in spans if span)
+    whole_line = (0, offsets[-1])
+    if changed == (whole_line,):
+        return row  # the row's colour already shows that the whole line differs
+    return replace(row, changed=changed)
+
+
+def _changed_words(old: list[str], new: list[str]) -> tuple[list[range], list[range]]:
+    """Compare the words of two lines. Return the indexes of the changed words in `old` and in
+    `new`."""
     start = _common_length(old, new)
     end = _common_length(old[start:][::-1], new[start:][::-1])
-    old, new = old[start : len(old) - end], new[start : len(new) - end]
-    edits = [(0, len(old), 0, len(new))]
-    if max(len(old), len(new)) <= MATCHED_WORDS_MAX:
-        edits = [op[1:] for op in SequenceMatcher(None, old, new).get_opcodes() if op[0] != "equal"]
-    return [[(start + edit[at], start + edit[at + 1]) for edit in edits] for at in (0, 2)]
+    old = old[start : len(old) - end]
+    new = new[start : len(new) - end]
+    if max(len(old), len(new)) > MATCHED_WORDS_MAX:
+        return [range(start, start + len(old))], [range(start, start + len(new))]
+    old_spans = []
+    new_spans = []
+    for tag, old_from, old_to, new_from, new_to in SequenceMatcher(None, old, new).get_opcodes():
+        if tag != "equal":
+            old_spans.append(range(start + old_from, start + old_to))
+            new_spans.append(range(start + new_from, start + new_to))
+    return old_spans, new_spans
 
 
 def _common_length(old: list[str], new: list[str]) -> int:
-    pairs = enumerate(zip(old, new, strict=False))
-    return next((at for at, (a, b) in pairs if a != b), min(len(old), len(new)))
+    """Return the number of equal words at the start of both lists."""
+    for index, (old_word, new_word) in enumerate(zip(old, new, strict=False)):
+        if old_word != new_word:
+            return index
+    return min(len(old), len(new))
 
 
 def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
@@ -138,15 +159,20 @@ def compare_bytes(before: bytes | None, after: bytes | None) -> Diff:
     hex dumps. None counts as empty. Secrets are masked, and gzip and MessagePack are decoded."""
     before = before or b""
     after = after or b""
-    sides = masked_pair(*unpacked_pair(before, after))
-    if not all(map(_is_readable, sides)):
-        return _compare_lines(*(decode_hex(value).text + "\n" if value else "" for value in sides))
-    if any(value and not _is_readable(value) for value in (before, after)):
-        diff = _compare_lines(*map(_indented, sides))
+    old, new = masked_pair(*unpacked_pair(before, after))
+    if not (_is_readable(old) and _is_readable(new)):
+        return _compare_lines(_hex_dump(old), _hex_dump(new))
+    was_binary = any(value and not _is_readable(value) for value in (before, after))
+    if was_binary:
+        diff = _compare_lines(_indented(old), _indented(new))
     else:
-        diff = _compare_lines(*map(_readable, sides))
+        diff = _compare_lines(_readable(old), _readable(new))
     summary = summarize(before, after, masked_pair)
     return replace(diff, differences=summary.differences, is_formatting=summary.is_formatting)
+
+
+def _hex_dump(value: bytes) -> str:
+    return decode_hex(value).text + "\n" if value else ""
 
 
 def _is_readable(value: bytes) -> bool:
@@ -155,8 +181,10 @@ def _is_readable(value: bytes) -> bool:
 
 def _indented(content: bytes) -> str:
     """The content of gzip or MessagePack as text. JSON gets a line for each field."""
-    if is_json(content) and not (decoded := decode_json(content)).is_cut:
-        return decoded.text
+    if is_json(content):
+        decoded = decode_json(content)
+        if not decoded.is_cut:
+            return decoded.text
     return _readable(content)
 
 

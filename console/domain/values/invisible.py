@@ -21,10 +21,10 @@ def mark_invisible(html: str) -> str:
     return _INVISIBLE.sub(_mark, html, count=MARKS_MAX)
 
 
-def _mark(found: re.Match[str]) -> str:
-    text = found[0]
-    if found["trailing"]:
+def _mark(match: re.Match[str]) -> str:
+    text = match[0]
+    if match["trailing"]:
         return f'<span class="trailing" title="Trailing whitespace">{text}</span>'
-    if found["cr"]:  # an HTML parser drops a literal one
+    if match["cr"]:  # an HTML parser drops a literal carriage return
         return '<span class="invisible" data-name="CR">&#13;</span>'
     return f'<span class="invisible" data-name="U+{ord(text):04X}">{text}</span>'

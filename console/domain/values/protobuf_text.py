@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
@@ -34,23 +35,31 @@ def is_message(data: bytes) -> bool:
         return False
 
 
+@dataclass(slots=True)
+class _Budget:
+    """The number of fields that a message and its nested messages may still show."""
+
+    fields: int
+
+
 def message_text(data: bytes) -> str:
-    return "\n".join(_lines(data, 0, [FIELDS_MAX]))
+    """Format a protobuf message as text. Raises DecodeError if it is malformed."""
+    return "\n".join(_lines(data, 0, _Budget(FIELDS_MAX)))
 
 
-def _lines(data: bytes, depth: int, left: list[int]) -> Iterator[str]:
-    """Yield a protobuf message as text lines. `left[0]` is the remaining budget of lines."""
+def _lines(data: bytes, depth: int, budget: _Budget) -> Iterator[str]:
+    """Yield a protobuf message as text lines."""
     pad = "  " * depth
     for number, wire_type, value in parse_fields(data, FIELDS_MAX):
-        if left[0] <= 0:
+        if budget.fields <= 0:
             yield f"{pad}…"
             return
-        left[0] -= 1
+        budget.fields -= 1
         if isinstance(value, int):
             yield f"{pad}{number}: {_number(wire_type, value)}"
         elif value and depth < DEPTH_MAX and is_message(value):
             yield f"{pad}{number} {{"
-            yield from _lines(value, depth + 1, left)
+            yield from _lines(value, depth + 1, budget)
             yield f"{pad}}}"
         else:
             yield f"{pad}{number}: {_bytes(value)}"
@@ -71,9 +80,8 @@ def _bytes(value: bytes) -> str:
     if _is_text(value):
         text = head.decode(errors="ignore")
         escaped = text.replace("\\", "\\\\").replace('"', '\\"')
-        return (
-            '"' + escaped.replace("\n", "\\n").replace("\t", "\\t").replace("\r", "\\r") + f'"{cut}'
-        )
+        escaped = escaped.replace("\n", "\\n").replace("\t", "\\t").replace("\r", "\\r")
+        return f'"{escaped}"{cut}'
     return f"0x{head.hex()}{cut}"
 
 

@@ -72,12 +72,13 @@ def _one_line(value: bytes) -> str:
 
 def _object(content: dict[str, Any]) -> str:
     """Describe a Kubernetes object, for example as `Pod · Running · node-07`."""
-    spec, status = (content.get(part) or {} for part in ("spec", "status"))
+    spec = content.get("spec") or {}
+    status = content.get("status") or {}
     kind = content.get("kind", "")
     facts: list[str] = []
     if kind == "Secret" or kind == "ConfigMap":
         count = len(content.get("data") or {}) + len(content.get("binaryData") or {})
-        facts = [f"{count} value{'s' * (count != 1)}"]
+        facts = ["1 value" if count == 1 else f"{count} values"]
     elif kind == "Lease":
         facts = [spec.get("holderIdentity") or "not held"]
     elif kind == "Event":

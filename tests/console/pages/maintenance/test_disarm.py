@@ -60,7 +60,9 @@ def test_alarm_that_would_be_raised_again_is_disarmed_only_with_an_override(
     from console.domain.maintenance.preflight import Check
     from console.pages.maintenance import views_alarms
 
-    full = [Check("m0", "danger", "2048.0 MiB of 2048.0 MiB, 100 %: it would be raised again")]
+    full = [
+        Check("m0", "danger", "2048.0 MiB of 2048.0 MiB, 100 %: the alarm would be raised again")
+    ]
     monkeypatch.setattr(views_alarms, "space_checks", lambda health: full)
     disarm = reverse("disarm", args=["one"])
     form = {"kind": "NOSPACE", "member": "4e", "step": "start"}
