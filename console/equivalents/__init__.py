@@ -1,1 +1,2 @@
-"""Builds equivalent commands: of reads for the pages, and of writes for the audit log."""
+"""Builds the commands that are equivalent to the console's actions. Pages show the commands for
+reads, and the audit log shows the commands for writes."""

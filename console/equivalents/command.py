@@ -37,13 +37,20 @@ class Command(str):
         cls, text: str, calls: Sequence[Call] = (), endpoint: str = "", user: str = ""
     ) -> Command:
         command = super().__new__(cls, text)
-        command.calls, command.endpoint, command.user = tuple(calls), endpoint, user
+        command.calls = tuple(calls)
+        command.endpoint = endpoint
+        command.user = user
         return command
 
     @property
     def curl(self) -> str:
-        comment = f"# ETCD_TOKEN: the token from /v3/auth/authenticate for the user {self.user}"
-        return "\n".join([comment] * bool(self.user) + [self._curl_call(c) for c in self.calls])
+        lines = []
+        if self.user:
+            lines.append(
+                f"# ETCD_TOKEN: the token from /v3/auth/authenticate for the user {self.user}"
+            )
+        lines += [self._curl_call(call) for call in self.calls]
+        return "\n".join(lines)
 
     def _curl_call(self, call: Call) -> str:
         body = json.dumps(_jsonable(call.body)).replace("'", "\\u0027")
@@ -71,7 +78,7 @@ class Command(str):
             "            print(json.loads(line))",
             "",
         ]
-        lines += [f"call({json.dumps(c.path)}, {_python(c.body)})" for c in self.calls]
+        lines += [f"call({json.dumps(call.path)}, {_python(call.body)})" for call in self.calls]
         return "\n".join(lines)
 
 
@@ -87,7 +94,7 @@ def _python(value: Any) -> str:
     if isinstance(value, bytes):
         return f"b64({value!r})"
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{n!r}: {_python(v)}" for n, v in value.items()) + "}"
+        return "{" + ", ".join(f"{name!r}: {_python(item)}" for name, item in value.items()) + "}"
     return repr(value)
 
 

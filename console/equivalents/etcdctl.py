@@ -99,7 +99,8 @@ class Etcdctl:
     def list(
         self, prefix: bytes, limit: int, revision: int = 0, *, consistency: str = ""
     ) -> Command:
-        flags = [*([f"--limit={limit}"] if limit else []), *_read_flags(revision, consistency)]
+        flags = [f"--limit={limit}"] if limit else []
+        flags += _read_flags(revision, consistency)
         keys = prefix_range(prefix)
         call = range_call(
             keys.start, keys.end, limit=limit, revision=revision, is_serializable=consistency == "s"
@@ -125,6 +126,7 @@ class Etcdctl:
         return self._words(["watch", *flags, *_dashes(*bounds), *map(shell_word, bounds)], call)
 
     def guarded(self, write: Put | Delete, base: int) -> str:
+        """Describe a write that requires its key to still have the mod_revision `base`."""
         return self.txn(Txn((unchanged(write.key, base),), (write,)))
 
     def txn(self, txn: Txn) -> str:
@@ -176,14 +178,17 @@ def _compare(guard: Compare) -> str:
 def _operation(operation: Operation) -> str:
     if isinstance(operation, Put):
         flags = ["--ignore-lease"] if operation.keeps_lease else []
-        flags += [f"--lease={operation.lease:x}"] if operation.lease else []
+        if operation.lease:
+            flags.append(f"--lease={operation.lease:x}")
         flags += _dashes(operation.key)
         operands = go_string(operation.key), _size(operation.value)
         return " ".join(["put", *flags, *operands])
     flags = []
     if isinstance(operation, Get):
-        flags += [f"--limit={operation.limit}"] if operation.limit else []
-        flags += ["--keys-only"] if operation.keys_only else []
+        if operation.limit:
+            flags.append(f"--limit={operation.limit}")
+        if operation.keys_only:
+            flags.append("--keys-only")
     bounds = [operation.key]
     if operation.end == FROM_NUL:
         flags.append("--from-key")
@@ -217,7 +222,7 @@ def shell_word(data: bytes) -> str:
 
 def go_string(data: bytes) -> str:
     """Quote bytes as a Go string literal."""
-    return '"' + GO_ESCAPES.sub(lambda found: GO_NAMES[found[0]], show(data)) + '"'
+    return '"' + GO_ESCAPES.sub(lambda match: GO_NAMES[match[0]], show(data)) + '"'
 
 
 def _dashes(*operands: bytes) -> tuple[str, ...]:

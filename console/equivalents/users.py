@@ -12,9 +12,10 @@ from kvserver.client.key_ranges import FROM_NUL
 def add_user(ctl: Etcdctl, name: str, *, has_password: bool) -> Command:
     if not has_password:
         return ctl.line("user add", name, no_password=True)
-    # Without this flag, etcdctl parses a name with a colon as name:password.
-    variable = ":" in name and Unquoted('"${PASSWORD:?}"')
-    return ctl.line("user add", name, new_user_password=variable)
+    if ":" in name:
+        # Without this flag, etcdctl parses a name with a colon as name:password.
+        return ctl.line("user add", name, new_user_password=Unquoted('"${PASSWORD:?}"'))
+    return ctl.line("user add", name)
 
 
 def change_password(ctl: Etcdctl, name: str) -> Command:
@@ -33,7 +34,8 @@ def revoke_permission(ctl: Etcdctl, name: str, permission: Permission) -> Comman
 
 def _range(permission: Permission) -> tuple[list[bytes], dict[str, Flag]]:
     """Express a permission's key range as etcdctl operands and flags."""
-    key, end = permission.key, permission.range_end
+    key = permission.key
+    end = permission.range_end
     shape = shape_of(key, end)
     if key == FROM_NUL and shape == "all":
         return [b""], {"prefix": True}  # etcdctl treats "" as the lowest key
