@@ -1,7 +1,7 @@
-"""Reads a cluster's authentication status without stopping old members.
+"""Reads a cluster's authentication status without crashing etcd 3.4 members.
 
-etcd sends AuthStatus through Raft, and a member with 3.4 panics on that entry. So during an upgrade
-from 3.4, it mustn't be sent to the members that have 3.5 already."""
+etcd sends AuthStatus through Raft, and a 3.4 member panics on that entry. So during an upgrade from
+3.4, the request mustn't be sent even to the members that already run 3.5."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from kvserver.proto import rpc_pb2
 
 
 def auth_status(client: Client) -> rpc_pb2.AuthStatusResponse:
-    """Raises `CallFailed`; with UNIMPLEMENTED if any member may have etcd 3.4."""
+    """Return the cluster's authentication status. Raises `CallFailed`, with the code UNIMPLEMENTED
+    if any member may run etcd 3.4."""
     version = client.status().version
     if version.startswith("3.4.") or (version.startswith("3.5.") and _is_cluster_older(client)):
         raise CallFailed(Code.UNIMPLEMENTED, "AuthStatus needs etcd 3.5", "", was_sent=False)

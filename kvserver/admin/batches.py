@@ -47,8 +47,10 @@ class Change:
 
 
 class Leased(StrEnum):
-    """What a restore does with a key that had a lease. Such a key is often a lock or a service's
-    registration, which would then stay for ever, or for as long as its old owner runs."""
+    """What a restore does with a key that had a lease.
+
+    Such a key is often a lock or a service's registration. Without its lease, the restored key
+    would stay for ever. With its lease, it would stay for as long as its old owner runs."""
 
     SKIP = "skip"
     """Don't create it."""
@@ -64,9 +66,11 @@ class Leased(StrEnum):
     def change(
         self, key: bytes, value: bytes, lease: int, base: int, exists: Callable[[int], bool]
     ) -> Change | None:
-        """Return the change that brings back a key with its old `value` and `lease`, or None if it
-        is left out. A key that exists, with the mod_revision `base`, keeps its lease unless the old
-        one is attached. `exists` says whether a lease does."""
+        """Return the change that restores a key's old `value` and `lease`, or None to skip the key.
+
+        `base` is the key's current mod_revision, or 0 if the key doesn't exist. An existing key
+        keeps its current lease unless the old lease is attached. `exists(lease)` says whether a
+        lease still exists."""
         if lease and self is Leased.ATTACH and exists(lease):
             return Change(key, base, value, lease)
         if lease and not base and self is not Leased.PERMANENT:
@@ -91,7 +95,8 @@ def batched(changes: Iterable[T], ops_max: int = 0) -> Iterator[list[T]]:
         is_full = len(batch) >= (ops_max or OPS_MAX) or size + change.size_bytes > BYTES_MAX
         if batch and is_full:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(change)
         size += change.size_bytes
     if batch:

@@ -28,8 +28,8 @@ def list_clients(
     request = clients_pb2.ClientsRequest(address=address)
     responses = _call_all(client, lambda stubs: stubs.clients.List, request, seconds)
     # Two endpoints may lead to one member.
-    found = {item.address: item for response in responses for item in response.clients}
-    return sorted(found.values(), key=traffic_bytes, reverse=True)
+    by_address = {item.address: item for response in responses for item in response.clients}
+    return sorted(by_address.values(), key=traffic_bytes, reverse=True)
 
 
 def busy_keys(client: Client, seconds: int, timeout: float) -> list[clients_pb2.BusyKey]:
@@ -38,12 +38,13 @@ def busy_keys(client: Client, seconds: int, timeout: float) -> list[clients_pb2.
     request = clients_pb2.BusyKeysRequest(seconds=seconds)
     responses = _call_all(client, lambda stubs: stubs.clients.BusyKeys, request, seconds + timeout)
     total: dict[tuple[bytes, bytes], clients_pb2.BusyKey] = {}
-    for response in {response.member_id: response for response in responses}.values():
+    by_member = {response.member_id: response for response in responses}
+    for response in by_member.values():
         for item in response.keys:
-            found = total.setdefault((item.key, item.range_end), item)
-            if found is not item:
-                found.reads += item.reads
-                found.writes += item.writes
+            summed = total.setdefault((item.key, item.range_end), item)
+            if summed is not item:
+                summed.reads += item.reads
+                summed.writes += item.writes
     return sorted(total.values(), key=lambda item: item.reads + item.writes, reverse=True)
 
 
@@ -72,9 +73,9 @@ def _call_all(
 ) -> list[Any]:
     """Call all endpoints and return the successful responses."""
     results = fan_out(client, client.config.endpoints, select_method, request, seconds)
-    found = [result.response for result in results if result.response is not None]
-    if found:
-        return found
+    responses = [result.response for result in results if result.response is not None]
+    if responses:
+        return responses
     failures = [result.failure for result in results if result.failure is not None]
     raise min(failures, key=_importance)
 

@@ -1,8 +1,8 @@
 """Keeps a client away from endpoints that belong to another cluster.
 
-An address can outlive its member: a machine returns with an empty disk and founds a cluster, or is
-given to another one. The check needs no quorum, and sends no password or token. It protects against
-accidents only, because a server can report any ID."""
+That can happen when a machine restarts with an empty disk and creates a new cluster, or when the
+machine is reused for another cluster. The check needs no quorum, and sends no password or token. It
+protects against accidents only, because a server can report any ID."""
 
 from __future__ import annotations
 
@@ -26,14 +26,15 @@ FRESH_SECONDS = 1.0
 OTHERS_SECONDS = 0.3
 """How long a check waits for the other endpoints once one has been confirmed."""
 NOWHERE = Endpoint.of_flag("unix:///dev/null", prefers_tls=False)
-"""The endpoint of a client that has no usable one. Connecting to it fails."""
+"""A placeholder for a client without a usable endpoint. Connecting to it fails."""
 
 
 class EndpointGuard:
-    """Limits a client to those of its endpoints that report `cluster_id`. If none does, the client
-    keeps the silent ones, so that calls fail with their real cause. Thread-safe.
+    """Limits a client to the endpoints that report `cluster_id`. Thread-safe.
 
-    If `cluster_id` is 0, it becomes the ID that most endpoints report first."""
+    If no endpoint reports that ID, the client keeps the endpoints that haven't responded, so that
+    calls fail with their real cause. If `cluster_id` is 0, the guard adopts the most common ID from
+    the first check that gets a response."""
 
     def __init__(self, client: Client, cluster_id: int = 0) -> None:
         self.cluster_id = cluster_id
@@ -58,30 +59,48 @@ class EndpointGuard:
             if ids and not self.cluster_id:
                 [(self.cluster_id, _)] = Counter(ids.values()).most_common(1)
             self._ids |= ids
-            self.foreign = frozenset(e for e, id_ in [*self._ids.items()] if id_ != self.cluster_id)
-            confirmed = [e for e in self.configured if ids.get(e) == self.cluster_id]
-            usable = confirmed or [e for e in self.configured if e not in self.foreign]
+            self.foreign = frozenset(
+                endpoint for endpoint, id_ in [*self._ids.items()] if id_ != self.cluster_id
+            )
+            confirmed = [
+                endpoint for endpoint in self.configured if ids.get(endpoint) == self.cluster_id
+            ]
+            usable = confirmed or [
+                endpoint for endpoint in self.configured if endpoint not in self.foreign
+            ]
             self._transport.use_endpoints(tuple(usable or [NOWHERE]))
-            self.is_confirmed, self._checked_at = bool(confirmed), monotonic()
+            self.is_confirmed = bool(confirmed)
+            self._checked_at = monotonic()
 
     def _ask(self, seconds: float) -> dict[Endpoint, int]:
-        """Return the IDs that arrive in time. An endpoint that hasn't answered the last check
-        doesn't delay a confirmed one again."""
+        """Ask all endpoints for their cluster ID, and return the IDs that arrive in time.
+
+        Once an endpoint is confirmed, this doesn't wait for unused endpoints that didn't respond to
+        the previous check."""
         deadline = monotonic() + seconds
         unused = self._requests.keys() - self._transport.config.endpoints
-        slow = {e for e in unused if not (self._requests[e].done() and self._requests[e].result())}
+        slow = {endpoint for endpoint in unused if not _has_id(self._requests[endpoint])}
         for endpoint in self.configured:
             if endpoint not in self._requests or self._requests[endpoint].done():
                 self._requests[endpoint] = in_thread(partial(self._identify, endpoint, seconds))
         requests = self._requests.values()
-        while monotonic() < deadline and (pending := [r for r in requests if not r.done()]):
+        while monotonic() < deadline:
+            pending = [request for request in requests if not request.done()]
+            if not pending:
+                break
             ids = {request.result() for request in requests if request not in pending} - {0}
             if self.cluster_id in ids or (ids and not self.cluster_id):
-                others = [r for e, r in self._requests.items() if e not in slow]
+                others = [
+                    request for endpoint, request in self._requests.items() if endpoint not in slow
+                ]
                 wait(others, OTHERS_SECONDS if self.cluster_id else min(seconds, 2.0))
                 break
             wait(pending, deadline - monotonic(), FIRST_COMPLETED)
-        return {e: r.result() for e, r in self._requests.items() if r.done() and r.result()}
+        return {
+            endpoint: request.result()
+            for endpoint, request in self._requests.items()
+            if _has_id(request)
+        }
 
     def _identify(self, endpoint: Endpoint, seconds: float) -> int:
         """Return the ID of the endpoint's cluster; 0 if it is unknown."""
@@ -104,3 +123,8 @@ class EndpointGuard:
             request = rpc_pb2.WatchRequest(create_request={"key": b"b", "range_end": b"a"})
             return ask(lambda stubs: FirstResponse(stubs.watch.Watch), request)
         return 0
+
+
+def _has_id(request: Future[int]) -> bool:
+    """Whether the request has ended and returned a cluster ID."""
+    return request.done() and request.result() != 0

@@ -77,13 +77,15 @@ def fan_out(
         return [_collect(client, endpoint, call, timer) for endpoint, call, timer in pending]
 
     results = send(endpoints, metadata)
-    rejected = [one.endpoint for one in results if one.failure and is_token_expired(one.failure)]
+    rejected = [
+        result.endpoint for result in results if result.failure and is_token_expired(result.failure)
+    ]
     if rejected:
         transport.forget_token()
     if rejected and metadata:
         with suppress(CallFailed):  # if signing in fails, the rejections are reported
-            again = {one.endpoint: one for one in send(rejected, transport.metadata())}
-            results = [again.get(one.endpoint, one) for one in results]
+            retried = {result.endpoint: result for result in send(rejected, transport.metadata())}
+            results = [retried.get(result.endpoint, result) for result in results]
     return results
 
 
@@ -91,7 +93,12 @@ def _collect(client: Client, endpoint: Endpoint, call: Any, timer: Timer) -> End
     try:
         return EndpointResult(endpoint, call.result(), None, timer.seconds())
     except grpc.FutureCancelledError:
-        failure = CallFailed(Code.CANCELLED, "slower than the others", str(endpoint), was_sent=True)
+        failure = CallFailed(
+            Code.CANCELLED,
+            "responded more slowly than the other members",
+            str(endpoint),
+            was_sent=True,
+        )
     except grpc.RpcError as error:
         failure = CallFailed.from_rpc(error, str(endpoint), is_write=False)
         failure = explained(client.config, endpoint, failure)

@@ -61,15 +61,15 @@ def find_locks(client: Client, prefix: bytes, seconds: float) -> list[HeldLock]:
     def ttl_of(lease: int) -> int:
         return client.get_lease(lease).TTL
 
-    found = []
+    locks = []
     for name in sorted(queues):
         queue = sorted(queues[name], key=lambda kv: kv.create_revision)
         holder, *waiting = (
             Participant(kv.key, kv.lease, kv.create_revision, kv.value, ttl_of(kv.lease))
             for kv in queue
         )
-        found.append(HeldLock(name, holder, tuple(waiting)))
-    return found
+        locks.append(HeldLock(name, holder, tuple(waiting)))
+    return locks
 
 
 def lock_name(key: bytes, lease: int) -> bytes:

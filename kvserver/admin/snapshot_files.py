@@ -51,7 +51,8 @@ def backup_records(path: str) -> Iterator[list[BackupRecord]]:
 
 
 def backup_record(path: str, revision_key: bytes) -> BackupRecord | None:
-    """Return the record that the snapshot file stores under `revision_key`, or None."""
+    """Return the record that the snapshot file stores under `revision_key`, or None. Raises
+    BackupError or OSError."""
     with _as_backup_error(), open_snapshot_file(path) as file:
         data = _key_bucket(file.image).get(revision_key)
     return None if data is None else _record(revision_key, data)
@@ -69,13 +70,17 @@ def _key_bucket(image: Image) -> Bucket:
     for bucket in image.buckets():
         if bucket.name == KEY.encode():
             return bucket
-    raise BackupError("it is no backup of an etcd: it has no bucket of keys")
+    raise BackupError("the file is not an etcd snapshot: it has no key bucket")
 
 
 def _record(revision_key: bytes, data: bytes) -> BackupRecord:
     if len(revision_key) not in (PUT_LENGTH, TOMBSTONE_LENGTH):
-        raise BackupError(f"the key bucket holds {revision_key[:32].hex()}, which is no revision")
+        raise BackupError(
+            f"the key bucket holds {revision_key[:32].hex()}, which is not a valid revision"
+        )
     try:
         return BackupRecord(revision_key, kv_pb2.KeyValue.FromString(data))
     except DecodeError:
-        raise BackupError(f"the record at {revision_key.hex()} is no key-value") from None
+        raise BackupError(
+            f"the record at {revision_key.hex()} is not a valid KeyValue message"
+        ) from None

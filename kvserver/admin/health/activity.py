@@ -77,7 +77,7 @@ def _requests(metrics: Metrics) -> tuple[float, float]:
 
 def observed_seconds(intervals: Sequence[Activity], name: str) -> list[float]:
     """The 99th percentiles of the latency `name`, from the intervals that have observed it."""
-    return [each.p99_seconds[name] for each in intervals if name in each.p99_seconds]
+    return [interval.p99_seconds[name] for interval in intervals if name in interval.p99_seconds]
 
 
 def sustained_p99_seconds(intervals: Sequence[Activity]) -> dict[str, float]:
@@ -92,7 +92,8 @@ def sustained_p99_seconds(intervals: Sequence[Activity]) -> dict[str, float]:
 
 
 def with_metrics(member: Member, metrics: Metrics, p99_seconds: Mapping[str, float]) -> Member:
-    """Add what only a member's metrics tell, such as its program and its latencies."""
+    """Return the member with the facts that only its metrics report, such as its program and its
+    latencies."""
     if member.status is None or not metrics.samples:
         return member
     version = "".join(labels["version"] for labels, _ in metrics.values(VERSION))

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
+from typing import NamedTuple
 
 from kvserver.admin.health.facts import Cause, Member, MemberStatus, Observation, Server
 from kvserver.errors import DISK_STALLED, NoLeader
@@ -45,8 +46,8 @@ SLOW_TEXTS = {
         "Check the network, or raise --heartbeat-interval and --election-timeout on all members.",
     ),
 }
-ALARM_TEXT = re.compile(r"(?:memberID:\s*(\d+)\s+)?alarm:\s*(\w+)")
-"""etcd omits the ID 0, which means that it can't tell which member differs."""
+ALARM_TEXT = re.compile(r"(?:memberID:\s*(?P<member_id>\d+)\s+)?alarm:\s*(?P<kind>\w+)")
+"""Matches an alarm's text. etcd omits the member ID if it doesn't know which member differs."""
 COMPACT_COMMAND = "kvctl compaction --physical --command-timeout=1h"
 
 
@@ -159,8 +160,8 @@ class MemberHealth:
 
     @property
     def is_dependable(self) -> bool:
-        """Whether the member is known to follow a leader closely, so that it could stand in for
-        another. A connection to the others doesn't show that."""
+        """Whether the member is known to follow a leader closely, so that the quorum can rely on it
+        if another member fails. A connection to the other members doesn't prove that."""
         return self.is_usable and self.has_caught_up and not _reports_no_leader(self.member)
 
     @property
@@ -279,8 +280,12 @@ def diagnose(observation: Observation) -> Health:
 
 def _find_leader(members: Sequence[Member], statuses: Sequence[MemberStatus]) -> Member | None:
     """Return the leader that most members report. Only members in the highest Raft term count."""
-    votes = Counter((status.raft_term, status.leader_id) for status in statuses if status.leader_id)
-    _, leader_id = max(votes, key=lambda vote: (vote[0], votes[vote]), default=(0, None))
+    with_leader = [status for status in statuses if status.leader_id]
+    if not with_leader:
+        return None
+    newest_term = max(status.raft_term for status in with_leader)
+    votes = Counter(status.leader_id for status in with_leader if status.raft_term == newest_term)
+    [(leader_id, _)] = votes.most_common(1)
     return next((member for member in members if member.id == leader_id), None)
 
 
@@ -288,19 +293,21 @@ def _find_alarms(members: Sequence[Member], statuses: Sequence[MemberStatus]) ->
     """Return the active alarms, from the members that have applied the most entries."""
     names = {member.id: member.label for member in members} | {0: "the cluster"}
     newest = max((status.applied_index for status in statuses), default=0)
-    found = {
-        (match[2], int(match[1] or 0))
-        for status in statuses
-        for text in status.errors
-        if status.applied_index == newest and (match := ALARM_TEXT.search(text))
-    }
-    return tuple(Alarm(kind, id_, names.get(id_, f"{id_:x}")) for kind, id_ in sorted(found))
+    alarms: set[tuple[str, int]] = set()
+    for status in statuses:
+        if status.applied_index != newest:
+            continue
+        for text in status.errors:
+            if match := ALARM_TEXT.search(text):
+                alarms.add((match["kind"], int(match["member_id"] or 0)))
+    return tuple(Alarm(kind, id_, names.get(id_, f"{id_:x}")) for kind, id_ in sorted(alarms))
 
 
 def _member_health(
     member: Member, observation: Observation, leader: Member | None, alarms: Sequence[Alarm]
 ) -> MemberHealth:
-    status, is_leader = member.status, member is leader
+    status = member.status
+    is_leader = member is leader
     is_cut_off = observation.has_quorum and _lacks_leader(member, observation, leader)
     if status is None:
         state = _silent_state(member, observation, leader)
@@ -336,7 +343,8 @@ def _lacks_leader(member: Member, observation: Observation, leader: Member | Non
 
 def _silent_state(member: Member, observation: Observation, leader: Member | None) -> State:
     """Determine the state of a member that has returned no status."""
-    peers, has_quorum = observation.peers, observation.has_quorum
+    peers = observation.peers
+    has_quorum = observation.has_quorum
     if member.cause is Cause.NO_LEADER:
         return State.NO_LEADER
     if member.cause in REPAIR_STATES:
@@ -355,7 +363,8 @@ def _silent_state(member: Member, observation: Observation, leader: Member | Non
     is_majority = sum(peers.get(other.id, False) for other in voters) >= quorum(len(voters))
     if member.cause is Cause.NOT_READY or (member.id and is_witnessed and is_majority):
         return State.DOWN
-    if has_quorum and (member is leader or (member in voters and len(voters) <= 2 and member.id)):
+    is_required_voter = bool(member.id) and member in voters and len(voters) <= 2
+    if has_quorum and (member is leader or is_required_voter):
         return State.UNREACHABLE  # the read wouldn't have been confirmed without it
     return State.UNKNOWN
 
@@ -385,7 +394,8 @@ def _other_errors(status: MemberStatus) -> list[str]:
 def _check_quorum(
     observation: Observation, voters: Sequence[MemberHealth], spare: int, has_list: bool
 ) -> Finding:
-    total, running = len(voters), sum(row.is_running for row in voters)
+    total = len(voters)
+    running = sum(row.is_running for row in voters)
     stalled = [row for row in voters if row.is_stalled]
     if stalled and has_list and running - len(stalled) < quorum(total):
         summary = f"Writes fail: without {_names(stalled)}, too few members are known to work."
@@ -403,6 +413,15 @@ def _check_quorum(
     if observation.has_quorum:
         tolerance = f" {_tolerance(total, running, spare)}" if has_list else ""
         return Finding("quorum", Severity.OK, "Healthy", f"The cluster has a quorum.{tolerance}")
+    return _check_unconfirmed_quorum(observation, voters, has_list)
+
+
+def _check_unconfirmed_quorum(
+    observation: Observation, voters: Sequence[MemberHealth], has_list: bool
+) -> Finding:
+    """Explain why no member has confirmed a linearizable read."""
+    total = len(voters)
+    running = sum(row.is_running for row in voters)
     leaderless = [row for row in voters if _reports_no_leader(row.member)]
     has_no_leader = bool(leaderless) and not any(
         row.member.status and row.member.status.leader_id for row in voters
@@ -414,23 +433,9 @@ def _check_quorum(
         # Without a member list the metrics give the size. A sole voter always has a leader.
         total = max(total, len(observation.peers), 2)
         running = max(running, sum(observation.peers.values()))
-    if (voters and is_majority_down) or (has_no_leader and is_lasting and running < quorum(total)):
-        missing = _names(row for row in voters if not row.is_running) or "the other members"
-        cause = f"There is no leader at {_names(leaderless)} and no" if leaderless else "No"
-        title, effect = "No quorum", "Writes fail until a majority of the members is running."
-        if not has_list or sum(row.state is State.UNKNOWN for row in voters) >= quorum(total):
-            title = "No quorum reachable"
-            effect = (
-                "Either the quorum is lost, or these members are cut off from a working majority."
-            )
-        summary = f"{cause} response from {missing}. {effect}"
-        advice = (
-            f"Check {missing}: start stopped members, and repair the network to running ones. "
-            "Only if a majority is permanently lost, continue with "
-            "the data of a remaining member or "
-            "restore a backup."
-        )
-        return Finding("quorum-lost", Severity.DANGER, title, summary, advice)
+    is_minority_left = has_no_leader and is_lasting and running < quorum(total)
+    if (voters and is_majority_down) or is_minority_left:
+        return _lost_quorum(voters, leaderless, has_list)
     if has_no_leader and is_lasting:
         summary = (
             "A majority of the members is running, but no leader has been elected. Writes fail."
@@ -453,8 +458,31 @@ def _check_quorum(
     return Finding("no-response", Severity.DANGER, "No response", summary, advice)
 
 
+def _lost_quorum(
+    voters: Sequence[MemberHealth], leaderless: Sequence[MemberHealth], has_list: bool
+) -> Finding:
+    missing = _names(row for row in voters if not row.is_running) or "the other members"
+    cause = f"No response from {missing}."
+    if leaderless:
+        cause = f"There is no leader at {_names(leaderless)} and no response from {missing}."
+    title = "No quorum"
+    effect = "Writes fail until a majority of the members is running."
+    unknown = [row for row in voters if row.state is State.UNKNOWN]
+    if not has_list or len(unknown) >= quorum(len(voters)):
+        title = "No quorum reachable"
+        effect = "Either the quorum is lost, or these members are cut off from a working majority."
+    advice = (
+        f"Check {missing}: start stopped members, and repair the network to running ones. "
+        "Only if a majority is permanently lost, continue with the data of a remaining member or "
+        "restore a backup."
+    )
+    return Finding("quorum-lost", Severity.DANGER, title, f"{cause} {effect}", advice)
+
+
 def _reports_no_leader(member: Member) -> bool:
-    return not member.status.leader_id if member.status else member.cause is Cause.NO_LEADER
+    if member.status:
+        return not member.status.leader_id
+    return member.cause is Cause.NO_LEADER
 
 
 def _tolerance(voters: int, running: int, spare: int) -> str:
@@ -463,7 +491,8 @@ def _tolerance(voters: int, running: int, spare: int) -> str:
     if spare == 0:
         return f"Writes may stop if {'another' if running < voters else 'a'} member fails."
     more = " more" if running < voters else ""
-    return f"{spare}{more} member{'s' * (spare > 1)} can fail without affecting writes."
+    noun = "members" if spare > 1 else "member"
+    return f"{spare}{more} {noun} can fail without affecting writes."
 
 
 def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> Iterator[Finding]:
@@ -481,7 +510,10 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
         summary = f"NOSPACE on {', '.join(full)}: writes are refused. Reads and deletes still work."
         # defrag fails if a member is down or a learner, but still frees the others' space.
         command = "kvctl defrag --cluster; kvctl alarm disarm"
-        if all(is_defragmenting_enough(s.db_in_use_bytes, s.db_quota_bytes) for s in statuses):
+        if all(
+            is_defragmenting_enough(status.db_in_use_bytes, status.db_quota_bytes)
+            for status in statuses
+        ):
             advice = "Defragment, and disarm the alarm. That makes enough room, and loses nothing."
         else:
             advice = (
@@ -495,79 +527,96 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
         yield Finding("alarms", Severity.OK, "No alarms", "No alarms.")
 
 
-SILENT_FINDINGS: dict[State | Cause, tuple[str, str, str, str]] = {
-    Cause.CREDENTIALS: (
+class FindingTemplate(NamedTuple):
+    """The texts of a finding. `{be}` becomes "is" or "are", and `{them}` becomes "it" or "them"."""
+
+    id: str
+    title: str
+    summary: str
+    advice: str
+
+
+SILENT_FINDINGS: dict[State | Cause, FindingTemplate] = {
+    Cause.CREDENTIALS: FindingTemplate(
         "credentials-rejected",
         "Credentials rejected",
         "Signing in to {names} failed",
         "Check the user name and password.",
     ),
-    Cause.CERTIFICATE: (
+    Cause.CERTIFICATE: FindingTemplate(
         "certificate-rejected",
         "Certificate rejected",
         "The TLS handshake with {names} failed",
         "Check the CA certificate, the server name, the client certificate, and the expiry date "
         "and key type of the member's certificate.",
     ),
-    State.DOWN: (
+    State.DOWN: FindingTemplate(
         "member-down",
         "{names} {be} down",
         "{names} {be} down",
         "Start {them} again. If that fails, the end of the log says why.",
     ),
-    State.DAMAGED: (
+    State.DAMAGED: FindingTemplate(
         "member-damaged",
         "{names} {be} damaged",
         "{names} {be} damaged",
         "A repair needs a quorum of the other members. The member's log says what it waits for.",
     ),
-    State.REPAIRING: (
+    State.REPAIRING: FindingTemplate(
         "member-repairing",
         "{names} {be} repairing",
         "{names} {be} getting a new copy of the data",
         "Keep the other members running until that is finished.",
     ),
-    State.NOT_STARTED: (
+    State.NOT_STARTED: FindingTemplate(
         "member-not-started",
         "Member not started",
         "Member {names} was added and has not started",
         "Start {them}.",
     ),
-    State.UNKNOWN: (
+    State.UNKNOWN: FindingTemplate(
         "member-unknown",
         "No response from {names}",
         "{names} {be} down or not reachable from here",
         "Check {them} from another machine.",
     ),
-    State.UNREACHABLE: (
+    State.UNREACHABLE: FindingTemplate(
         "member-unreachable",
         "Can't reach {names}",
         "{names} {be} running, but not reachable from here",
         "This is expected behind a tunnel. Otherwise check --advertise-client-urls and firewalls.",
     ),
 }
-"""The ID, title, summary and advice that the diagnosis reports when members return no status."""
+"""The findings for members that return no status, by their state or by the cause."""
 
 
 def _check_silent_members(
     observation: Observation, rows: Sequence[MemberHealth]
 ) -> Iterator[Finding]:
-    for key, (id_, *texts) in SILENT_FINDINGS.items():
+    for key, template in SILENT_FINDINGS.items():
         group = [row for row in rows if key in (row.state, row.member.cause)]
         if not group:
             continue
-        be, them = ("is", "it") if len(group) == 1 else ("are", "them")
-        names = _names(group)
-        title, summary, advice = (text.format(names=names, be=be, them=them) for text in texts)
+        words = {
+            "names": _names(group),
+            "be": "is" if len(group) == 1 else "are",
+            "them": "it" if len(group) == 1 else "them",
+        }
+        title = template.title.format_map(words)
+        summary = template.summary.format_map(words)
+        advice = template.advice.format_map(words)
         if reasons := sorted({row.member.failure for row in group if row.member.failure}):
             summary += f" ({'; '.join(reasons)})"
-        first, command = group[0].member, ""
+        first = group[0].member
+        command = ""
         if observation.has_quorum and observation.peers and key in (State.DOWN, State.NOT_STARTED):
             advice += " Remove or replace a member only if it is permanently lost."
             if key is State.NOT_STARTED:
                 command = f"kvctl member remove {first.hex_id}"
         about = tuple(row.member.label for row in group)
-        yield Finding(id_, Severity.WARN, title, f"{summary}.", advice, command, first.id, about)
+        yield Finding(
+            template.id, Severity.WARN, title, f"{summary}.", advice, command, first.id, about
+        )
     if observation.list_failure and any(row.member.status for row in rows):
         summary = f"The member list could not be read ({observation.list_failure})."
         advice = "Use the endpoint of a voting member."
@@ -576,10 +625,12 @@ def _check_silent_members(
 
 def _check_endpoints(observation: Observation) -> Iterator[Finding]:
     if observation.foreign_endpoints:
-        is_needed = not any(_reports_no_leader(m) or m.status for m in observation.members)
+        is_cluster_silent = not any(
+            _reports_no_leader(member) or member.status for member in observation.members
+        )
         yield Finding(
             "other-cluster",
-            Severity.DANGER if is_needed else Severity.WARN,
+            Severity.DANGER if is_cluster_silent else Severity.WARN,
             "Another cluster responds",
             f"The cluster at {', '.join(observation.foreign_endpoints)} doesn't have the ID "
             f"{observation.cluster_id:x}. Did you restore it?",
@@ -597,7 +648,8 @@ def _check_certificates(observation: Observation) -> Iterator[Finding]:
             is_listed = flag == "cert-file" and end == seen
             if end < soon and not is_listed:
                 ends[f"in --{flag} of {member.label}"] = end
-    for place, end in sorted(ends.items(), key=lambda item: item[1]):
+    for place in sorted(ends, key=lambda place: ends[place]):
+        end = ends[place]
         days = int((end - observation.wall_seconds) // DAY_SECONDS)
         verb = "expired" if days < 0 else "expires"
         summary = f"The certificate {place} {verb} on {utc(end):%Y-%m-%d}."
@@ -606,7 +658,8 @@ def _check_certificates(observation: Observation) -> Iterator[Finding]:
             title = "Certificate expired"
             yield Finding("certificate-expired", Severity.DANGER, title, summary, advice)
         elif days < CERTIFICATE_DAYS_MIN:
-            when = f"in {days} day{'s' * (days != 1)}" if days else "today"
+            unit = "day" if days == 1 else "days"
+            when = f"in {days} {unit}" if days else "today"
             title = f"Certificate expires {when}"
             yield Finding("certificate-expiring", Severity.WARN, title, summary, advice)
         else:
@@ -615,14 +668,16 @@ def _check_certificates(observation: Observation) -> Iterator[Finding]:
 
 def _check_repairs(observation: Observation) -> Iterator[Finding]:
     for member in observation.members:
-        if member.last_repair and observation.wall_seconds - member.last_repair[1] < DAY_SECONDS:
-            part, seconds = member.last_repair
+        if member.last_repair is None:
+            continue
+        part, repaired_at = member.last_repair
+        if observation.wall_seconds - repaired_at < DAY_SECONDS:
             yield Finding(
                 "member-repaired",
                 Severity.WARN,
                 "Member repaired",
                 f"The {part} of {member.label} was damaged. The member replaced its data with a "
-                f"copy from the others at {utc(seconds):%Y-%m-%d %H:%M} UTC.",
+                f"copy from the others at {utc(repaired_at):%Y-%m-%d %H:%M} UTC.",
                 "Check its disk. Its log says what was damaged and where the old files are kept.",
                 member_id=member.id,
                 about=(member.label,),
@@ -641,7 +696,8 @@ def check_database(
     `revision` complete the finding's command."""
     free_bytes = size_bytes - in_use_bytes
     free = f"{_mebibytes(free_bytes)} of it are free pages"
-    advice, command = "Defragment it.", f"kvctl defrag --endpoints={shlex.quote(endpoint)}"
+    advice = "Defragment it."
+    command = f"kvctl defrag --endpoints={shlex.quote(endpoint)}"
     is_fragmented = free_bytes > FREE_SHARE_MAX * size_bytes
     if _is_near_quota(size_bytes, quota_bytes):
         summary = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota; {free}."
@@ -673,7 +729,8 @@ def _check_raft(
 ) -> Iterator[Finding]:
     read_log = "Check its log for the cause."
     for row in rows:
-        name, status = row.member.label, row.member.status
+        name = row.member.label
+        status = row.member.status
         if row.is_cut_off:
             summary = f"{name} has no leader, although the cluster has a quorum."
             yield Finding(
@@ -696,13 +753,16 @@ def _check_raft(
             )
         if status and (errors := _other_errors(status)):
             summary = f"{name} reports: {', '.join(errors)}."
-            severity, advice = Severity.WARN, read_log
+            severity = Severity.WARN
+            advice = read_log
             if DISK_STALLED in errors:
-                severity, advice = Severity.DANGER, "Writes through it fail. Check its disk."
+                severity = Severity.DANGER
+                advice = "Writes through it fail. Check its disk."
             yield Finding(
                 "member-errors", severity, f"{name}: errors", summary, advice, about=(name,)
             )
-    if len({row.member.status.leader_id for row in rows if row.member.status} - {0}) > 1:
+    leader_ids = {row.member.status.leader_id for row in rows if row.member.status} - {0}
+    if len(leader_ids) > 1:
         summary = "The members report different leaders."
         advice = "This is normal during an election. If it lasts, compare their terms."
         command = "kvctl endpoint status --cluster -w table"
@@ -727,7 +787,7 @@ def _check_memory(members: Sequence[Member]) -> Iterator[Finding]:
             )
 
 
-def _check_latencies(members: Sequence[Member]) -> list[Finding]:
+def _check_latencies(members: Sequence[Member]) -> Iterator[Finding]:
     """Report slow disks and networks, beginning with the member that is furthest over a limit."""
 
     def excess(member: Member) -> float:
@@ -735,20 +795,19 @@ def _check_latencies(members: Sequence[Member]) -> list[Finding]:
             member.p99_seconds.get(name, 0.0) / limit for name, limit in SLOW_SECONDS.items()
         )
 
-    return [
-        Finding(
-            f"slow-{name}",
-            Severity.WARN,
-            f"{member.label} has a slow {'network' if name == 'network' else 'disk'}",
-            f"{action} takes {member.label} up to {seconds * 1000:.0f} ms (p99).",
-            advice,
-            member_id=member.id,
-            about=(member.label,),
-        )
-        for member in sorted(members, key=excess, reverse=True)
-        for name, (action, advice) in SLOW_TEXTS.items()
-        if (seconds := member.p99_seconds.get(name, 0.0)) > SLOW_SECONDS[name]
-    ]
+    for member in sorted(members, key=excess, reverse=True):
+        for name, (action, advice) in SLOW_TEXTS.items():
+            seconds = member.p99_seconds.get(name, 0.0)
+            if seconds > SLOW_SECONDS[name]:
+                yield Finding(
+                    f"slow-{name}",
+                    Severity.WARN,
+                    f"{member.label} has a slow {'network' if name == 'network' else 'disk'}",
+                    f"{action} takes {member.label} up to {seconds * 1000:.0f} ms (p99).",
+                    advice,
+                    member_id=member.id,
+                    about=(member.label,),
+                )
 
 
 def _check_clocks(members: Sequence[Member]) -> Iterator[Finding]:

@@ -80,10 +80,11 @@ def examine(client: Client, seconds: float) -> Health:
     health = diagnose(replace(observation, members=members, certificate_ends=certificate_ends))
     if not health.has_quorum:
         return health
+    first_readings = [sampler.readings[0] for sampler in samplers if sampler.readings]
     findings = [
         *health.findings,
         *_check_samples(samplers, health),
-        *check_compaction(health.revision, [one.readings[0] for one in samplers if one.readings]),
+        *check_compaction(health.revision, first_readings),
         *check_exposure(client, members),
         *check_learners(health),
     ]
@@ -99,8 +100,10 @@ def examine(client: Client, seconds: float) -> Health:
 def _certificate_ends(
     client: Client, members: Sequence[Member], seconds: float
 ) -> dict[str, float]:
-    """Return when the certificate at each URL expires. A peer port is asked only if the member's
-    metrics don't tell, because it logs the rejected connection."""
+    """Return when the certificate at each URL expires.
+
+    A member logs each rejected connection to its peer port. So that port is skipped for Keydeck
+    members, which report the expiry in their metrics."""
     timeouts = {member.reached_at: seconds for member in members}
     for member in members:
         if not member.runs_keydeck:
@@ -135,8 +138,8 @@ class _Sampler:
                 self._is_readable = False
 
     def intervals(self) -> list[Activity]:
-        found = [activity_between(*pair, INTERVAL_SECONDS) for pair in pairwise(self.readings)]
-        return [activity for activity in found if activity]
+        activities = [activity_between(*pair, INTERVAL_SECONDS) for pair in pairwise(self.readings)]
+        return [activity for activity in activities if activity]
 
     def sample_count(self) -> int:
         """Return the number of intervals in which the member synced its log."""
@@ -154,8 +157,10 @@ class _Sampler:
 
 
 def is_network_usually_slow(metrics: Metrics) -> bool:
-    """Members probe each other only a few times a minute, so all probes since the start count. Most
-    of them must be slow, or one past incident would be reported for days."""
+    """Whether most of a member's round trips to its peers were slow.
+
+    Members probe each other only a few times a minute, so all probes since the start count. The
+    median is used, because the 99th percentile would report one past incident for days."""
     median_seconds = metrics.quantile(LATENCIES["network"], 0.5) or 0.0
     count = metrics.total(f"{LATENCIES['network']}_count")
     return count >= ROUND_TRIPS_MIN and median_seconds > SLOW_SECONDS["network"]
@@ -175,7 +180,9 @@ def _watch_disks(samplers: Sequence[_Sampler]) -> None:
 def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Finding]:
     if any(row.is_stalled for row in health.rows):
         return  # a hung disk completes no sync, however many writes there are
-    counts = {one.member.label: one.sample_count() for one in samplers if one.readings}
+    counts = {
+        sampler.member.label: sampler.sample_count() for sampler in samplers if sampler.readings
+    }
     if idle := [name for name, count in counts.items() if count < SUSTAINED_INTERVALS]:
         summary = f"There were too few writes just now to judge the disks ({', '.join(idle)})."
         advice = "Run kvctl doctor again while clients are writing."
@@ -187,7 +194,9 @@ def _check_samples(samplers: Sequence[_Sampler], health: Health) -> Iterator[Fin
 def check_compaction(revision: int, readings: Sequence[Metrics]) -> Iterator[Finding]:
     """Report a history that neither the members nor a client, such as Kubernetes, compacts."""
     known = [metrics for metrics in readings if metrics.single(COMPACTED) is not None]
-    if not known or any(one.total(COMPACTED) > 0 or one.total(AUTO_COMPACTION) for one in known):
+    is_compacted = any(metrics.total(COMPACTED) > 0 for metrics in known)
+    has_auto_compaction = any(metrics.total(AUTO_COMPACTION) for metrics in known)
+    if not known or is_compacted or has_auto_compaction:
         return
     summary = f"The history has never been compacted, and has reached revision {revision}."
     advice = (

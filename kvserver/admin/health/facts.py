@@ -133,4 +133,4 @@ class Observation:
     """The expiry time of each endpoint's certificate, in Unix seconds."""
     wall_seconds: float = 0.0
     stuck_ids: frozenset[int] = frozenset()
-    """The voters whose commit index has stopped behind the others'. It takes several polls."""
+    """The voters whose commit index is behind, and has stayed the same for several polls."""

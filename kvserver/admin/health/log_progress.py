@@ -14,7 +14,7 @@ class LogProgress:
 
     def __init__(self) -> None:
         self._behind_since: dict[tuple[int, int], float] = {}
-        """By member ID and commit index. Each poll replaces the dictionary."""
+        """When each (member ID, commit index) was first seen behind. Replaced by each poll."""
 
     @property
     def behind(self) -> set[tuple[int, int]]:
@@ -26,7 +26,10 @@ class LogProgress:
         index while another member was ahead."""
         statuses = {member.id: member.status for member in members if member.status}
         # The current leader is the reference, because a member with another history may be ahead.
-        ranks = [(s.raft_term, s.leader_id == id_, s.raft_index) for id_, s in statuses.items()]
+        ranks = [
+            (status.raft_term, status.leader_id == id_, status.raft_index)
+            for id_, status in statuses.items()
+        ]
         _, _, newest = max(ranks, default=(0, False, 0))
         behind = [
             (id_, status.raft_index)

@@ -35,7 +35,9 @@ class Quorum:
     @property
     def survives(self) -> int:
         """Return how many more voters can fail without losing the quorum; -1 if it is lost."""
-        return max(0, self.up - self.unsure - self.needed) if self.up >= self.needed else -1
+        if self.up < self.needed:
+            return -1
+        return max(0, self.up - self.unsure - self.needed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +84,10 @@ def start_flags(
     added: Member,
     client_url: str = "",
 ) -> dict[str, str]:
-    """Return the command-line flags for starting a newly added member, as a map from flag to
-    value. Without `client_url`, it follows the pattern of the other members. Values in capitals
-    are known only on the member's machine."""
+    """Return the flags for starting a newly added member, as a map from flag to value.
+
+    If `client_url` is empty, it is guessed from the other members' URLs. Values in capitals, such
+    as SERVER.crt, are placeholders that the user must replace."""
     client_url = client_url or _usual_client_url(peer_urls[0], members)
     others = [
         f"{member.name or member.hex_id}={url}"
@@ -111,23 +114,27 @@ def start_flags(
             "peer-trusted-ca-file": "PEER-CA.crt",
             "peer-client-cert-auth": "true",
         }
-    # One member that exceeds its quota stops all writes. 0 is unknown, and less is unlimited.
+    # One member that exceeds its quota stops all writes. A quota of 0 is unknown, and a negative
+    # quota is unlimited.
     if quotas := {member.status.db_quota_bytes for member in members if member.status} - {0}:
         flags["quota-backend-bytes"] = str(-1 if min(quotas) < 0 else max(quotas))
     return flags
 
 
 def _usual_client_url(peer_url: str, members: Sequence[Member]) -> str:
-    """A client URL on the host of `peer_url`, with the scheme of the other members. Its port is
-    theirs if the peer port is too, and else the one below the peer port, as 2379 is below 2380."""
+    """Guess a new member's client URL, from the host of `peer_url` and the other members' scheme.
+
+    If another member has the same peer port, its client port is used. Otherwise the client port is
+    the peer port minus one, such as 2379 for 2380."""
     address, _, peer_port = peer_url.rpartition(":")
     scheme, _, host = address.partition("://")
     port = str(int(peer_port) - 1) if peer_port.isdecimal() else "2379"
     for member in members:
-        if member.endpoints and member.endpoints[0].startswith("http"):
-            scheme = member.endpoints[0].partition(":")[0]
+        client_url = member.endpoints[0] if member.endpoints else ""
+        if client_url.startswith("http"):
+            scheme, _, _ = client_url.partition(":")
             if any(url.endswith(f":{peer_port}") for url in member.peer_urls):
-                port = member.endpoints[0].rpartition(":")[2]
+                _, _, port = client_url.rpartition(":")
     return f"{scheme}://{host}:{port}"
 
 
@@ -301,7 +308,12 @@ def plan_update(
     health: Health, row: MemberHealth, members: Sequence[Member], urls: Sequence[str]
 ) -> Plan:
     before = quorum_of(health.rows)
-    taken = {url: m.label for m in members if m.id != row.member.id for url in m.peer_urls}
+    taken = {
+        url: member.label
+        for member in members
+        if member.id != row.member.id
+        for url in member.peer_urls
+    }
     used = [f"{url} is already used by {taken[url]}" for url in urls if url in taken]
     checks = (
         *_leadership(health),
@@ -368,10 +380,12 @@ def _no_quorum_text(count: Quorum) -> str:
 
 
 def _synced_percent(health: Health, row: MemberHealth) -> int:
-    head = max((r.member.status.raft_index for r in health.rows if r.member.status), default=0)
-    if row.member.status is None or not head:
+    newest_index = max(
+        (other.member.status.raft_index for other in health.rows if other.member.status), default=0
+    )
+    if row.member.status is None or not newest_index:
         return 0
-    return 100 * row.member.status.raft_index // head
+    return 100 * row.member.status.raft_index // newest_index
 
 
 def _size_advice(voters: int) -> list[str]:

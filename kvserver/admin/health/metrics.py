@@ -67,20 +67,23 @@ class Metrics:
         return next((value for _, value in self.values(name)), None)
 
     def last_repair(self) -> tuple[str, float] | None:
-        """Return the value for `Member.last_repair`."""
-        found = [(labels.get("part", "data"), at) for labels, at in self.values(LAST_REPAIR)]
-        return found[0] if found else None
+        """Return the damaged part and the Unix time of the member's last repair, or None."""
+        repairs = [(labels.get("part", "data"), at) for labels, at in self.values(LAST_REPAIR)]
+        return repairs[0] if repairs else None
 
     def memory_shortage(self) -> tuple[float, str] | None:
-        """Return the value for `Member.memory_shortage`."""
-        found = [(seconds, labels["client"]) for labels, seconds in self.values(MEMORY_SHORTAGE)]
-        return max(found, default=None)
+        """Return for how many seconds calls have waited for memory, and the address of the client
+        that holds the most memory. None if there is no shortage."""
+        shortages = [
+            (seconds, labels["client"]) for labels, seconds in self.values(MEMORY_SHORTAGE)
+        ]
+        return max(shortages, default=None)
 
     def p99_seconds(self, since: Metrics | None = None) -> dict[str, float]:
         """Return the 99th percentile of each latency histogram in `LATENCIES` that has data. If
         earlier metrics are passed as `since`, only observations made after them are counted."""
-        found = {name: self.quantile(metric, 0.99, since) for name, metric in LATENCIES.items()}
-        return {name: seconds for name, seconds in found.items() if seconds is not None}
+        quantiles = {name: self.quantile(metric, 0.99, since) for name, metric in LATENCIES.items()}
+        return {name: seconds for name, seconds in quantiles.items() if seconds is not None}
 
     @property
     def request_histogram(self) -> str | None:
@@ -105,16 +108,21 @@ class Metrics:
         earlier metrics are passed as `since`, only newer observations count. Returns None if there
         are no observations or the member has restarted in between."""
         counts: defaultdict[float, float] = defaultdict(float)
-        for sign, metrics in ((1, self), (-1, since or Metrics(()))):
-            for labels, value in metrics.values(f"{name}_bucket"):
-                counts[float(labels["le"])] += sign * value
+        for labels, value in self.values(f"{name}_bucket"):
+            counts[float(labels["le"])] += value
+        if since is not None:
+            for labels, value in since.values(f"{name}_bucket"):
+                counts[float(labels["le"])] -= value
         if counts[inf] <= 0 or min(counts.values()) < 0:
             return None
-        wanted, low, below = share * counts.pop(inf), 0.0, 0.0
+        wanted = share * counts.pop(inf)
+        low = 0.0
+        below = 0.0
         for bound, count in sorted(counts.items()):
             if count >= wanted:
                 return low + (bound - low) * (wanted - below) / (count - below)
-            low, below = bound, count
+            low = bound
+            below = count
         return low
 
 

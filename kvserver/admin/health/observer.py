@@ -54,9 +54,11 @@ TLS_REJECTION = re.compile(
     "CERTIFICATE_VERIFY_FAILED|Hostname Verification|TSI_DATA_CORRUPTED|_ALERT_"
     "|(client|server's) certificate"
 )
-ACTIVE_PEERS, SERVER_ID = "etcd_network_active_peers", "etcd_server_id"
+ACTIVE_PEERS = "etcd_network_active_peers"
+SERVER_ID = "etcd_server_id"
 REPAIR = "keydeck_repair"
 """The beginning of the names of the metrics that a member serves during its repair."""
+REPAIRING = "keydeck_repairing"
 REPAIR_SECONDS = 2.0
 NOT_CONNECTED = re.compile("timed out|timeout|refused|route|unreachable|not found|resolv", re.I)
 
@@ -74,8 +76,9 @@ class Observer:
         guard: EndpointGuard | None = None,
     ) -> None:
         """Create an observer. `members` is used until the member list has been read. `locate`
-        returns a member's endpoints, if they aren't the advertised ones. With the client's `guard`,
-        only its cluster is observed; without one, any that the client's endpoints lead to."""
+        returns a member's endpoints; the default is its advertised URLs. With a `guard`, only the
+        guard's cluster is observed. Otherwise, any cluster at the client's endpoints is
+        accepted."""
         self._guard = guard
         self._transport = client.transport
         self._configured = client.config.endpoints
@@ -127,14 +130,7 @@ class Observer:
 
     def _observe(self, endpoints: Sequence[Endpoint], seconds: float) -> Observation:
         results = self._request_statuses(endpoints, seconds)
-        # An advertised URL such as http://localhost:2379 may lead to another cluster from here.
-        responding = [
-            result.endpoint
-            for result in results
-            if self._is_member(result)
-            or (result.endpoint in self._transport.config.endpoints and _is_from_server(result))
-            if not (self._guard and self._is_foreign(result))
-        ]
+        responding = [result.endpoint for result in results if self._is_responding(result)]
         confirmer, leaderless = self._test_quorum(responding, seconds)
         has_token = bool(self._transport.metadata(signs_in=False))
         if self._transport.config.user and (not has_token or any(map(_needs_token, results))):
@@ -142,7 +138,9 @@ class Observer:
         # The member that confirmed the read has the current list.
         list_failure = self._read_member_list([confirmer] if confirmer else responding, seconds)
         members = tuple(self._with_status(member, results, leaderless) for member in self._members)
-        needs_peers = confirmer is None or any(m.is_learner or not m.status for m in members)
+        needs_peers = confirmer is None or any(
+            member.is_learner or not member.status for member in members
+        )
         return Observation(
             members,
             has_quorum=confirmer is not None,
@@ -159,29 +157,48 @@ class Observer:
 
     def _endpoints(self) -> list[Endpoint]:
         located = [endpoint for member in self._members for endpoint in self._locate(member)]
-        return [e for e in dict.fromkeys([*self._configured, *located]) if e not in self._foreign]
+        distinct = dict.fromkeys([*self._configured, *located])
+        return [endpoint for endpoint in distinct if endpoint not in self._foreign]
 
     def _advertised_endpoints(self, member: Member) -> list[Endpoint]:
         configured = self._configured
-        found = [endpoint for endpoint in configured if str(endpoint) in member.endpoints]
+        endpoints = [endpoint for endpoint in configured if str(endpoint) in member.endpoints]
         for endpoint in _client_endpoints([member]):
             # A server on this machine with the same flags has the same IDs as the remote one.
             if endpoint.host in LOCAL_HOSTS and not self._is_local:
                 continue
             # The credentials of a TLS connection are never sent as plain text.
             if endpoint.is_tls or not any(other.is_tls for other in configured):
-                found.append(endpoint)
-        return found
+                endpoints.append(endpoint)
+        return endpoints
 
     def _prefers_advertised(self) -> bool:
-        """Whether to address members at their own URLs, because a configured endpoint may be a load
-        balancer. A tunnel to each member is safer: its URL may lead to another cluster here."""
-        configured, members = self._configured, self._members
+        """Whether to address members at their advertised URLs instead of the configured endpoints.
+
+        That is better if a configured endpoint may be a load balancer. But if each member has a
+        separate tunnel, the tunnels are safer: an advertised URL may lead to another cluster from
+        this machine."""
+        configured = self._configured
+        members = self._members
         return (
             len(configured) < len(members)
             or any(endpoint in configured for endpoint in _client_endpoints(members))
-            or any(sum((e, m.id) in self._responders for m in members) > 1 for e in configured)
+            or any(self._is_load_balancer(endpoint) for endpoint in configured)
         )
+
+    def _is_load_balancer(self, endpoint: Endpoint) -> bool:
+        """Whether several members have responded at this endpoint."""
+        reached = [member for member in self._members if (endpoint, member.id) in self._responders]
+        return len(reached) > 1
+
+    def _is_responding(self, result: EndpointResult) -> bool:
+        """Whether a server of the observed cluster has responded, possibly with an error."""
+        if self._is_member(result):
+            return True
+        if self._guard and self._is_foreign(result):
+            return False
+        # An advertised URL such as http://localhost:2379 may lead to another cluster from here.
+        return result.endpoint in self._transport.config.endpoints and _is_from_server(result)
 
     def _is_member(self, result: EndpointResult) -> bool:
         return result.response is not None and result.response.header.cluster_id == self._cluster_id
@@ -196,7 +213,8 @@ class Observer:
         short_deadline = monotonic() + UNRESPONSIVE_SECONDS
         pending = []
         for endpoint in endpoints:
-            is_unresponsive, timer = endpoint in self._unresponsive, Timer()
+            is_unresponsive = endpoint in self._unresponsive
+            timer = Timer()
             call = self._transport.start_call(
                 endpoint, lambda s: s.maintenance.Status, rpc_pb2.StatusRequest(), seconds, metadata
             )
@@ -312,6 +330,7 @@ class Observer:
     def _with_status(
         self, member: Member, results: Sequence[EndpointResult], leaderless: set[Endpoint]
     ) -> Member:
+        """Return `member` with its status from `results`, or with the reason why it has none."""
         # Only an earlier response shows which member is behind a tunnel.
         endpoints = [*self._locate(member), self._reached_at.get(member.id)]
         own = set(self._locate(member)).difference(
@@ -319,12 +338,15 @@ class Observer:
         )
         prefers_advertised = self._prefers_advertised()
 
-        def preference(r: EndpointResult) -> tuple[bool, bool, bool, float]:
-            is_shared, is_found = r.endpoint not in own, r.endpoint not in self._configured
-            return prefers_advertised and is_shared, is_found, is_shared, r.round_trip_seconds
+        def preference(result: EndpointResult) -> tuple[bool, bool, bool, float]:
+            is_shared = result.endpoint not in own
+            is_avoided = prefers_advertised and is_shared
+            is_discovered = result.endpoint not in self._configured
+            return is_avoided, is_discovered, is_shared, result.round_trip_seconds
 
         for result in sorted(results, key=preference):
-            if (response := result.response) is None:
+            response = result.response
+            if response is None:
                 continue
             is_ours = self._is_member(result) or not self._cluster_id
             is_same = is_ours and response.header.member_id == member.id
@@ -343,15 +365,28 @@ class Observer:
                         if other.response and other.response.header.member_id == member.id
                     ),
                 )
+        return self._with_failure(member, endpoints, results, leaderless)
+
+    def _with_failure(
+        self,
+        member: Member,
+        endpoints: Sequence[Endpoint | None],
+        results: Sequence[EndpointResult],
+        leaderless: set[Endpoint],
+    ) -> Member:
+        """Return `member` with the reason why none of its `endpoints` has returned its status."""
         if leaderless.intersection(endpoints):
             return replace(member, failure="no leader", cause=Cause.NO_LEADER)
-        failures = [r.failure for r in results if r.failure and r.endpoint in endpoints]
-        for result in results:
-            if result.endpoint in endpoints and (repairing := self._in_repair(member, result)):
+        own_results = [result for result in results if result.endpoint in endpoints]
+        for result in own_results:
+            if repairing := self._in_repair(member, result):
                 return repairing
+        failures = [result.failure for result in own_results if result.failure]
         if failures:
             return replace(member, failure=failure_reason(failures[0]), cause=cause_of(failures[0]))
-        foreign = self._foreign.union(r.endpoint for r in results if self._is_foreign(r))
+        foreign = self._foreign.union(
+            result.endpoint for result in results if self._is_foreign(result)
+        )
         if foreign.intersection(endpoints):
             return replace(member, failure="another cluster responds at its address")
         return replace(member, failure="no usable client URL")
@@ -371,11 +406,12 @@ class Observer:
         except OSError:
             return None
         ids = [labels.get("server_id") for labels, _ in metrics.values(SERVER_ID)]
-        if not metrics.total(f"{REPAIR}ing") or (member.id and member.hex_id not in ids):
+        if not metrics.total(REPAIRING) or (member.id and member.hex_id not in ids):
             return None
         if metrics.total(f"{REPAIR}_waiting"):
             return replace(member, failure="waiting for a repair", cause=Cause.DAMAGED)
-        progress = f"{metrics.total(f'{REPAIR}_received_bytes') / 1e6:,.1f} MB received"
+        received_bytes = metrics.total(f"{REPAIR}_received_bytes")
+        progress = f"{received_bytes / 1e6:,.1f} MB received"
         if pending := metrics.total(f"{REPAIR}_pending_entries"):
             progress += f", {pending:,.0f} entries to apply"
         return replace(member, failure=progress, cause=Cause.REPAIRING)
@@ -388,12 +424,12 @@ class Observer:
         peers: dict[int, bool] = {}
         for endpoint in endpoints:
             with suppress(OSError):
-                names = (ACTIVE_PEERS, SERVER_ID)
-                for sample in read_metrics(
-                    self._transport.config, endpoint, seconds, *names
-                ).samples:
+                config = self._transport.config
+                metrics = read_metrics(config, endpoint, seconds, ACTIVE_PEERS, SERVER_ID)
+                for sample in metrics.samples:
                     for label, hex_id in sample.labels.items():
-                        if label in ("Remote", "Local" if hex_id in learners else "server_id"):
+                        own_label = "Local" if hex_id in learners else "server_id"
+                        if label in ("Remote", own_label):
                             peer_id = int(hex_id, 16)
                             peers[peer_id] = peers.get(peer_id, False) or sample.value > 0
         return peers
@@ -436,7 +472,8 @@ def certificate_end(config: ClientConfig, endpoint: Endpoint, seconds: float) ->
     certificate isn't verified, so that an expired one can be read."""
     try:
         context = tls_context(config)  # a TLS 1.2 handshake may need the client's certificate
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         with connect_tls(context, endpoint, endpoint.host, seconds) as tls:
             certificate = x509.load_der_x509_certificate(tls.getpeercert(binary_form=True) or b"")
     except (OSError, ValueError):

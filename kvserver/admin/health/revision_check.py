@@ -11,18 +11,22 @@ from kvserver.client import CallFailed, Client
 
 
 def has_revision_gap(health: Health) -> bool:
-    """Whether a member lacks more revisions than Raft entries, although each revision takes an
-    entry. This is only a hint, because a status isn't read atomically."""
+    """Whether a member is behind another member by more revisions than Raft entries.
+
+    With equal data that is impossible, because each revision takes an entry. The result is only a
+    hint, because a status isn't read atomically."""
     statuses = [row.member.status for row in health.rows if row.is_dependable and row.member.status]
     return any(
-        one.revision - other.revision > max(0, one.applied_index - other.applied_index)
-        for one, other in permutations(statuses, 2)
+        ahead.revision - behind.revision > max(0, ahead.applied_index - behind.applied_index)
+        for ahead, behind in permutations(statuses, 2)
     )
 
 
 def check_revisions(client: Client, health: Health) -> Iterator[Finding]:
-    """Read from the members in turn. With equal data, the revision of linearizable reads never goes
-    back; that of a status does if a member lags."""
+    """Read from the members in turn, and report different data if the revision decreases.
+
+    With equal data, the revision of successive linearizable reads never decreases. Statuses can't
+    be used instead, because a member that only lags also reports a lower revision."""
     members = [row.member for row in health.rows if row.is_dependable and row.member.status]
     reads = []
     for member in members + members[:1]:

@@ -49,7 +49,8 @@ def check_flags(member: Member, metrics: Metrics, member_count: int) -> Iterator
             "Restart it without this flag.",
             member_id=member.id,
         )
-    # A member with data needs no such flag, so the default, localhost, means nothing.
+    # A member that has data doesn't need --initial-advertise-peer-urls. So the flag's default,
+    # localhost, isn't reported as a mistake.
     given = [labels["url"] for labels, _ in metrics.values(PEER_URL)]
     if any(map(_is_remote, given)) and not _have_common_url(given, member.peer_urls):
         yield _wrong_peer_url(member, f"it was started with {', '.join(given)}")
@@ -59,9 +60,11 @@ def check_urls(members: Sequence[Member]) -> Iterator[Finding]:
     """Report URLs in the member list that can't lead to their member, or that lack its TLS."""
     for member in members:
         others = [other for other in members if other is not member]
-        if member.peer_urls and (problem := _peer_url_problem(member, others)):
+        problem = _peer_url_problem(member, others) if member.peer_urls else ""
+        if problem:
             yield _wrong_peer_url(member, problem)
-        if member.endpoints and (problem := _client_url_problem(member, others)):
+        problem = _client_url_problem(member, others) if member.endpoints else ""
+        if problem:
             yield Finding(
                 "wrong-client-url",
                 Severity.WARN,

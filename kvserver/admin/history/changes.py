@@ -12,9 +12,9 @@ from typing import Generic, Protocol, TypeVar
 FIRST_WINDOW_REVISIONS = 100
 GROWTH_MAX = 16
 LARGE_WINDOW_REVISIONS = 100_000
-"""Beyond this size, a window is at most twice the previous one, because it takes seconds."""
+"""Reading a window of this size takes seconds, so from here on the size at most doubles."""
 WINDOW_EVENTS = 5000
-"""The number of events that a window should have, judged by the previous window."""
+"""The target number of events in a window. The previous window's count determines the next size."""
 
 
 class _HasKey(Protocol):
@@ -49,12 +49,16 @@ def replay_backwards(
     last: int,
     size: int = 0,
 ) -> Iterator[Window[Entry]]:
-    """Yield windows from revision `last` back to `first`. `size` is the `next_size` of an earlier
-    search.
+    """Read the history in windows, from revision `last` back to `first`.
 
-    `replay(start, until)` yields events, oldest first. If it raises `WindowTooLarge`, a smaller
-    window is tried; after the smallest, the search ends early. `collect(start, events)` returns the
-    window's start and entries. It may drop the oldest ones, and then returns a later start."""
+    `size` is the number of revisions in the first window. To continue an earlier search, pass the
+    `next_size` of its last window.
+
+    `replay(start, until)` yields a window's events, oldest first. If it raises `WindowTooLarge`, a
+    smaller window is tried. If even the smallest window is too large, the search ends early.
+
+    `collect(start, events)` returns the window's start and entries. It may drop the oldest entries,
+    and then returns a later start."""
     count = 0
 
     def counted(events: Iterable[Event]) -> Iterator[Event]:
@@ -76,8 +80,8 @@ def replay_backwards(
                 return
             size //= GROWTH_MAX
             continue
-        grown = min(size * GROWTH_MAX, max(2 * size, LARGE_WINDOW_REVISIONS))
-        size = min(grown, size * WINDOW_EVENTS // max(1, count))
+        size_max = min(size * GROWTH_MAX, max(2 * size, LARGE_WINDOW_REVISIONS))
+        size = min(size_max, size * WINDOW_EVENTS // max(1, count))
         yield Window(start, entries, size)
         last = start - 1
 
@@ -89,8 +93,8 @@ def paired(
     None where a listing lacks it."""
     before = next(old, None)
     after = next(new, None)
-    while heads := [version.key for version in (before, after) if version is not None]:
-        key = min(heads)
+    while next_keys := [version.key for version in (before, after) if version is not None]:
+        key = min(next_keys)
         old_version = new_version = None
         if before is not None and before.key == key:
             old_version = before

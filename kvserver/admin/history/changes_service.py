@@ -21,7 +21,8 @@ SAMPLES = 500
 
 
 class Around(NamedTuple):
-    """The recorded changes next to a time. Each is None if there is no record on its side."""
+    """The last recorded change before a given time, and the first recorded change from that time
+    on. Each is None if there is no such record."""
 
     before: changes_pb2.Author | None
     unknown: range
@@ -68,7 +69,7 @@ def find_revision(ask: AskMembers, wall_seconds: float, newest: int) -> Around:
 
 
 def best_authors(responses: Iterable[changes_pb2.AuthorsResponse]) -> dict[int, changes_pb2.Author]:
-    """Merge the members' records, by revision. The member that received a write knows most."""
+    """Merge the members' records by revision, preferring records with an address and a time."""
     authors = [author for response in responses for author in response.authors]
     for author in authors:
         # The leader revokes expired leases as root, without a client.
@@ -87,7 +88,8 @@ def changes_around(
     `read` returns records by revision. Their times are whole seconds of the members' clocks."""
     before = after = None
     while revisions:
-        dated = [author for _, author in sorted(read(_samples(revisions)).items()) if author.time]
+        authors = read(_samples(revisions))
+        dated = [author for _, author in sorted(authors.items()) if author.time]
         if not dated:
             break
         for author in reversed(dated):
@@ -103,10 +105,10 @@ def changes_around(
 def _samples(revisions: range) -> set[int]:
     """Return evenly spaced revisions, and ever denser ones toward both ends. Records are often
     missing in all but a small part, for example after a restore."""
-    found: set[int] = set()
+    samples: set[int] = set()
     width = len(revisions)
     while width:
         step = max(width // SAMPLES, 1)
-        found.update(revisions[:width:step], revisions[-width::step])
+        samples.update(revisions[:width:step], revisions[-width::step])
         width //= SAMPLES
-    return found
+    return samples

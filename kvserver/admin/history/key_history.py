@@ -14,9 +14,10 @@ from kvserver.proto import kv_pb2
 class KeyHistory:
     """The changes of one key up to the revision `until`, newest first, without `prev_kv`.
 
-    Each version names the revision before it, so Range finds all of them back to the key's
-    creation. Only a replay finds a deletion; it starts no earlier than `replay_from`, and takes at
-    most `seconds`. The last version may be older than `compacted`, the compact revision."""
+    A Range at a version's `mod_revision - 1` returns the previous version, so Range finds all
+    versions back to the key's creation. Only a replay finds a deletion. The replay starts no
+    earlier than `replay_from`, and takes at most `seconds`. The oldest version may be older than
+    `compacted`, the compact revision."""
 
     def __init__(
         self,
@@ -28,7 +29,9 @@ class KeyHistory:
         replay_from: int,
         seconds: float,
     ) -> None:
-        self._client, self._key, self._seconds = client, key, seconds
+        self._client = client
+        self._key = key
+        self._seconds = seconds
         self._oldest = max(compacted, 2)
         self._replay_from = max(replay_from, compacted + 1)
         self._compacted = compacted

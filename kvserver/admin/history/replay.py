@@ -16,7 +16,6 @@ as proof."""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -60,7 +59,8 @@ class Replay:
         stops_at_compaction: bool = False,
     ) -> None:
         self._client = client
-        self._key, self._range_end = key, range_end
+        self._key = key
+        self._range_end = range_end
         self._seconds = seconds
         self.has_prev = has_prev
         self._until = until
@@ -157,7 +157,8 @@ class Replay:
 
 
 def compact_revision(client: Client, key: bytes, newest: int, seconds: float) -> int:
-    """Return the revision of the last compaction, or 0. `key` must be readable."""
+    """Return the revision of the last compaction, or 0. `key` must be readable. Raises
+    `CallFailed`."""
     try:
         client.range(key, revision=1, count_only=True)
     except Compacted:
@@ -165,7 +166,8 @@ def compact_revision(client: Client, key: bytes, newest: int, seconds: float) ->
         replay = Replay(
             client, key, b"", start=1, until=newest, seconds=seconds, stops_at_compaction=True
         )
-        deque(replay.batches(), maxlen=0)
+        for _ in replay.batches():
+            pass
         return replay.compact_revision
     return 0
 
@@ -176,12 +178,16 @@ class _Watchers:
 
     def __init__(self, stream: WatchStream, until: int) -> None:
         self._stream = stream
-        self._until = self._newest = until
+        self._until = until
+        self._newest = until
         self._needs_sentinel = False
         self._id = FIRST_CHOSEN_ID
-        self.main_id = self._sentinel_id = 0
+        self.main_id = 0
+        self._sentinel_id = 0
         self._pending_ids: list[int] = []
-        self._passes = self._progress_responses = self._revisions = 0
+        self._passes = 0
+        self._progress_responses = 0
+        self._revisions = 0
         self._progress_responses_needed = 1
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
@@ -191,12 +197,14 @@ class _Watchers:
             # etcd 3.7 answers no progress request on a stream that has a compacted watcher.
             self._stream.cancel(self.main_id)
         self.main_id = self._create(request)
-        self._passes = self._revisions = 0
+        self._passes = 0
+        self._revisions = 0
         # The whole keyspace has an event of every revision: it needs no sentinel.
         self._needs_sentinel = not (request.key == FROM_NUL and request.range_end == FROM_NUL)
 
     def created(self, response: rpc_pb2.WatchResponse) -> None:
-        """Match a watch's `created` response to the oldest pending request (spec/watch.md W4)."""
+        """Match a watch's `created` response to the oldest pending request (spec/watch.md W4).
+        Raises `CallFailed` if the server has rejected the main watch."""
         watch_id = self._pending_ids.pop(0)
         if not response.canceled:
             if watch_id == self.main_id and self._needs_sentinel:
@@ -228,7 +236,8 @@ class _Watchers:
             return False
         if not is_progress(response) or not self._stream.polls_progress:
             return False
-        self._progress_responses += response.header.revision >= self._until
+        if response.header.revision >= self._until:
+            self._progress_responses += 1
         return self._progress_responses >= self._progress_responses_needed
 
     def _next_sentinel(self) -> None:

@@ -67,17 +67,21 @@ class ReplayLimit:
         return 1 if start == oldest else start
 
     def _measured_start(self, client: Client, first: int, newest: int) -> int:
-        """The oldest revision, from `first` on, that fits the limit along with all later ones."""
+        """Return the oldest revision, not below `first`, from which a replay up to `newest` reads
+        at most RECENT_BYTES_MAX."""
         sizes = {at: size for at, size in self._sizes.items() if first <= at <= newest}
         self._sizes = sizes
         left_bytes = RECENT_BYTES_MAX
         for revision in range(newest, first - 1, -1):
             if revision not in sizes:
-                fitting = left_bytes // max(sizes.get(revision + 1, 0), EVENT_BYTES)
-                doubled = newest - revision + FIRST_STEP_REVISIONS
-                step = min(fitting + 1, doubled, STEP_REVISIONS_MAX)
-                known = max((at for at in sizes if at < revision), default=first - 1)
-                sizes.update(_measure(client, max(known, revision - step) + 1, revision))
+                # Assume that the next older revisions are as large as the last measured revision.
+                expected_bytes = max(sizes.get(revision + 1, 0), EVENT_BYTES)
+                fitting_revisions = left_bytes // expected_bytes
+                doubled_step = newest - revision + FIRST_STEP_REVISIONS
+                step = min(fitting_revisions + 1, doubled_step, STEP_REVISIONS_MAX)
+                last_measured = max((at for at in sizes if at < revision), default=first - 1)
+                step_start = max(last_measured, revision - step) + 1
+                sizes.update(_measure(client, step_start, revision))
             if revision not in sizes or sizes[revision] > left_bytes:
                 return revision + 1
             left_bytes -= sizes[revision]

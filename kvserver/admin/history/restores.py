@@ -8,17 +8,20 @@ from __future__ import annotations
 from kvserver.limits import REVISIONS_PER_SECOND
 
 BUMP_REVISIONS_MIN = 500_000_000
-"""A step of this size comes from a restore; etcd's guide adds a billion."""
+"""Only a restore raises the revision by this much. etcd's guide recommends adding a billion."""
 WRITES_PER_SECOND_MAX = REVISIONS_PER_SECOND // 2
-"""A higher rate comes from a restore too. Its step is small if it closely follows another."""
+"""Only a restore raises the revision faster. This limit detects a restore that closely follows
+another restore, and so adds few revisions."""
 
 
 def was_restored(
     revisions: float, *, entries: float | None = None, seconds: float | None = None
 ) -> bool:
-    """Whether writes can't explain that the revision has grown by `revisions`, which may be
-    negative. If known, `entries` is the most by which the Raft index has grown meanwhile, and
-    `seconds` is the time that has passed. False only means that there is no evidence."""
+    """Whether a change of the revision must come from a restore, because writes can't explain it.
+
+    `revisions` is the change, which may be negative. `entries` is an upper bound for the growth of
+    the Raft index in the same period, and `seconds` is the period's length. False only means that
+    there is no evidence of a restore."""
     if revisions < 0:
         return True
     if entries is not None:

@@ -23,7 +23,8 @@ from kvserver.wire.fields import BYTES, FIXED64, VARINT, Value, signed, write_fi
 
 
 class Codec(Protocol):
-    """Converts the values of one field type between protobuf and JSON."""
+    """Converts the values of one field type between protobuf and JSON. Both methods raise
+    ObjectError for an invalid value."""
 
     @property
     def wire_type(self) -> int: ...
@@ -56,6 +57,7 @@ def read_text(value: bytes) -> str:
 
 
 def write_text(value: Json) -> bytes:
+    """Encode a string. Raises ObjectError for any other type."""
     if not isinstance(value, str):
         raise ObjectError(f"expected a string, not {abbreviated(value)}")
     return value.encode(errors="surrogateescape")
@@ -66,9 +68,9 @@ def _integer(bits: int) -> Callable[[Json], int]:
 
     def write(value: Json) -> int:
         if type(value) is not int:
-            raise ObjectError(f"expected a number without fraction, not {abbreviated(value)}")
+            raise ObjectError(f"expected an integer, not {abbreviated(value)}")
         if not -limit <= value < limit:
-            raise ObjectError(f"{value} has more than {bits} bits")
+            raise ObjectError(f"{value} is out of range for a {bits}-bit integer")
         return value
 
     return write
@@ -97,10 +99,11 @@ def _read_base64(value: bytes) -> str:
 
 
 def write_base64(value: Json) -> bytes:
+    """Decode base64 text to the stored bytes. Raises ObjectError if the text is invalid."""
     try:
         return base64.b64decode(write_text(value), validate=True)
     except binascii.Error:
-        raise ObjectError(f"{abbreviated(value)} is not base64") from None
+        raise ObjectError(f"{abbreviated(value)} is not valid base64") from None
 
 
 def abbreviated(value: Json) -> str:
@@ -141,21 +144,27 @@ def _write_quantity(value: Json) -> bytes:
 def _read_int_or_string(data: bytes) -> int | str:
     """Read an `IntOrString` message, which has a type (0 or 1), a number and a string."""
     fields = last_values(data)
-    kind, number, text = fields.get(1, 0), fields.get(2, 0), fields.get(3, b"")
+    kind = fields.get(1, 0)
+    number = fields.get(2, 0)
+    text = fields.get(3, b"")
     if kind == 0 and isinstance(number, int):
         return signed(number)
     if kind == 1 and isinstance(text, bytes):
         return read_text(text)
-    raise ObjectError("neither a number nor a string")
+    raise ObjectError("invalid IntOrString value: expected a number or a string")
 
 
 def _write_int_or_string(value: Json) -> bytes:
-    is_text = isinstance(value, str)
-    number = 0 if is_text or value is None else INT32.write(value)
+    kind = 0
+    number: Value = 0
+    text = b""
+    if isinstance(value, str):
+        kind = 1
+        text = write_text(value)
+    elif value is not None:
+        number = INT32.write(value)
     return (
-        write_field(1, VARINT, int(is_text))
-        + write_field(2, VARINT, number)
-        + write_field(3, BYTES, write_text(value) if is_text else b"")
+        write_field(1, VARINT, kind) + write_field(2, VARINT, number) + write_field(3, BYTES, text)
     )
 
 

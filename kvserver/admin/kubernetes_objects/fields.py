@@ -21,7 +21,8 @@ ABSENT: Final = object()
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A field of a Go struct. This base class handles scalars that are not pointers."""
+    """A field of a Go struct. This base class handles scalars that are not pointers. `read` and
+    `write` raise ObjectError for an invalid value."""
 
     name: str
     """The name in JSON. Empty for an embedded struct, whose fields appear in the outer object."""
@@ -38,7 +39,7 @@ class Field:
     def read(self, values: Sequence[Value]) -> Json:
         """Convert the field's protobuf `values` to JSON. Return ABSENT if JSON omits the field."""
         value = self.codec.read(values[-1] if values else self._zero())
-        return value if value or not self.omits_empty else ABSENT
+        return ABSENT if self.omits_empty and not value else value
 
     def write(self, value: Json) -> bytes:
         """Encode the field with its tag. `value` is None if the field is missing from the JSON."""
@@ -80,7 +81,7 @@ class Bytes(Pointer):
 
     def read(self, values: Sequence[Value]) -> Json:
         value = super().read(values)
-        return value if value or not self.omits_empty else ABSENT
+        return ABSENT if self.omits_empty and not value else value
 
 
 class List(Field):
@@ -132,7 +133,7 @@ class Map(Field):
         parts = dict(read_typed(entry, {2: self.codec.wire_type}))
         key = parts.get(1, b"")
         if not isinstance(key, bytes):
-            raise ObjectError("a key is no string")
+            raise ObjectError("a map key must be a string")
         return read_text(key), self.codec.read(parts.get(2, self._zero()))
 
     def write(self, value: Json) -> bytes:

@@ -31,7 +31,7 @@ class Embedded(dict[str, Json]):
 
 
 def parse(text: str) -> Json:
-    """Parse any JSON value. An object is returned as an `Embedded`."""
+    """Parse any JSON value. An object is returned as an `Embedded`. Raises ObjectError."""
     try:
         value = json.loads(text, parse_constant=_reject)
     except json.JSONDecodeError as error:
@@ -46,11 +46,12 @@ def parse(text: str) -> Json:
 
 
 def _reject(constant: str) -> None:
-    raise ObjectError(f"invalid JSON: {constant} is no number")
+    raise ObjectError(f"invalid JSON: {constant} is not allowed; numbers must be finite")
 
 
 def compact(value: Json) -> str:
-    """Format JSON on one line, keeping the order of object members."""
+    """Format JSON on one line, keeping the order of object members. Raises ObjectError for NaN and
+    infinity."""
     if isinstance(value, Embedded) and json.loads(value.source) == value:
         return value.source
     return "".join(_pieces(value, "", "", is_sorted=False))
@@ -58,27 +59,29 @@ def compact(value: Json) -> str:
 
 @limited_nesting()
 def pretty(value: Json) -> str:
-    """Format JSON like `kubectl get -o json`: sorted by name and indented by four spaces."""
+    """Format JSON like `kubectl get -o json`: sorted by name and indented by four spaces. Raises
+    ObjectError."""
     return "".join(_pieces(value, "\n", KUBECTL_INDENT, is_sorted=True)) + "\n"
 
 
 def _pieces(value: Json, line: str, indent: str, is_sorted: bool) -> Iterator[str]:
     """Yield the JSON text of `value` in pieces. `line` is the newline and indentation to put before
     each line; if it is empty, the text has only one line."""
+    inner_line = line + indent if line else ""
     if isinstance(value, dict) and value:
         names: Sequence[str] = sorted(value) if is_sorted else list(value)
         colon = ": " if line else ":"
         opener = "{"
         for name in names:
             yield opener + line + indent + quoted(name) + colon
-            yield from _pieces(value[name], line and line + indent, indent, is_sorted)
+            yield from _pieces(value[name], inner_line, indent, is_sorted)
             opener = ","
         yield line + "}"
     elif isinstance(value, list) and value:
         opener = "["
         for element in value:
             yield opener + line + indent
-            yield from _pieces(element, line and line + indent, indent, is_sorted)
+            yield from _pieces(element, inner_line, indent, is_sorted)
             opener = ","
         yield line + "]"
     elif isinstance(value, str):
@@ -102,10 +105,10 @@ def valid_text(text: str) -> str:
 
 
 def float_text(number: float) -> str:
-    """Format a float like Go: plain digits from 1e-6 to 1e21, otherwise with an unpadded
-    exponent."""
+    """Format a float like Go: plain digits from 1e-6 to 1e21, otherwise with an unpadded exponent.
+    Raises ObjectError for NaN and infinity."""
     if not math.isfinite(number):
-        raise ObjectError(f"{number} is no JSON number")
+        raise ObjectError(f"{number} can't be written as JSON; numbers must be finite")
     shortest = f"{number!r}"
     if number == 0 or 1e-6 <= abs(number) < 1e21:
         return f"{Decimal(shortest):f}".removesuffix(".0")

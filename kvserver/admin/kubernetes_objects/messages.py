@@ -39,15 +39,16 @@ class Message:
     @cached_property
     def names(self) -> dict[str, Field]:
         """The fields by JSON name, including those of embedded structs."""
-        found: dict[str, Field] = {}
+        by_name: dict[str, Field] = {}
         for field in self.fields.values():
             if isinstance(field.codec, Message) and not field.name:
-                found |= dict.fromkeys(field.codec.names, field)
+                by_name |= dict.fromkeys(field.codec.names, field)
             else:
-                found[field.name] = field
-        return found
+                by_name[field.name] = field
+        return by_name
 
     def read(self, data: Value) -> dict[str, Json]:
+        """Convert a protobuf message to a JSON object. Raises ObjectError."""
         assert isinstance(data, bytes)
         fields = self.fields
         known: dict[int, list[Value]] = {}
@@ -57,7 +58,10 @@ class Message:
             if number not in fields:
                 unknown.append(wire_field)
             elif wire_type not in fields[number].wire_types:
-                raise ObjectError(f"field {number} has the wire type {wire_type}")
+                expected = fields[number].wire_types[0]
+                raise ObjectError(
+                    f"field {number} has the wire type {wire_type}; expected {expected}"
+                )
             else:
                 known.setdefault(number, []).append(value)
         content: dict[str, Json] = dict(self._type_meta)
@@ -72,9 +76,12 @@ class Message:
                     content[name] = value
         except ObjectError as error:
             raise error.within(name) if name else error from None
-        return content | read_unknown(unknown) if unknown else content
+        if unknown:
+            content |= read_unknown(unknown)
+        return content
 
     def write(self, content: Json) -> bytes:
+        """Convert a JSON object to a protobuf message. Raises ObjectError."""
         if not isinstance(content, dict | None):
             raise ObjectError(f"expected an object, not {abbreviated(content)}")
         embedded: dict[int, dict[str, Json]] = {}
@@ -85,10 +92,12 @@ class Message:
                 embedded.setdefault(field.number, {})[name] = value
             elif field is None and not (self._type_meta and name in TYPE_META):
                 match = NAME.fullmatch(name)
-                if match and match[2] and int(match[1]) in self.fields:
-                    embedded.setdefault(int(match[1]), {})[f"field{match[2]}"] = value
+                number = int(match["number"]) if match else 0
+                if match and match["inner"] and number in self.fields:
+                    # An unknown field of an embedded struct, such as `field2.30`.
+                    embedded.setdefault(number, {})[f"field{match['inner']}"] = value
                 else:
-                    parts[int(match[1]) if match else 0] = write_unknown(name, value)
+                    parts[number] = write_unknown(name, value)
         name = ""
         try:
             for number, field in self.fields.items():
@@ -102,7 +111,9 @@ class Message:
 
 def _renamed(content: dict[str, Json], number: int) -> dict[str, Json]:
     """Rename an embedded struct's unknown fields from `fieldN` to `field<number>.N`."""
-    return {
-        f"field{number}.{match[1]}" if (match := NAME.fullmatch(name)) else name: value
-        for name, value in content.items()
-    }
+    renamed: dict[str, Json] = {}
+    for name, value in content.items():
+        if match := NAME.fullmatch(name):
+            name = f"field{number}.{match['number']}"
+        renamed[name] = value
+    return renamed

@@ -26,10 +26,11 @@ ENCRYPTED: Final = b"k8s:enc:"
 def embedded(data: bytes) -> bytes:
     """Extract a stored Kubernetes object from surrounding bytes, such as `etcdctl get` output,
     whose first line is the key. Raises ObjectError if a protobuf object is truncated."""
-    start = end = data.find(MAGIC)
+    start = data.find(MAGIC)
     if start < 0:
-        return data.partition(b"\n")[2] if data.startswith(b"/") else data
-    end += len(MAGIC)
+        _, _, after_key = data.partition(b"\n")
+        return after_key if data.startswith(b"/") else data
+    end = start + len(MAGIC)
     for _ in range(ENVELOPE_FIELDS):
         _, end = read_extent(data, end)
     return data[start:end]
@@ -57,16 +58,19 @@ def decode(value: bytes) -> dict[str, Json]:
     except UnicodeDecodeError:
         content = None
     if not isinstance(content, dict):
-        raise ObjectError("neither the protobuf form nor the JSON form of a Kubernetes object")
+        raise ObjectError(
+            "the value is not a Kubernetes object; expected protobuf or a JSON object"
+        )
     return content
 
 
 @limited_nesting()
 def encode(content: Mapping[str, Json]) -> bytes:
     """Encode an object as an apiserver would store it. Raises ObjectError."""
-    version, kind = content.get("apiVersion"), content.get("kind")
+    version = content.get("apiVersion")
+    kind = content.get("kind")
     if not (isinstance(version, str) and isinstance(kind, str) and version and kind):
-        raise ObjectError("an object has an apiVersion and a kind")
+        raise ObjectError("the object must have an apiVersion and a kind")
     if not table().has_kind(version, kind):
         return compact(content).encode(errors="surrogateescape") + b"\n"
     type_meta = write_field(1, BYTES, write_text(version)) + write_field(2, BYTES, write_text(kind))
@@ -78,9 +82,10 @@ def encode(content: Mapping[str, Json]) -> bytes:
 
 def _read_protobuf(data: bytes) -> dict[str, Json]:
     envelope = last_values(data)
-    type_meta, body = envelope.get(1), envelope.get(2, b"")
+    type_meta = envelope.get(1)
+    body = envelope.get(2, b"")
     if not isinstance(type_meta, bytes) or not isinstance(body, bytes):
-        raise ObjectError("the value does not say of which kind it is")
+        raise ObjectError("the value has no valid header with the object's apiVersion and kind")
     version, kind = _read_type(type_meta)
     try:
         return table().kind(version, kind).read(body)

@@ -1,6 +1,6 @@
 """Quantities such as `500m`, `1536Mi` and `12e6`, in the canonical form in which they are stored.
 
-The canonical form has no fraction and the largest suffix that needs none. Amounts below a
+The canonical form is a whole number with the largest possible suffix. Amounts below a
 billionth are rounded up to one billionth.
 https://kubernetes.io/docs/reference/kubernetes-api/common-definitions/quantity/
 """
@@ -25,11 +25,12 @@ LEAST: Final = Decimal("1e-9")
 DIGITS_MAX: Final = 4000
 """The longest accepted quantity. Python converts at most 4300 digits between int and str."""
 EXACT: Final = Context(prec=10_000, rounding=ROUND_UP)
-_TOO_LONG: Final = f"a quantity has at most {DIGITS_MAX} digits"
+_TOO_LONG: Final = f"a quantity must have at most {DIGITS_MAX} digits"
 
 
 def canonical(text: str) -> str:
-    """Convert a Kubernetes quantity to the form that an apiserver stores: `0.5` becomes `500m`."""
+    """Convert a Kubernetes quantity to the form that an apiserver stores: `0.5` becomes `500m`.
+    Raises ObjectError."""
     amount, binary, exponent = _parsed(text)
     amount = amount.quantize(LEAST, context=EXACT)
     if not amount:
@@ -40,12 +41,15 @@ def canonical(text: str) -> str:
     if exponent is None:
         return _with_suffix(billionths, 1000, list(DECIMAL))
     mantissa, power = _factored(billionths, 1000, 2**31)
-    return f"{mantissa}e{3 * power - 9}" if power != 3 else str(mantissa)
+    power_of_ten = 3 * power - 9
+    return f"{mantissa}e{power_of_ten}" if power_of_ten else str(mantissa)
 
 
 def to_integer(text: str) -> int:
-    """Convert a Kubernetes quantity such as `4Gi` to an integer, dropping any fraction."""
-    return int(_parsed(text)[0])
+    """Convert a Kubernetes quantity such as `4Gi` to an integer, dropping any fraction. Raises
+    ObjectError."""
+    amount, _, _ = _parsed(text)
+    return int(amount)
 
 
 def _parsed(text: str) -> tuple[Decimal, str | None, str | None]:
@@ -55,7 +59,7 @@ def _parsed(text: str) -> tuple[Decimal, str | None, str | None]:
         raise ObjectError(_TOO_LONG)
     match = FORM.fullmatch(text)
     if match is None:
-        raise ObjectError(f"{text!r} is no quantity")
+        raise ObjectError(f"{text!r} is not a valid quantity; expected a value such as 500m or 4Gi")
     digits, binary, suffix, exponent = match.groups()
     amount = Decimal(digits)
     if binary:

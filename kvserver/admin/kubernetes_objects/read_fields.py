@@ -28,8 +28,9 @@ def read_typed(data: bytes, wire_types: Mapping[int, int]) -> list[tuple[int, Va
     """Return (number, value) for the fields of a small message, and check their wire types."""
     fields = read_fields(data)
     for number, wire_type, _ in fields:
-        if wire_types.get(number, wire_type) != wire_type:
-            raise ObjectError(f"field {number} has the wire type {wire_type}")
+        expected = wire_types.get(number, wire_type)
+        if wire_type != expected:
+            raise ObjectError(f"field {number} has the wire type {wire_type}; expected {expected}")
     return [(number, value) for number, _, value in fields]
 
 

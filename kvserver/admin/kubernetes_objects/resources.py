@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from kvserver.admin.kubernetes_objects.errors import ObjectError
@@ -22,12 +22,16 @@ def find_resource(word: str, definitions: Callable[[], Iterable[Mapping[str, Jso
     built-in resource has the name. Raises ObjectError.
     """
     name, _, group = word.lower().partition(".")
-    for resources in (lambda: table().resources, lambda: map(custom_resource, definitions())):
-        for resource in resources():
-            names = (resource.plural, resource.kind.lower(), *resource.short_names)
-            if name in names and group in ("", resource.group):
-                return resource
+    for resource in _all_resources(definitions):
+        names = (resource.plural, resource.kind.lower(), *resource.short_names)
+        if name in names and group in ("", resource.group):
+            return resource
     raise ObjectError(f'there is no resource type "{word}"')
+
+
+def _all_resources(definitions: Callable[[], Iterable[Mapping[str, Json]]]) -> Iterator[Resource]:
+    yield from table().resources
+    yield from map(custom_resource, definitions())
 
 
 def custom_resource(definition: Mapping[str, Json]) -> Resource:

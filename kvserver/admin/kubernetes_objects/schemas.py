@@ -1,6 +1,7 @@
 """Codecs for the three union types in CustomResourceDefinitions: a JSON schema or another value.
 
-In protobuf each is a message with both alternatives; JSON shows the one that is set.
+In protobuf each is a message with both alternatives; JSON shows the one that is set. The codecs
+raise ObjectError for invalid values.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from kvserver.wire.fields import BYTES, VARINT, Value, write_field
 @dataclass(frozen=True, slots=True)
 class SchemaOrBool:
     """Converts a CustomResourceDefinition field that holds either a boolean or a JSON schema
-    between protobuf and JSON."""
+    between protobuf and JSON. Protobuf field 1 is the boolean, and field 2 is the schema."""
 
     schema: Message
     wire_type: int = BYTES
@@ -37,7 +38,8 @@ class SchemaOrBool:
 @dataclass(frozen=True, slots=True)
 class SchemaOrList:
     """Converts a CustomResourceDefinition field that holds either one JSON schema or a list (of
-    schemas or names) between protobuf and JSON."""
+    schemas or names) between protobuf and JSON. Protobuf field 1 is the schema, and field 2 is the
+    list."""
 
     schema: Message
     has_names: bool

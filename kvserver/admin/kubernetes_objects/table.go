@@ -123,7 +123,7 @@ func typeOf(t, owner reflect.Type) string {
 		return "*" + typeOf(t.Elem(), owner)
 	case reflect.Map:
 		if t.Key().Kind() != reflect.String {
-			fail("%v has keys that are no strings", t)
+			fail("%v has keys that are not strings", t)
 		}
 		return "{}" + typeOf(t.Elem(), owner)
 	case reflect.Slice:
@@ -149,7 +149,7 @@ func typeOf(t, owner reflect.Type) string {
 	case reflect.Bool, reflect.String, reflect.Int32, reflect.Int64:
 		return t.Kind().String()
 	}
-	fail("%v in %v", t, owner)
+	fail("unsupported type %v in %v", t, owner)
 	return ""
 }
 

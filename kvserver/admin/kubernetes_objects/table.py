@@ -100,9 +100,8 @@ class Table:
     def _fields(self, text: str, package: str) -> Iterator[Field]:
         for name, number, shape, type_name, omits_empty, omits_zero in FIELD.findall(text):
             codec = self._codec(type_name, package)
-            plain = Bytes if type_name == "bytes" else Field if type(codec) is Scalar else Struct
-            make = SHAPES.get(shape, plain)
-            yield make(name, int(number), codec, bool(omits_empty), bool(omits_zero))
+            field_class = _field_class(shape, type_name, codec)
+            yield field_class(name, int(number), codec, bool(omits_empty), bool(omits_zero))
 
     def _codec(self, name: str, package: str) -> Codec:
         if name in CODECS:
@@ -112,6 +111,14 @@ class Table:
         if not other:
             return message
         return SchemaOrBool(message) if other == "bool" else SchemaOrList(message, other == "names")
+
+
+def _field_class(shape: str, type_name: str, codec: Codec) -> type[Field]:
+    if shape in SHAPES:
+        return SHAPES[shape]
+    if type_name == "bytes":
+        return Bytes
+    return Field if type(codec) is Scalar else Struct
 
 
 def _resource(line: str) -> Resource:

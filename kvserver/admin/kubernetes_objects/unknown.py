@@ -23,7 +23,7 @@ from kvserver.admin.kubernetes_objects.json_text import Json
 from kvserver.admin.kubernetes_objects.read_fields import read_fields
 from kvserver.wire.fields import BYTES, FIXED32, FIXED64, VARINT, WireField, signed, write_field
 
-NAME: Final = re.compile(r"field([1-9][0-9]{0,8})(?:\.(.+))?")
+NAME: Final = re.compile(r"field(?P<number>[1-9][0-9]{0,8})(?:\.(?P<inner>.+))?")
 CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 DEPTH_MAX: Final = 32
 """Unknown protobuf messages that are nested deeper than this aren't decoded. The limit is low
@@ -31,7 +31,7 @@ because each level re-encodes everything below it."""
 
 
 def read_unknown(fields: Iterable[WireField], depth: int = 0) -> dict[str, Json]:
-    found: dict[str, list[Json]] = {}
+    by_name: dict[str, list[Json]] = {}
     for number, wire_type, value in sorted(fields, key=lambda field: field[0]):
         if isinstance(value, bytes):
             shown = _read_bytes(value, depth)
@@ -39,8 +39,8 @@ def read_unknown(fields: Iterable[WireField], depth: int = 0) -> dict[str, Json]
             shown = signed(value)
         else:
             shown = {"fixed32" if wire_type == FIXED32 else "fixed64": value}
-        found.setdefault(f"field{number}", []).append(shown)
-    return {name: values if len(values) > 1 else values[0] for name, values in found.items()}
+        by_name.setdefault(f"field{number}", []).append(shown)
+    return {name: values if len(values) > 1 else values[0] for name, values in by_name.items()}
 
 
 def _read_bytes(value: bytes, depth: int) -> Json:
@@ -61,10 +61,12 @@ def _read_bytes(value: bytes, depth: int) -> Json:
 
 
 def write_unknown(name: str, value: Json) -> bytes:
+    """Encode a field named `field<number>`. Raises ObjectError for another name or an invalid
+    value."""
     match = NAME.fullmatch(name)
-    if match is None or match[2]:
+    if match is None or match["inner"]:
         raise ObjectError("unknown field", name)
-    number = int(match[1])
+    number = int(match["number"])
     values = value if isinstance(value, list) else [value]
     try:
         return b"".join(_write(number, item) for item in values)

@@ -19,7 +19,8 @@ VALUES_MAX: Final = 2_000_000
 GO_BOOLEAN_OR_NUMBER: Final = re.compile(
     r"[yn]|[-+]?(0x[\da-f]+|0o[0-7]+|0b[-+]?[01]+|(\.\d+|\d+(\.\d*)?)(e[-+]?\d+)?)", re.IGNORECASE
 )
-"""Plain scalars, less their underscores, that aren't strings for kubectl. PyYAML knows fewer."""
+"""Matches unquoted text, without its underscores, that kubectl reads as a boolean or a number.
+PyYAML treats some of these texts as strings, and wouldn't quote them."""
 
 
 class _Dumper(yaml.SafeDumper):
@@ -29,7 +30,11 @@ class _Dumper(yaml.SafeDumper):
 def _text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
     text = valid_text(text)
     is_plain = dumper.resolve(yaml.ScalarNode, text, (True, False)) == TEXT  # type: ignore[no-untyped-call]
-    style = "|" if "\n" in text else None if is_plain else '"'
+    style: str | None = None
+    if "\n" in text:
+        style = "|"
+    elif not is_plain:
+        style = '"'
     # Readers take an unescaped U+0085 for a line break.
     if "\x85" in text or GO_BOOLEAN_OR_NUMBER.fullmatch(text.replace("_", "")):
         style = '"'
@@ -54,7 +59,8 @@ def _number(loader: _Loader, node: yaml.ScalarNode) -> object:
     if ":" in text or re.fullmatch(r"[-+]?0[bx]_+", text):
         return text
     number = YamlLoader.yaml_constructors[node.tag](loader, node)
-    return text if abs(number) == math.inf and text[-1].isdigit() else number
+    has_overflowed = abs(number) == math.inf and text[-1].isdigit()
+    return text if has_overflowed else number
 
 
 _Loader.add_constructor("tag:yaml.org,2002:int", _number)
@@ -65,6 +71,7 @@ _Loader.add_constructor("tag:yaml.org,2002:merge", _string)
 
 @limited_nesting()
 def to_yaml(value: Json) -> str:
+    """Format a JSON value as YAML. Raises ObjectError if it is nested too deeply."""
     text: str = yaml.dump(value, Dumper=_Dumper, allow_unicode=True, width=2**31)
     return text
 
@@ -102,4 +109,4 @@ def _as_json(value: object, budget: Iterator[int]) -> Json:
         return valid_text(value)
     if isinstance(value, float | None) or (isinstance(value, int) and abs(value) < 1e308):
         return value
-    raise ObjectError(f"JSON has no such {type(value).__name__} value")
+    raise ObjectError(f"a YAML {type(value).__name__} value can't be converted to JSON")

@@ -39,8 +39,8 @@ def summarize(before: bytes, after: bytes, mask: MaskPair = masked_pair) -> Chan
     old, new = map(_text, mask(before, after))
     if not old or not new:
         return ChangeSummary()
-    found = tuple(differences(old, new))
-    return ChangeSummary(found, is_formatting=not found)
+    changed = tuple(differences(old, new))
+    return ChangeSummary(changed, is_formatting=not changed)
 
 
 def unpacked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
@@ -75,7 +75,9 @@ def _changed_sections(before: bytes, after: bytes) -> tuple[bytes, bytes]:
     Secrets and other values are returned unchanged.
 
     A page of history compares thousands of objects, and whole ones would take too long."""
-    if any(isinstance(one, SecretValue) or not one.startswith(MAGIC) for one in (before, after)):
+    if any(
+        isinstance(value, SecretValue) or not value.startswith(MAGIC) for value in (before, after)
+    ):
         return before, after
     try:
         old = decode(before)

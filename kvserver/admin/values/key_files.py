@@ -22,16 +22,22 @@ LINE_BYTES_MAX = 16 * 1024 * 1024
 with every byte escaped."""
 
 FIELDS_MAX = 100
-"""The limit on the fields of an entry before it is checked. Each needs many times its size."""
+"""The maximum number of fields that are parsed for one entry. This limits memory, because a parsed
+field is many times larger than its text."""
 
 DOCUMENT_FIELDS_MAX = 300_000
 """The limit on the fields of a file that is one JSON object, which is read as a whole. etcdctl
 prints up to six for a key."""
 
 LARGE_FILE_ADVICE = "write the file with `kvctl export`, which has one key on each line"
-FIRST_FIELD = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*(?:"([^"]*)"|$)')
+FIRST_FIELD = re.compile(rb'(?:\xef\xbb\xbf)?\s*\{\s*(?:"(?P<name>[^"]*)"|$)')
+"""Matches the start of a JSON object, after an optional byte order mark."""
 JSON_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 
+NEEDS_ESCAPE = re.compile(
+    "[^\n\t -~\u00a0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]|[\u2028\u2029\ufeff]"
+)
+"""Matches the characters that YAML preserves only as escapes in double quotes."""
 INT64_MAX = 2**63 - 1
 FORMATS = ("ndjson", "yaml")
 FIELDS = {"key", "key_base64", "value", "value_base64", "lease"}
@@ -75,6 +81,7 @@ class KeyFileEntry:
 
 
 def encode_entry(key: KeyValue, kind: str) -> bytes:
+    """Encode one key for an export. `kind` is one of FORMATS."""
     return _encode(_fields(key), kind)
 
 
@@ -98,13 +105,14 @@ class _Dumper(yaml.SafeDumper):
 
 
 def _represent_text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
-    style = '"' if UNSAFE.search(text) else "|" if "\n" in text else None
+    style: str | None = None
+    if NEEDS_ESCAPE.search(text):
+        style = '"'
+    elif "\n" in text:
+        style = "|"
     return dumper.represent_scalar("tag:yaml.org,2002:str", text, style)
 
 
-UNSAFE = re.compile(
-    "[^\n\t -~\u00a0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]|[\u2028\u2029\ufeff]"
-)
 _Dumper.add_representer(str, _represent_text)
 
 
@@ -112,9 +120,11 @@ def _fields(key: KeyValue) -> dict[str, Any]:
     fields: dict[str, Any] = _text("key", key.key) | _text("value", key.value or b"")
     if key.lease:
         fields["lease"] = f"{key.lease:x}"
-    numbers = {name: getattr(key, name) for name in ("create_revision", "mod_revision", "version")}
     # 64-bit numbers are strings, because JavaScript would round them.
-    return fields | {name: str(number) for name, number in numbers.items()}
+    fields["create_revision"] = str(key.create_revision)
+    fields["mod_revision"] = str(key.mod_revision)
+    fields["version"] = str(key.version)
+    return fields
 
 
 def _text(name: str, data: bytes) -> dict[str, str]:
@@ -125,24 +135,28 @@ def _text(name: str, data: bytes) -> dict[str, str]:
 
 
 def read_entries(stream: IO[bytes], kind: str) -> Iterator[KeyFileEntry]:
-    """Yield the entries of a file. Of NDJSON and YAML, only one value is in memory at a time.
-    Raises KeyFileError."""
-    fields = _ndjson(stream) if kind == "ndjson" else _yaml(stream)
+    """Yield the entries of a file. `kind` is one of FORMATS. Raises KeyFileError.
+
+    NDJSON and YAML are read one entry at a time. A file that is one JSON object is read as a
+    whole."""
+    mappings = _ndjson(stream) if kind == "ndjson" else _yaml(stream)
     seen: set[bytes] = set()
-    for line, found in fields:
-        entry = _entry(found, line)
-        if (digest := key_digest(entry.key)) in seen:
+    for line, pairs in mappings:
+        entry = _entry(pairs, line)
+        digest = key_digest(entry.key)
+        if digest in seen:
             raise KeyFileError(f"line {line}: duplicate key")
         seen.add(digest)
         yield entry
 
 
 def key_digest(key: bytes) -> bytes:
-    """Return a short substitute for a key, for large sets of keys."""
+    """Return a 16-byte hash of a key. A set of hashes needs less memory than a set of long keys."""
     return blake2b(key, digest_size=16).digest()
 
 
 def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
+    """Yield the line number and the unchecked fields of each entry in a JSON or NDJSON file."""
     number = 0
     while text := stream.readline(LINE_BYTES_MAX + 1):
         number += 1
@@ -151,7 +165,8 @@ def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
                 f"line {number}: longer than {LINE_BYTES_MAX} bytes; {LARGE_FILE_ADVICE}"
             )
         if number == 1 and _begins_document(text):
-            for fields in _document(text + stream.read(LINE_BYTES_MAX + 1 - len(text))):
+            rest = stream.read(LINE_BYTES_MAX + 1 - len(text))
+            for fields in _document(text + rest):
                 yield number, fields
         elif text.strip():
             yield number, _json(text, number, FIELDS_MAX)
@@ -161,21 +176,22 @@ def _json(data: bytes, line: int, fields_max: int) -> Any:
     """Parse JSON. Objects become tuples of (name, value)."""
     try:
         text = data.decode("utf-8-sig")
+        # Estimate the number of fields before parsing, from the punctuation outside of strings.
         structure = JSON_STRING.sub("", text, count=2 * fields_max)
         containers = structure.count("[") + structure.count("{")
         if max(structure.count(","), containers) < fields_max:
             return json.loads(text, object_pairs_hook=tuple)
     except (ValueError, RecursionError) as error:
-        raise KeyFileError(f"line {line}: no JSON: {error}") from None
+        raise KeyFileError(f"line {line}: invalid JSON: {error}") from None
     raise KeyFileError(f"line {line}: too many fields; use one line for each key, as exports do")
 
 
 def _begins_document(line: bytes) -> bool:
     """Whether a file's first line opens a JSON object that isn't a one-line entry."""
-    found = FIRST_FIELD.match(line)
-    if found is None:
+    match = FIRST_FIELD.match(line)
+    if match is None:
         return False
-    name = (found[1] or b"").decode(errors="replace")
+    name = (match["name"] or b"").decode(errors="replace")
     return name not in {*FIELDS, *INFORMATIONAL_FIELDS, "error"}
 
 
@@ -194,7 +210,7 @@ def _document(data: bytes) -> Iterator[Any]:
     else:
         for key, value in pairs:
             if not isinstance(value, str):
-                raise KeyFileError(f"the value of {key[:100]!r} must be text, in quotes")
+                raise KeyFileError(f"the value of {key[:100]!r} must be a quoted string")
             yield ("key", key), ("value", value)
 
 
@@ -221,54 +237,78 @@ def _yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
         mark = getattr(error, "problem_mark", None)
         where = f"line {mark.line + 1}: " if mark else ""
         problem = getattr(error, "problem", None) or str(error)
-        raise KeyFileError(f"{where}no YAML: {problem}") from None
+        raise KeyFileError(f"{where}invalid YAML: {problem}") from None
     except UnicodeDecodeError:
         raise KeyFileError("the file is not UTF-8") from None
     except KeyFileError:
         raise
     except (ValueError, OverflowError) as error:  # PyYAML doesn't check the range of escapes
-        raise KeyFileError(f"no YAML: {error}") from None
+        raise KeyFileError(f"invalid YAML: {error}") from None
 
 
 def _mappings(events: Iterator[Any]) -> Iterator[tuple[int, Any]]:
-    found: list[tuple[str, str]] = []
-    depth, name, line = 0, None, 0
+    """Yield the line number and the fields of each mapping in a YAML list."""
+    is_in_list = False
     for event in events:
-        at = event.start_mark.line + 1
-        if isinstance(event, yaml.SequenceStartEvent | yaml.MappingStartEvent):
-            depth += 1
-            if isinstance(event, yaml.MappingStartEvent) is (depth == 1) or depth > 2:
-                raise KeyFileError(
-                    f"line {at}: a list of entries is expected, each of plain fields"
-                )
-            if depth == 2:
-                found, name, line = [], None, at
-        elif isinstance(event, yaml.SequenceEndEvent | yaml.MappingEndEvent):
-            if depth == 2:
-                yield line, tuple(found)
-            depth -= 1
-        elif isinstance(event, yaml.AliasEvent):
-            raise KeyFileError(f"line {at}: aliases are not read")
-        elif isinstance(event, yaml.ScalarEvent):
-            if depth != 2:
-                raise KeyFileError(f"line {at}: a list of entries is expected")
-            if event.tag not in (None, "!", "tag:yaml.org,2002:str"):
-                raise KeyFileError(f"line {at}: tags are not read; use value_base64 for bytes")
-            if name is None:
-                name = event.value
-                continue
-            if event.implicit[0] and event.value in {"", "~", "null"}:
-                raise KeyFileError(f"line {at}: {name} is nothing; empty text is written ''")
-            if len(found) >= FIELDS_MAX:
-                raise KeyFileError(f"line {line}: too many fields")
-            found.append((name, event.value))
-            name = None
+        _reject_alias(event)
+        line = _line_of(event)
+        if isinstance(event, yaml.SequenceStartEvent) and not is_in_list:
+            is_in_list = True
+        elif isinstance(event, yaml.SequenceEndEvent):
+            is_in_list = False
+        elif isinstance(event, yaml.MappingStartEvent) and is_in_list:
+            yield line, _read_mapping(events, line)
+        elif isinstance(event, yaml.CollectionStartEvent | yaml.ScalarEvent):
+            raise KeyFileError(
+                f"line {line}: expected a list of entries, each with a key and a value"
+            )
+
+
+def _read_mapping(events: Iterator[Any], line: int) -> tuple[tuple[str, str], ...]:
+    """Read the (name, value) pairs of the YAML mapping that begins at `line`."""
+    pairs: list[tuple[str, str]] = []
+    for name_event in events:
+        if isinstance(name_event, yaml.MappingEndEvent):
+            break
+        name = _scalar_text(name_event)
+        value_event = next(events)
+        value = _scalar_text(value_event)
+        is_unquoted, _ = value_event.implicit
+        if is_unquoted and value in {"", "~", "null"}:
+            raise KeyFileError(
+                f"line {_line_of(value_event)}: {name} must not be null; use '' for an empty string"
+            )
+        if len(pairs) >= FIELDS_MAX:
+            raise KeyFileError(f"line {line}: too many fields; expected key, value and lease")
+        pairs.append((name, value))
+    return tuple(pairs)
+
+
+def _scalar_text(event: Any) -> str:
+    """Return the text of a field's name or value."""
+    _reject_alias(event)
+    line = _line_of(event)
+    if not isinstance(event, yaml.ScalarEvent):
+        raise KeyFileError(f"line {line}: expected a string, not a list or a mapping")
+    if event.tag not in (None, "!", "tag:yaml.org,2002:str"):
+        raise KeyFileError(f"line {line}: YAML tags are not supported; use value_base64 for bytes")
+    return str(event.value)
+
+
+def _reject_alias(event: Any) -> None:
+    if isinstance(event, yaml.AliasEvent):
+        raise KeyFileError(f"line {_line_of(event)}: YAML aliases are not supported")
+
+
+def _line_of(event: Any) -> int:
+    return int(event.start_mark.line) + 1
 
 
 def _entry(pairs: Any, line: int) -> KeyFileEntry:
-    """Check a mapping, which is given as a tuple of (name, value) so that duplicates show."""
+    """Check an entry's fields. `pairs` is a tuple of (name, value), because a dictionary would hide
+    duplicate names."""
     if not isinstance(pairs, tuple):
-        raise KeyFileError(f"line {line}: an entry is a mapping of fields")
+        raise KeyFileError(f"line {line}: an entry must be an object with a key and a value")
     fields: dict[str, Any] = {}
     for name, content in pairs:
         if name in fields:
@@ -278,24 +318,31 @@ def _entry(pairs: Any, line: int) -> KeyFileEntry:
         raise KeyFileError(f"line {line}: {fields['error']}")
     unknown = fields.keys() - FIELDS - INFORMATIONAL_FIELDS
     if unknown:
-        raise KeyFileError(f"line {line}: {min(unknown)!r} is no field of an entry")
-    key, value = (_bytes(fields, name, line) for name in ("key", "value"))
+        raise KeyFileError(
+            f"line {line}: unknown field {min(unknown)!r}; expected key, value or lease"
+        )
+    key = _bytes(fields, "key", line)
+    value = _bytes(fields, "value", line)
     if not key:
-        raise KeyFileError(f"line {line}: a key has at least one byte")
+        raise KeyFileError(f"line {line}: key must not be empty")
     return KeyFileEntry(key, value, _lease(fields.get("lease", ""), line), line)
 
 
 def _bytes(fields: dict[str, Any], name: str, line: int) -> bytes:
+    """Return the content of the field `name`, or the decoded content of `<name>_base64`."""
     given = [field for field in (name, f"{name}_base64") if field in fields]
     if len(given) != 1:
-        raise KeyFileError(f"line {line}: an entry has either {name} or {name}_base64")
-    text = fields[given[0]]
+        raise KeyFileError(f"line {line}: an entry must have either {name} or {name}_base64")
+    [field] = given
+    text = fields[field]
     if not isinstance(text, str):
-        raise KeyFileError(f"line {line}: {given[0]} is text, in quotes")
+        raise KeyFileError(f"line {line}: {field} must be a quoted string")
+    is_base64 = field != name
     try:
-        return text.encode() if given[0] == name else base64.b64decode(text, validate=True)
+        return base64.b64decode(text, validate=True) if is_base64 else text.encode()
     except ValueError:
-        raise KeyFileError(f"line {line}: {given[0]} is not what it says it is") from None
+        encoding = "base64" if is_base64 else "UTF-8"
+        raise KeyFileError(f"line {line}: {field} is not valid {encoding}") from None
 
 
 def _lease(text: Any, line: int) -> int:
@@ -304,5 +351,5 @@ def _lease(text: Any, line: int) -> int:
     except ValueError:
         lease = None
     if lease is None or not -INT64_MAX - 1 <= lease <= INT64_MAX:
-        raise KeyFileError(f"line {line}: a lease is an id in hexadecimal")
+        raise KeyFileError(f"line {line}: lease must be a 64-bit ID in hexadecimal")
     return lease

@@ -34,11 +34,16 @@ class Hunk(NamedTuple):
     @property
     def header(self) -> str:
         """The first line of the hunk in the format of `diff -u`."""
-        old, new = (
-            f"{side.stop}" if len(side) == 1 else f"{side.start + bool(side)},{len(side)}"
-            for side in (self.old, self.new)
-        )
-        return f"@@ -{old} +{new} @@"
+        return f"@@ -{_range_text(self.old)} +{_range_text(self.new)} @@"
+
+
+def _range_text(lines: range) -> str:
+    """Format line indexes like `diff -u`: the first line's number (from 1) and the count."""
+    if not lines:
+        return f"{lines.start},0"  # an empty range has the number of the line before it
+    if len(lines) == 1:
+        return str(lines.start + 1)
+    return f"{lines.start + 1},{len(lines)}"
 
 
 def hunks(old: Sequence[str], new: Sequence[str]) -> Iterator[Hunk]:
@@ -48,8 +53,10 @@ def hunks(old: Sequence[str], new: Sequence[str]) -> Iterator[Hunk]:
             groups.append([])
         groups[-1].append(edit)
     for group in groups:
-        first, last = group[0], group[-1]
-        lead, trail = min(CONTEXT_LINES, first.old_from), min(CONTEXT_LINES, len(old) - last.old_to)
+        first = group[0]
+        last = group[-1]
+        lead = min(CONTEXT_LINES, first.old_from)
+        trail = min(CONTEXT_LINES, len(old) - last.old_to)
         lines: list[tuple[str, str]] = []
         position = first.old_from - lead
         for edit in group:
@@ -72,35 +79,42 @@ def changes(old: Sequence[str], new: Sequence[str]) -> list[Edit]:
         tail += 1
     # Numbers are compared faster than long lines.
     numbers: dict[str, int] = {}
-    before, after = (
-        [numbers.setdefault(line, len(numbers)) for line in side[head : len(side) - tail]]
-        for side in (old, new)
-    )
-    return [Edit(*(at + head for at in found)) for found in _changes(before, after)]
+    before = [numbers.setdefault(line, len(numbers)) for line in old[head : len(old) - tail]]
+    after = [numbers.setdefault(line, len(numbers)) for line in new[head : len(new) - tail]]
+    return [
+        Edit(head + edit.old_from, head + edit.old_to, head + edit.new_from, head + edit.new_to)
+        for edit in _changes(before, after)
+    ]
 
 
 def _changes(old: list[int], new: list[int]) -> list[Edit]:
+    """Follow the trace of `_search` backwards, and return its edits in order. As in Myers' paper,
+    `x` is a position in `old`, `y` is a position in `new`, and `k` is the diagonal `x - y`."""
     if not old or not new:
         return [Edit(0, len(old), 0, len(new))] if old or new else []
     reached = _search(old, new)
     if reached is None:
         return [Edit(0, len(old), 0, len(new))]
-    found: list[Edit] = []
-    x, y = len(old), len(new)
+    backwards: list[Edit] = []
+    x = len(old)
+    y = len(new)
     for edits in range(len(reached) - 1, 0, -1):
         # Back along the equal lines, then over the one that differs.
         furthest = reached[edits - 1]
         k = x - y
         is_insertion = k == -edits or (k != edits and furthest[k - 1] < furthest[k + 1])
-        last_x = furthest[k + 1] if is_insertion else furthest[k - 1]
-        last_y = last_x - (k + 1 if is_insertion else k - 1)
-        next_x, next_y = (last_x, last_y + 1) if is_insertion else (last_x + 1, last_y)
-        if found and (found[-1].old_from, found[-1].new_from) == (next_x, next_y):
-            found[-1] = Edit(last_x, found[-1].old_to, last_y, found[-1].new_to)
+        last_k = k + 1 if is_insertion else k - 1
+        last_x = furthest[last_k]
+        last_y = last_x - last_k
+        next_x = last_x if is_insertion else last_x + 1
+        next_y = last_y + 1 if is_insertion else last_y
+        if backwards and (backwards[-1].old_from, backwards[-1].new_from) == (next_x, next_y):
+            backwards[-1] = Edit(last_x, backwards[-1].old_to, last_y, backwards[-1].new_to)
         else:
-            found.append(Edit(last_x, next_x, last_y, next_y))
-        x, y = last_x, last_y
-    return found[::-1]
+            backwards.append(Edit(last_x, next_x, last_y, next_y))
+        x = last_x
+        y = last_y
+    return backwards[::-1]
 
 
 def _search(old: list[int], new: list[int]) -> list[dict[int, int]] | None:
@@ -116,9 +130,11 @@ def _search(old: list[int], new: list[int]) -> list[dict[int, int]] | None:
                 x = furthest[k + 1]
             else:
                 x = furthest[k - 1] + 1
-            y, start = x - k, x
+            y = x - k
+            start = x
             while x < len(old) and y < len(new) and old[x] == new[y]:
-                x, y = x + 1, y + 1
+                x += 1
+                y += 1
             now[k] = x
             if x >= len(old) and y >= len(new):
                 return [*reached, now]

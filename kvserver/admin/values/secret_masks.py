@@ -122,7 +122,8 @@ Replacement = Callable[[bytes], bytes]
 
 
 def _replace_secrets(value: bytes, replacement: Replacement) -> bytes:
-    if value.startswith(MAGIC) and (text := _kubernetes_text(value, replacement)):
+    text = _kubernetes_text(value, replacement) if value.startswith(MAGIC) else None
+    if text:
         return text
     if (value and isinstance(value, SecretValue)) or _has_encoded_secret(value):
         return replacement(value)
@@ -220,15 +221,16 @@ def _scalars(field: Field, *, is_secret: bool) -> Iterator[tuple[Scalar, bool]]:
 
 
 def _names_secret(name: str, item: Field) -> bool:
-    """A mapping named `secret` usually just refers to one, but one named `secrets` holds them."""
+    """Whether a field's name marks its content as secret. A mapping named `secret` usually only
+    refers to a secret, but a mapping named `secrets` contains secrets."""
     if not isinstance(item, Scalar) and _COLLECTION_NAME.search(name):
         return True
     return not isinstance(item, dict) and bool(_SECRET_NAME.search(name))
 
 
 def _between_scalars(text: str, replacement: Replacement) -> bytes:
-    """Mask the comments among the punctuation."""
-    return _COMMENT.sub(lambda found: _replace_in_text(found[0], replacement), text.encode())
+    """Mask the secrets in the text between two scalars. Only its YAML comments can contain any."""
+    return _COMMENT.sub(lambda match: _replace_in_text(match[0], replacement), text.encode())
 
 
 def _replace_in_string(value: str, written: str, replacement: Replacement) -> bytes:
@@ -246,16 +248,19 @@ def _replace_in_text(text: bytes, replacement: Replacement) -> bytes:
     if _SECRET_MANIFEST.search(text):
         return replacement(text)
 
-    def replace(found: re.Match[bytes]) -> bytes:
-        label, secret = found["label"], found["secret"]
+    def replace(match: re.Match[bytes]) -> bytes:
+        label = match["label"]
+        secret = match["secret"]
         if _MASKED.fullmatch(secret.strip(b"\\\"'")):
-            return found[0]
+            return match[0]
         if secret.startswith((b"\n", b"\r")) and label.endswith(b":"):  # a YAML list
             label += b" "
         # Quotes keep JSON valid.
-        quote = b'\\"' if secret.startswith(b'\\"') else b""
-        if secret.startswith(b'"') or label.rstrip().endswith(b'":'):
-            quote = quote or b'"'
+        quote = b""
+        if secret.startswith(b'\\"'):
+            quote = b'\\"'
+        elif secret.startswith(b'"') or label.rstrip().endswith(b'":'):
+            quote = b'"'
         return label + quote + replacement(secret) + quote
 
     patterns = [_PRIVATE_KEY]

@@ -20,7 +20,7 @@ LONG_TOML_NAME = re.compile(
 """Matches a dotted name with more than 20 parts. A text with such a name isn't checked, because the
 parser's memory grows with the square of the number of parts."""
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
-JSON_TOKEN = re.compile(r'("(?:[^"\\]++|\\.)*+")(\s*:)?|[{}]|NaN|Infinity')
+JSON_TOKEN = re.compile(r'(?P<string>"(?:[^"\\]++|\\.)*+")(?P<colon>\s*:)?|[{}]|NaN|Infinity')
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,10 +94,10 @@ def _check_json_tokens(text: str) -> None:
             names.append(set())
         elif token[0] == "}":
             names.pop()
-        elif not token[1]:
+        elif not token["string"]:
             raise json.JSONDecodeError(f"{token[0]} is not a JSON number", text, token.start())
-        elif token[2]:
-            name = json.loads(token[1])
+        elif token["colon"]:
+            name = json.loads(token["string"])
             if name in names[-1]:
                 raise json.JSONDecodeError("This name is used twice", text, token.start())
             names[-1].add(name)
@@ -151,10 +151,10 @@ def _toml(text: str) -> Problem | None:
     try:
         tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        position = re.search(r"\(at line (\d+), column (\d+)\)", str(error))
+        position = re.search(r"\(at line (?P<line>\d+), column (?P<column>\d+)\)", str(error))
         if position:
-            line = int(position[1])
-            column = int(position[2])
+            line = int(position["line"])
+            column = int(position["column"])
         else:
             line = text.count("\n") + 1
             column = 1

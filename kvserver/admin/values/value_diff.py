@@ -16,7 +16,7 @@ from kvserver.admin.values.value_check import check
 from kvserver.admin.values.value_fields import ANCHOR, Field, parse_fields
 
 WHOLE_CHARACTERS_MAX = 60
-"""Of a longer string in a field, only the changed words are reported."""
+"""If a field's string is longer than this, only its changed words are reported."""
 CONTEXT_CHARACTERS = 24
 JOINED_WORDS_MAX = 2
 """Changes with at most so many words or spaces between them are reported as one."""
@@ -79,13 +79,16 @@ def differences(before: str, after: str) -> list[Difference]:
     """Compare two texts. The result is empty if they are equal, or are JSON or YAML documents that
     differ only in their formatting or in the order of their fields."""
     try:
-        found = list(_changed_fields("", _tree(parse_fields(before)), _tree(parse_fields(after))))
+        changed = list(_changed_fields("", _tree(parse_fields(before)), _tree(parse_fields(after))))
     except (ValueError, RecursionError):
         return list(_changed_words("", before, after))
-    if not found and (_is_json(before) != _is_json(after) or _remarks(before) != _remarks(after)):
+    if not changed and (_is_json(before) != _is_json(after) or _remarks(before) != _remarks(after)):
         return list(_changed_words("", before, after))
-    found.sort(key=lambda difference: difference.path.startswith("metadata."))
-    return [one for one in found if not one.path.startswith(BOOKKEEPING)] or found
+    changed.sort(key=lambda difference: difference.path.startswith("metadata."))
+    essential = [
+        difference for difference in changed if not difference.path.startswith(BOOKKEEPING)
+    ]
+    return essential or changed
 
 
 def _is_json(text: str) -> bool:
@@ -163,8 +166,11 @@ def _changed_items(path: str, old: list[Tree], new: list[Tree]) -> Iterator[Diff
 
 
 def _identifying_name(old: list[Tree], new: list[Tree]) -> str | None:
-    """Choose a field whose value is unique in each list: a well-known one, or else the string that
-    matches the most items. Other numbers don't qualify, because they are often settings."""
+    """Choose the field by which the items of two lists are matched. Its values must be unique
+    within each list.
+
+    A field in IDENTIFYING_NAMES is preferred, and then the string field that matches the most
+    items. Other numeric fields aren't used, because they are often settings."""
     first = next(iter(old + new), None)
     if not isinstance(first, dict):
         return None
@@ -186,19 +192,20 @@ def _identifying_name(old: list[Tree], new: list[Tree]) -> str | None:
 def _by_label(items: list[Tree], name: str) -> dict[str, Tree]:
     """Index items by their field `name`, as `LOG_LEVEL` or `port=80`. The result is empty unless
     the field is a short, unmasked scalar in all items."""
-    found: dict[str, Tree] = {}
+    by_label: dict[str, Tree] = {}
     for item in items:
         value = item.get(name) if isinstance(item, dict) else None
         if not isinstance(value, str) or len(value) > LABEL_CHARACTERS_MAX or "•" in value:
             return {}
         label = value if PLAIN_LABEL.fullmatch(value) else f"{name}={_text(value)}"
-        found[label] = item
-    return found
+        by_label[label] = item
+    return by_label
 
 
 def _changed_positions(path: str, old: list[Tree], new: list[Tree]) -> Iterator[Difference]:
-    """Align equal items, so that an insertion doesn't change all later ones. Where the number of
-    the other items differs, it is unknown which became which, so they are removed and added."""
+    """Compare two lists by position, after aligning equal items, so that an insertion doesn't
+    change all later items. If a changed section has a different length than before, its items can't
+    be paired, and are reported as removed and added."""
     for edit in changes(list(map(_sorted_text, old)), list(map(_sorted_text, new))):
         removed = range(edit.old_from, edit.old_to)
         added = range(edit.new_from, edit.new_to)

@@ -1,4 +1,4 @@
-"""Parses JSON and YAML into fields that know their place in the text."""
+"""Parses JSON and YAML into fields, and records the position of each scalar in the text."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ import yaml
 from kvserver.admin.values.value_check import YamlReader, check
 
 YAML_CHARACTERS_MAX = 256 * 1024
-ANCHOR = re.compile(r"&([\w-]+)\s*")
+ANCHOR = re.compile(r"&(?P<name>[\w-]+)\s*")
 JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*"|[][{}]|[^][{}\s,:"]+')
 
 
 @dataclass(frozen=True, slots=True)
 class Scalar:
-    """A string's content, or another scalar as it was written. It is `text[start:end]`.
+    """A scalar that is written at `text[start:end]`. `value` is the content of a string, or the
+    literal text of another type.
 
-    An alias counts as the scalar `*name` with an empty place, because it can expand to any size."""
+    A YAML alias isn't expanded, because the result can have any size. It becomes the scalar
+    `*name`, with `start` and `end` 0."""
 
     value: str
     is_string: bool
@@ -33,8 +35,8 @@ Field: TypeAlias = "dict[Scalar, Field] | list[Field] | Scalar"
 
 
 def parse_fields(text: str) -> Field:
-    """Parse a mapping or a list. Raises ValueError for other text, repeated names and
-    collections with custom tags, and RecursionError."""
+    """Parse a mapping or a list. Raises ValueError for other text, repeated names and collections
+    with custom tags. Raises RecursionError if the text is nested too deeply."""
     documents: list[Field] = []
     if text.lstrip().startswith(("{", "[")):
         # Broken JSON is often valid YAML, but breaking it is more than a change of formatting.
@@ -64,7 +66,9 @@ def _json_items(tokens: Iterator[re.Match[str]]) -> list[Field]:
             items.append(_json_items(tokens))
         elif token[0] == "{":
             inner = _json_items(tokens)
-            items.append(dict(zip(map(_name, inner[::2]), inner[1::2], strict=True)))
+            names = map(_name, inner[::2])
+            values = inner[1::2]
+            items.append(dict(zip(names, values, strict=True)))
         elif token[0].startswith('"'):
             items.append(Scalar(json.loads(token[0]), True, *token.span()))
         else:
@@ -76,9 +80,11 @@ def _from_yaml(node: yaml.Node, text: str, seen: set[yaml.Node]) -> Field:
     start = node.start_mark.index
     if node in seen:
         anchor = ANCHOR.search(text, start)
-        return Scalar(f"*{anchor[1] if anchor else ''}", False, 0, 0)
+        anchor_name = anchor["name"] if anchor else ""
+        return Scalar(f"*{anchor_name}", is_string=False, start=0, end=0)
     seen.add(node)
-    if isinstance(node, yaml.ScalarNode) and (anchor := ANCHOR.match(text, start)):
+    anchor = ANCHOR.match(text, start)
+    if anchor and isinstance(node, yaml.ScalarNode):
         start = anchor.end()
     if not node.tag.startswith("tag:yaml.org,"):
         if not isinstance(node, yaml.ScalarNode):

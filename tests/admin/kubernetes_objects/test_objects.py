@@ -91,11 +91,11 @@ def test_custom_resource_is_stored_as_json() -> None:
     ("value", "message"),
     [
         (b"k8s:enc:aescbc:v1:key:abc", "encrypted"),
-        (b"hello", "neither the protobuf form nor the JSON form"),
-        (b"\xff\xfe", "neither the protobuf form nor the JSON form"),
-        (b"[1]", "neither the protobuf form nor the JSON form"),
+        (b"hello", "not a Kubernetes object"),
+        (b"\xff\xfe", "not a Kubernetes object"),
+        (b"[1]", "not a Kubernetes object"),
         (b'{"a":', "invalid JSON"),
-        (MAGIC, "does not say of which kind"),
+        (MAGIC, "no valid header"),
         (encode(POD)[:-12], "cut off"),
     ],
 )
@@ -109,8 +109,11 @@ def test_decode_rejects_values_that_are_not_kubernetes_objects(value: bytes, mes
     [
         ({"spec": {"containers": [{"name": 1}]}}, r"spec.containers\[0\].name: expected a string"),
         ({"spec": {"nodeNam": "x"}}, "spec.nodeNam: unknown field"),
-        ({"metadata": {"creationTimestamp": "today"}}, "metadata.creationTimestamp: 'today' is no"),
-        ({"kind": ""}, "an object has an apiVersion and a kind"),
+        (
+            {"metadata": {"creationTimestamp": "today"}},
+            "metadata.creationTimestamp: 'today' is not a valid time",
+        ),
+        ({"kind": ""}, "must have an apiVersion and a kind"),
     ],
 )
 def test_encode_rejects_invalid_objects(change: Json, message: str) -> None:
