@@ -374,14 +374,14 @@ class _Holder:
             raise RuntimeError(
                 "there is no successful `acquire` to release; a `with` block releases at its end"
             ) from None
-        return await self._check_and_end(use) is None
+        return await self._check_and_end(use, self._client._seconds) is None
 
-    async def _check_and_end(self, use: _Use) -> str | None:
-        """End a use within the client's timeout. Return None if it was held until now, and
+    async def _check_and_end(self, use: _Use, seconds: float) -> str | None:
+        """End a use within about `seconds`. Return None if it was held until now, and
         otherwise the end of a sentence that describes the loss."""
         session = use.session
         assert session
-        deadline = deadline_in(self._client._seconds)
+        deadline = deadline_in(seconds)
         try:
             loss = None if await session.is_still_held(deadline) else LOST
         except CallFailed as failure:
@@ -389,7 +389,7 @@ class _Holder:
         except BaseException:
             await self._end(use, 0.0)
             raise
-        await self._end(use, max(deadline - monotonic(), 0.0))
+        await self._end(use, max(deadline - monotonic(), GIVE_UP_SECONDS))
         return LOST if session.was_lease_missing else loss
 
     async def _end(self, use: _Use, seconds: float) -> None:
@@ -418,13 +418,17 @@ class _Holder:
         if self._block is None:  # a child process has used the object inside its parent's block
             return
         use = self._uses[0]
+        if isinstance(error, SystemExit) and not error.code:
+            error = None  # the program must not report success after a loss
         if error is None or isinstance(error, Exception):
-            if loss := await self._check_and_end(use):
-                self._report_loss(loss, error)
-        elif isinstance(error, GeneratorExit):
+            loss = await self._check_and_end(use, self._client._seconds)
+        elif isinstance(error, GeneratorExit):  # the garbage collector may call, and can't wait
+            loss = LOST if use.session and use.session.is_lost else None
             await self._end(use, 0.0)
         else:  # cancelled or interrupted
-            await self._end(use, GIVE_UP_SECONDS)
+            loss = await self._check_and_end(use, GIVE_UP_SECONDS)
+        if loss:
+            self._report_loss(loss, error)
 
     async def _wait_lost(self, timeout_seconds: float | None) -> bool:
         return self._last is None or await self._last.wait_lost(deadline_in(timeout_seconds))
@@ -432,7 +436,7 @@ class _Holder:
     def _describe(self) -> str:
         return "the lease"
 
-    def _report_loss(self, loss: str, error: Exception | None = None) -> None:
+    def _report_loss(self, loss: str, error: BaseException | None = None) -> None:
         pass
 
 
@@ -722,7 +726,7 @@ class _Queued(_Holder):
     def _describe(self) -> str:
         return repr(self._prefix[:-1].decode(errors="backslashreplace"))
 
-    def _report_loss(self, loss: str, error: Exception | None = None) -> None:
+    def _report_loss(self, loss: str, error: BaseException | None = None) -> None:
         """Raise `LockLost`. If that would replace the block's own `error`, log a warning."""
         if error is None:
             raise LockLost(f"{self._describe()} {loss}")

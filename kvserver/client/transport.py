@@ -265,10 +265,14 @@ class Transport:
         """Send a read. Repeat it after each failure, as long as the monitor finds a member that may
         serve it. That includes members without a quorum, because some reads need no quorum."""
         for attempt in count():
+            if attempt:
+                self._require_current_token(metadata)
             try:
                 return await send(metadata)
             except CallFailed as error:
                 if not is_member_at_fault(error):
+                    if await self._moves_after_refusal(error, deadline):
+                        continue
                     raise
                 failure = error
             if failure.message == MOVED and not _is_near(deadline):
@@ -286,6 +290,23 @@ class Transport:
             raise self._last_failure()
         raise failure
 
+    async def _moves_after_refusal(self, refusal: CallFailed, deadline: float) -> bool:
+        """Check the member that has refused a read or a sign-in, and return whether the client has
+        left it. An error has no cluster ID, so it may have come from another cluster."""
+        has_alternative = self._known.cluster_id != 0 and len(self.config.endpoints) > 1
+        if not has_alternative or self.monitor.is_fresh or is_token_expired(refusal):
+            return False
+        await self.monitor.check(deadline)
+        return str(self.endpoint) != refusal.endpoint and not _is_near(deadline)
+
+    def _require_current_token(self, metadata: Metadata) -> None:
+        """Make `with_token` start again if the call's token has been discarded, as after a restore.
+        etcd would hold a call with the old cluster's token until its deadline."""
+        token = dict(metadata).get("token")
+        if token and token not in (self.config.token, self._known.token):
+            message = "the auth token is no longer valid"
+            raise CallFailed(Code.UNAUTHENTICATED, message, str(self.endpoint), was_sent=False)
+
     async def _until_accepted(
         self, select_method: MethodSelector, request: Any, deadline: float, metadata: Metadata
     ) -> Any:
@@ -294,6 +315,7 @@ class Transport:
         self._known.written_key = _key_of(request) or self._known.written_key
         while True:
             await self._wait_for_quorum(deadline)
+            self._require_current_token(metadata)
             moves = self._channels.moves
             try:
                 response = await self._call(
@@ -309,11 +331,21 @@ class Transport:
             else:
                 header = getattr(response, "header", None)
                 if header and self._known.is_foreign(header.cluster_id):
-                    self.monitor.request_check()
+                    await self._follow_or_fail(header.cluster_id, deadline)
                 else:
                     self.monitor.confirm(moves)
                 return response
             await sleep(RETRY_SECONDS)
+
+    async def _follow_or_fail(self, cluster_id: int, deadline: float) -> None:
+        """Handle a write that another cluster has acknowledged. Raises `OutcomeUnknown`, unless
+        that cluster has replaced the client's own."""
+        endpoint = str(self.endpoint)
+        await self.monitor.check(deadline)
+        if self._known.is_foreign(cluster_id):
+            raise CallFailed(
+                Code.UNAVAILABLE, OTHER_CLUSTER, endpoint, was_sent=True, is_write=True
+            )
 
     async def _wait_for_quorum(self, deadline: float) -> None:
         """Wait until the current member may get a write. Fail at once if no voter answers."""

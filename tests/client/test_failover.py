@@ -204,6 +204,24 @@ def test_client_follows_a_restore_with_a_warning(members, connect, call, has_aut
     assert caplog.text.count("continuing with the cluster b") == 1
 
 
+@pytest.mark.usefixtures("never_late")
+def test_refusal_of_another_cluster_makes_the_client_leave_it(etcd: Client, members) -> None:
+    etcd.get("k")
+    members[0].header.cluster_id = 11
+    members[0].errors["Range"] = grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied"
+    assert etcd.range("k").header.cluster_id == 10
+
+
+@pytest.mark.usefixtures("never_late")
+def test_write_that_another_cluster_has_acknowledged_fails(etcd, members, monkeypatch) -> None:
+    monkeypatch.setattr("kvserver.client.monitor.FRESH_SECONDS", 3600)
+    etcd.put("k", "1")
+    members[0].header.cluster_id = 11
+    with pytest.raises(OutcomeUnknown, match="another cluster"):
+        etcd.put("k", "2")
+    assert etcd.put("k", "2").header.cluster_id == 10
+
+
 def test_move_neither_cancels_nor_repeats_a_write(etcd: Client, members) -> None:
     first, second = members
     first.silent = {"Put"}

@@ -150,6 +150,24 @@ def test_loss_before_the_next_renewal_is_reported_at_the_release(
     assert f"The lock '{name}' is lost" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (SystemExit(0), LockLost),
+        (SystemExit(3), SystemExit),
+        (asyncio.CancelledError(), asyncio.CancelledError),
+    ],
+)
+def test_loss_is_reported_when_a_block_exits_or_is_cancelled(
+    etcd: Client, name: str, error: BaseException, expected: type, caplog, monkeypatch
+) -> None:
+    monkeypatch.setattr("kvserver.client.concurrency.GIVE_UP_SECONDS", SECONDS_MAX)
+    with pytest.raises(expected) as raised, etcd.lock(name, ttl_seconds=600) as lock:
+        etcd.delete(lock.key)
+        raise error
+    assert "is lost" in f"{raised.value} {caplog.text}"
+
+
 def test_release_of_a_revoked_lease_returns_false(etcd: Client) -> None:
     lease = etcd.lease(600)
     lease.acquire()
