@@ -42,7 +42,7 @@ NO_DATA = "cannot fetch cluster info from peer urls"
 """The error of Keydeck and etcd if they start without data and can't join a cluster."""
 EMPTY_VOLUME = (
     "Its volume has no data of this member. Check that it is the right disk. If the other members"
-    " have a quorum, delete its volume and its pod to have it replaced"
+    " have a quorum, give its volume the label keydeck.dev/retired=true to have it replaced"
 )
 CANNOT_JOIN = (
     "It can't reach the other members. If there is a NetworkPolicy, allow DNS, and connections"

@@ -239,6 +239,8 @@ def _check(restore: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, A
         text = f"Waiting for EtcdCluster {spec.name} to start"
         raise Unfinished(RUNNING, _with_report(restore, text, status.get("reason", "")))
     text = f"EtcdCluster {spec.name} serves the data of the backup"
+    if spec.root_secret:
+        text += f". The user root gets the password in Secret {spec.root_secret}"
     if spec.backup is None and spec.continuous_backup is None:
         text += ". It is not being backed up: set its spec.backup or spec.continuousBackup"
     return {"message": _with_report(restore, text)}
