@@ -160,12 +160,16 @@ def is_being_recorded(backup: Mapping[str, str]) -> bool:
     """Whether the backup's end advances, which proves that its cluster has a quorum. This may take
     `SILENCE_SECONDS`. Raises `TargetError`."""
     asked = SystemClock.wall()
+    first_end = None
     while periods := catalog_of(backup).periods:
         last = periods[-1]
-        if last.series[-1].head.is_stopped or SystemClock.wall() - last.end > SILENCE_SECONDS:
+        if first_end is None:
+            first_end = last.end  # in the future if the backup's clock was ahead
+        silent_seconds = SystemClock.wall() - min(last.end, asked)
+        if last.end > max(asked, first_end) + 1:  # a snapshot's time is rounded up
+            return not last.series[-1].head.is_stopped
+        if last.series[-1].head.is_stopped or silent_seconds > SILENCE_SECONDS:
             return False
-        if last.end > asked + 1:  # a snapshot's time is rounded up
-            return True
         SystemClock.sleep(POLL_SECONDS)
     return False
 

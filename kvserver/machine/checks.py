@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 
-from kvserver.backup import time_text
+from kvserver.backup import Period, time_text
+from kvserver.limits import REVISION_EPOCH_SECONDS, REVISIONS_PER_SECOND
 from kvserver.machine import addresses
 from kvserver.machine.machine import Machine
 from kvserver.machine.services import BACKUP, CONSOLE, DIRECTORY_VARIABLES, MEMBER
@@ -15,6 +17,8 @@ from kvserver.tools.cli.arguments import CommandFailed
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 CLOCK_DIFFERENCE_SECONDS_MAX = 5.0
+UNRECORDED_REVISIONS = 100_000
+"""A margin for the writes of a lost cluster that its backup has missed."""
 SET_THE_CLOCK = "Set the clocks, for example with `timedatectl set-ntp true`"
 
 
@@ -80,6 +84,16 @@ def check_clock_is_after(machine: Machine, unix_time: float, event: str) -> None
             f"this machine's clock shows {time_text(now)}, but {event} at {time_text(unix_time)}. "
             f"{SET_THE_CLOCK}"
         )
+
+
+def check_clock_against_backup(machine: Machine, periods: Sequence[Period]) -> None:
+    """Raise `CommandFailed` if this machine's clock is so far behind that a restore, which derives
+    its revision from the clock, could repeat revisions of the old cluster.
+
+    An end in the future alone doesn't show that: the backup's clock may have been ahead."""
+    used = max(period.last_revision for period in periods) + UNRECORDED_REVISIONS
+    if machine.system.now() <= REVISION_EPOCH_SECONDS + used / REVISIONS_PER_SECOND:
+        check_clock_is_after(machine, periods[-1].end, "the backup ends")
 
 
 def check_replaceable(machine: Machine, authorities: Authorities) -> None:

@@ -207,7 +207,7 @@ def _continued_backup(
     periods = backups.catalog_of(backup).periods
     if not periods:
         return backup
-    checks.check_clock_is_after(machine, periods[-1].end, "the backup ends")
+    checks.check_clock_against_backup(machine, periods)
     if backups.is_being_recorded(backup):
         raise CommandFailed(
             f"the cluster is still writing to {backup['BACKUP_URL']}, so it has a quorum, although "

@@ -6,12 +6,13 @@ import re
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import requests
 
-from kvserver.backup import open_target, read_catalog
+from kvserver.backup import format, open_target, read_catalog
 from kvserver.client import Client, Denied
 from kvserver.machine.addresses import client_urls
 from kvserver.machine.refresh import refresh
@@ -152,6 +153,26 @@ def test_restores_in_any_order_raise_the_revision_and_keep_old_data(systems, tmp
     assert value(m2) == "second"
     assert second < third < put(m2, "fourth")
     assert len(list(m2.machine.old_data.glob("*/member/snap/db"))) == 1
+
+
+def test_backup_whose_clock_was_ahead_is_restored_if_revisions_rise(m1, tmp_path) -> None:
+    backup = tmp_path / "backup"
+    m1.keydeck(f"init {m1.address} --backup {backup}")
+    before = put(m1, "kept")
+    wait_for_backup(backup)
+    m1.stop(BACKUP)
+    m1.power_off()
+    target = open_target(str(backup))
+    series = read_catalog(target).newest().series[-1]
+    head = replace(series.head, time=series.head.time + 7200, is_stopped=False)
+
+    format.write_head(target, series.origin, replace(head, revision=2**50))
+    m1.refuses(f"restore --rev {before} --yes", "but the backup ends")
+
+    format.write_head(target, series.origin, head)
+    m1.keydeck("restore --yes")
+    assert value(m1) == "kept"
+    assert put(m1, "later") > before
 
 
 def test_killed_restore_of_local_data_continues_and_old_members_stop(systems) -> None:
