@@ -39,13 +39,18 @@ from kvserver.backup.errors import Damaged, ForeignBackup, NotRestorable, Target
 from kvserver.backup.format import StoredSnapshot, time_text
 from kvserver.backup.policy import Policy
 from kvserver.backup.restore import Restored, read_keys, snapshot_file, write_snapshot
-from kvserver.backup.retention import Retention, apply_retention, delete_timeline
+from kvserver.backup.retention import Retention, apply_retention, check_deletable, delete_timeline
 from kvserver.backup.runner import Runner
 from kvserver.backup.single import save_snapshot, store_snapshot
 from kvserver.backup.source import Source
 from kvserver.backup.target import Target, open_target
 from kvserver.backup.timelines import Timeline, describe_timeline
-from kvserver.backup.verification import find_problems, listed_problems, verify
+from kvserver.backup.verification import (
+    check_newest_snapshots,
+    find_problems,
+    listed_problems,
+    verify,
+)
 
 __all__ = [
     "Catalog",
@@ -65,6 +70,8 @@ __all__ = [
     "TargetError",
     "Timeline",
     "apply_retention",
+    "check_deletable",
+    "check_newest_snapshots",
     "delete_timeline",
     "describe_timeline",
     "find_problems",

@@ -40,6 +40,8 @@ class Series:
     snapshots: tuple[StoredSnapshot, ...]
     """The snapshots that have their full size, oldest first."""
     problems: tuple[str, ...] = ()
+    truncated: tuple[StoredSnapshot, ...] = ()
+    """The snapshots that have a wrong size."""
 
     @property
     def start(self) -> float:
@@ -84,7 +86,7 @@ class Moment:
             raise damage
         older = [stored for stored in self.period.snapshots if stored < self.snapshot]
         if not older:
-            raise Damaged(f"{damage}, and no older snapshot leads to this state: try another time")
+            raise read_catalog(self.target).without_fallback(self.snapshot, damage)
         try:
             changes = self.period.changes_between(older[-1], self.revision)
         except Damaged as error:
@@ -386,6 +388,16 @@ class Catalog:
             raise NotRestorable("; ".join([text, *self.problems]))
         return self.periods[-1]
 
+    def without_fallback(self, snapshot: StoredSnapshot, damage: Damaged) -> Damaged:
+        """Return the error for the `damage` of a snapshot that no older one can replace."""
+        advice = "try another time"
+        for period in self.periods:
+            is_earlier = period.series[-1].name < snapshot.series
+            if is_earlier and period.timeline == format.timeline_of(snapshot.series):
+                end = time_text(period.end)
+                advice = f"the last state before it is revision {period.last_revision} at {end}"
+        return Damaged(f"{damage}, and no older snapshot leads to this state: {advice}")
+
     def lag_seconds(self, now: float) -> float | None:
         """The age of the newest restorable time, or None if there is no backup. An end in the
         future counts like one in the past, so that a wrong clock doesn't hide a lag."""
@@ -627,10 +639,12 @@ def _read_series(
 ) -> Series:
     """Read the head of a series. If it is missing or damaged, derive it from the listings."""
     whole = tuple(snapshot for snapshot, is_whole in snapshots.items() if is_whole)
-    problems = [f"{s.name} is damaged: its size is wrong" for s in snapshots if s not in whole]
+    truncated = tuple(snapshot for snapshot in snapshots if snapshot not in whole)
+    problems = [f"{snapshot.name} is damaged: its size is wrong" for snapshot in truncated]
     try:
         if origin:
-            return Series(name, origin, format.read_head(target, origin), whole, tuple(problems))
+            head = format.read_head(target, origin)
+            return Series(name, origin, head, whole, tuple(problems), truncated)
         lost = f"{format.HEADS}/{name} is missing in {target.url}"
     except Damaged as error:
         lost = str(error)
@@ -641,4 +655,4 @@ def _read_series(
     if origin or end.revision or users_files:
         problems.append(lost)
     head = Head(end.revision, end.time, users_files=users_files)
-    return Series(name, origin, head, whole, tuple(problems))
+    return Series(name, origin, head, whole, tuple(problems), truncated)

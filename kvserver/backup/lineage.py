@@ -6,9 +6,13 @@ proof. If it doesn't, a snapshot is downloaded and compared.
 
 If the cluster has compacted that revision, no proof is possible. The timeline then continues with a
 new period if the cluster has evidently kept its data: its Raft log goes on, none of its keys
-contradicts the backup, and it still has most of the backup's keys without a lease.
+contradicts the backup, and it still has most of the backup's keys without a lease. If the newest
+period is damaged, the same evidence is taken from the period before it.
 
 In all other cases a new timeline begins, and retention keeps the last state of the old one.
+
+A cluster with another ID replaces all timelines without a choice. It is therefore accepted only if
+a person names the old ID, and the cluster was evidently restored.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ class Place:
     """Why it can't continue the newest period."""
 
 
-def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:
+def check_cluster_id(catalog: Catalog, cluster_id: int, advice: str = "use another URL") -> None:
     """Raise `ForeignBackup` if the target's newest backup has another cluster ID."""
     if not catalog.periods:
         return
@@ -66,7 +70,7 @@ def check_cluster_id(catalog: Catalog, cluster_id: int) -> None:
     if other != cluster_id:
         raise ForeignBackup(
             f"{catalog.target.url} has backups of the cluster {other:x}, but this is the cluster "
-            f"{cluster_id:x}: use another URL"
+            f"{cluster_id:x}: {advice}"
         )
 
 
@@ -75,13 +79,17 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
     `BackupError` or `CallFailed`. For `restored_from`, see `Policy`."""
     if not catalog.periods:
         return Place(catalog.next_number)
-    if catalog.newest().cluster_id == restored_from and sample.cluster_id != restored_from:
-        return Place(catalog.next_number, reason=RESTORED)
-    check_cluster_id(catalog, sample.cluster_id)
     period = catalog.newest()
+    if period.cluster_id == restored_from and sample.cluster_id != restored_from:
+        _check_restored(source, catalog, sample)
+        return Place(catalog.next_number, reason=RESTORED)
+    advice = f"use another URL, or after a restore, add --restored-from {period.cluster_id:x}"
+    check_cluster_id(catalog, sample.cluster_id, advice)
     if sample.revision < period.last_revision:
         return Place(catalog.next_number, reason=OTHER_DATA)
     comparison = _compare_cluster(source, period, sample)
+    if _continues_despite_damage(source, catalog, sample, comparison):
+        return Place(period.timeline, reason=DAMAGED)
     if reason := _why_timeline_ends(catalog, sample, comparison):
         return Place(catalog.next_number, reason=reason)
     if comparison.is_compacted:
@@ -91,6 +99,48 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
         return Place(period.timeline, reason="the clock was set")
     last = period.series[-1]
     return Place(period.timeline, last if last.origin else None)
+
+
+def _check_restored(source: Source, catalog: Catalog, sample: Sample) -> None:
+    """Raise `ForeignBackup` unless the cluster's Raft log or its keys show that it was restored."""
+    if sample.surplus_max < 0:  # a cluster that started empty has a Raft entry for each revision
+        return
+    with temporary_file() as file:
+        snapshot = source.download(file, sample.revision)
+        for period in reversed(catalog.periods):
+            revision = min(snapshot.revision, period.last_revision)
+            revision = max(revision, period.snapshots[0].revision)
+            comparison = compare(snapshot, file, period, revision)
+            if comparison.kept_keys and not comparison.lacks_many_keys:
+                return
+    raise ForeignBackup(
+        f"the cluster {sample.cluster_id:x} seems to have started empty, because it lacks the keys "
+        f"in {catalog.target.url}: restore it from that backup, or use another URL"
+    )
+
+
+def _continues_despite_damage(
+    source: Source, catalog: Catalog, sample: Sample, comparison: Comparison
+) -> bool:
+    """Whether the end of the newest timeline is damaged, but an earlier period shows that the
+    cluster has kept its data. `comparison` is that with the newest period."""
+    timeline = catalog.of_timeline(catalog.newest().timeline)
+    last = timeline.newest().series[-1]
+    cut_off = [series for series in timeline.cut_off if series.name > last.name]
+    is_damaged = bool(cut_off[0].truncated) if cut_off else comparison.is_damaged
+    if not is_damaged:
+        return False
+    for series in (last, *cut_off):
+        if sample.revision < series.end.revision or _has_log_gone_back(series, sample):
+            return False
+    with temporary_file() as file:
+        snapshot = source.download(file, sample.revision)
+        for period in reversed(timeline.periods):
+            earlier = compare(snapshot, file, period)
+            if not earlier.is_damaged:
+                has_lost_data = earlier.differs or earlier.has_new_log or earlier.lacks_many_keys
+                return earlier.kept_keys > 0 and not has_lost_data
+    return False
 
 
 def _compare_cluster(source: Source, period: Period, sample: Sample) -> Comparison:
@@ -183,22 +233,27 @@ class Comparison(NamedTuple):
     is_compacted: bool = False
     """The cluster no longer has the backup's last revision."""
     lacks_many_keys: bool = False
-    """At least half of the backup's keys without a lease were deleted or lost."""
+    """At least half of the backup's keys without a lease are gone, or none of them is kept."""
+    kept_keys: int = 0
+    """How many of the backup's keys without a lease the cluster has had ever since."""
 
 
-def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Comparison:
-    """Compare the keys at a period's last revision with a cluster's snapshot at that revision.
+def compare(
+    snapshot: StoredSnapshot, file: BinaryIO, period: Period, revision: int = 0
+) -> Comparison:
+    """Compare the keys at a period's `revision` (0: its last) with those in a cluster's snapshot.
 
     If the snapshot doesn't have that revision, compare only those of its current keys that were
     created by then. Raises `BackupError`."""
-    last = period.last_revision
+    last = revision or period.last_revision
     is_readable = snapshot.compact_revision <= last <= snapshot.revision
     image = SnapshotFile("", file.fileno()).image
-    with temporary_space(), key_table() as live, key_table() as stored:
+    with temporary_space(), key_table() as live, key_table() as stored, key_table() as created:
         for position, record in chain.from_iterable(dict(image.tables())[KEY.encode()]):
             if not is_readable or main_of(position) <= last:
                 kv = kv_pb2.KeyValue.FromString(record)
                 live.set(kv.key, _summary(position, kv) if kv.create_revision <= last else None)
+                created.set(kv.key, None if is_tombstone(position) else kv.create_revision)
         try:
             with open_state(period.at_revision(last)) as state:
                 revisions = snapshot.revision - state.moment.snapshot.revision
@@ -211,12 +266,18 @@ def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Compari
         for key, live_summary in live.items():
             if _contradicts(live_summary, stored.get(key), last):
                 differs = True
-        lacks_many_keys = not is_readable and _lacks_many_keys(live, stored)
+        kept, rewritten, gone = _count_fates(stored, created)
+    if kept:
+        remaining = kept + rewritten
+    else:  # applications also write their keys again after the cluster was emptied
+        remaining = 0
+        gone += rewritten
     return Comparison(
         differs=differs or snapshot.revision < last,
         has_new_log=revisions > max(entries, 0),  # with equal revisions, a member may just lag
         is_compacted=snapshot.compact_revision > last,
-        lacks_many_keys=lacks_many_keys,
+        lacks_many_keys=gone > 0 and gone >= remaining,
+        kept_keys=kept,
     )
 
 
@@ -232,18 +293,24 @@ def _contradicts(live_summary: bytes, stored_summary: bytes | None, last_revisio
     return bool(modified <= last_revision or created != stored_created)
 
 
-def _lacks_many_keys(live: KeyTable[bytes], stored: KeyTable[bytes]) -> bool:
+def _count_fates(stored: KeyTable[bytes], created: KeyTable[int]) -> tuple[int, int, int]:
+    """Return how many of the backup's keys without a lease were kept, were deleted and written
+    again, and are gone. `created` has the create revision of each key in the cluster."""
     kept = 0
+    rewritten = 0
     gone = 0
     for key, summary in stored.items():
-        _, _, lease, _ = SUMMARY.unpack(summary)
+        stored_created, _, lease, _ = SUMMARY.unpack(summary)
         if lease:
             continue
-        if live.get(key):
+        live_created = created.get(key)
+        if live_created == stored_created:
             kept += 1
+        elif live_created:
+            rewritten += 1
         else:
             gone += 1
-    return gone > 0 and gone >= kept
+    return kept, rewritten, gone
 
 
 def _raft_index(image: Image) -> int:

@@ -28,7 +28,8 @@ class Policy:
     pending_bytes_max: int = PENDING_BYTES_MAX
     restored_from: int = 0
     """The ID that the cluster had before a restore. If the target's backup ends with that ID, it
-    continues in a new timeline. A target of any other cluster is refused."""
+    continues in a new timeline. A target of any other cluster is refused, and so is a cluster that
+    has started empty."""
 
     @property
     def poll_seconds(self) -> float:

@@ -190,20 +190,25 @@ def _is_being_recorded(catalog: Catalog, now: float) -> bool:
     return not heads[-1].is_stopped and abs(now - heads[-1].time) < STOPPED_SECONDS
 
 
-def delete_timeline(target: Target, timeline: int, now: float) -> None:
-    """Delete all objects of a timeline, unless it is the only one or is being recorded at the Unix
-    time `now`. Raises `NotRestorable` or `TargetError`."""
-    catalog = read_catalog(target)
-    timeline_series = catalog.of_timeline(timeline).series.values()
+def check_deletable(catalog: Catalog, timeline: int, now: float) -> None:
+    """Raise `NotRestorable` if `delete_timeline` would refuse."""
+    catalog.of_timeline(timeline)  # fails if there is no such timeline
     if {period.timeline for period in catalog.periods} <= {timeline}:
         raise NotRestorable(
-            f"timeline {timeline} is the only one in {target.url}, and wasn't deleted"
+            f"timeline {timeline} is the only one in {catalog.target.url}, and wasn't deleted"
         )
     if timeline == catalog.newest().timeline and _is_being_recorded(catalog, now):
         raise NotRestorable(
             f"timeline {timeline} is still being recorded: stop its backup, and wait a minute"
         )
-    for series in timeline_series:
+
+
+def delete_timeline(target: Target, timeline: int, now: float) -> None:
+    """Delete all objects of a timeline, unless it is the only one or is being recorded at the Unix
+    time `now`. Raises `NotRestorable` or `TargetError`."""
+    catalog = read_catalog(target)
+    check_deletable(catalog, timeline, now)
+    for series in catalog.of_timeline(timeline).series.values():
         delete_series(target, series)
     target.delete(format.timeline_name(timeline))
 

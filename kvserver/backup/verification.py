@@ -12,7 +12,7 @@ from kvserver.backup import format
 from kvserver.backup.catalog import Catalog, Moment, Period
 from kvserver.backup.errors import Damaged
 from kvserver.backup.restore import Restored, copies_around, read_records, snapshot_file
-from kvserver.backup.target import temporary_space
+from kvserver.backup.target import Target, temporary_space
 from kvserver.storage.bbolt.format import ImageError
 from kvserver.storage.bbolt.restore import NewCluster, restore
 from kvserver.storage.datadir import DataDir
@@ -28,8 +28,40 @@ def verify(moment: Moment) -> Restored:
     Raises `BackupError`, also for damage that a restore would work around."""
     for file in copies_around(*moment.users_files()):
         format.read_users(moment.target, file)
+    try:
+        restored = _restore(replace(moment, may_fall_back=False))
+    except Damaged as damage:
+        _restore(moment)  # if a restore fails too, report its error
+        raise _with_fallback(damage) from None
+    for series in moment.period.series:
+        for snapshot in series.truncated:
+            if snapshot > moment.snapshot and snapshot.revision <= moment.revision:
+                raise _with_fallback(_wrong_size(moment.target, snapshot))
+    return restored
+
+
+def check_newest_snapshots(catalog: Catalog) -> None:
+    """Raise `Damaged` if a truncated snapshot makes the backup end earlier than it should."""
+    for series in catalog.series.values():
+        if series.truncated and series.name > catalog.newest().series[-1].name:
+            snapshot = series.truncated[0]
+            raise catalog.without_fallback(snapshot, _wrong_size(catalog.target, snapshot))
+
+
+def _wrong_size(target: Target, snapshot: format.StoredSnapshot) -> Damaged:
+    return Damaged(f"{snapshot.name} in {target.url} is damaged: its size is wrong")
+
+
+def _with_fallback(damage: Damaged) -> Damaged:
+    return Damaged(
+        f"{damage}. A restore still works, from an older snapshot. Check the storage, and delete "
+        "the damaged file"
+    )
+
+
+def _restore(moment: Moment) -> Restored:
     with (
-        snapshot_file(replace(moment, may_fall_back=False)) as (path, restored),
+        snapshot_file(moment) as (path, restored),
         temporary_space(),
         tempfile.TemporaryDirectory(prefix="keydeck-verify-") as directory,
     ):

@@ -123,6 +123,7 @@ class FakeCluster:
 
     def __init__(self, clock: FakeClock) -> None:
         self.clock = clock
+        self.id = 1
         self.data = Data()
         self.past = [(clock.wall(), self.data)]
         """Each content that the cluster has had, with the time at which it began."""
@@ -194,7 +195,7 @@ class FakeCluster:
 
     def sample(self, compacted: int = 0) -> Sample:
         return Sample(
-            cluster_id=1,
+            cluster_id=self.id,
             term=2,
             revision=self.revision(),
             asked=self.clock.wall(),

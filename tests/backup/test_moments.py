@@ -118,7 +118,7 @@ def test_verify_list_and_restore_ask_for_the_same_choice(url: str, tmp_path: Pat
         result = call("backup", *words)
         assert result.code != 0
         assert line in result.err
-    assert call("backup", "delete", url, "1").code == 0
+    assert call("backup", "delete", url, "1", "--yes").code == 0
     for words in commands:
         assert call("backup", *words).code == 0
 
@@ -143,3 +143,43 @@ def test_every_listed_revision_of_an_ended_timeline_can_be_chosen(url: str, tmp_
     for words in ["verify", url], ["download", url, str(tmp_path / "file")]:
         assert "evision 4" in call("backup", *words, "--timeline=1").out
     assert "there is no timeline 7" in call("backup", "verify", url, "--timeline=7").err
+
+
+@pytest.mark.parametrize("option", ["--at=2020-09-13T12:26:42Z", "--rev=9"])
+def test_moment_after_a_possible_loss_needs_the_choice_too(url: str, option: str) -> None:
+    write_series(open_target(url), 1_600_000_000, range(9, 10), [9], timeline=2)
+    assert "Timeline 1: " in call("backup", "verify", url, option).err
+    assert call("backup", "verify", url, option, "--timeline=2").code == 0
+    assert call("backup", "verify", url, "--rev=3").code == 0
+
+
+def test_delete_shows_the_timelines_and_needs_a_confirmation(url: str) -> None:
+    write_series(open_target(url), 1_600_000_000, range(2, 3), [2], timeline=2)
+    result = call("backup", "delete", url, "1")
+    assert result.code != 0
+    assert re.search(r"deleted:\n  Timeline 1: .*1 key.*\n.*kept:\n  Timeline 2: ", result.out)
+    assert len(read_catalog(open_target(url)).candidates) == 2
+
+
+def damage_last_snapshot(url: str, cut_bytes: int) -> Path:
+    snapshot = read_catalog(open_target(url)).snapshots[-1]
+    path = Path(url, snapshot.name)
+    path.write_bytes(bytes(snapshot.size_bytes - cut_bytes))
+    return path
+
+
+@pytest.mark.parametrize("cut_bytes", [0, 100])
+def test_verify_says_what_to_do_about_a_damaged_snapshot(url: str, cut_bytes: int) -> None:
+    write_series(open_target(url), int(time.time()) - 600, range(8, 12), [8, 10])
+    path = damage_last_snapshot(url, cut_bytes)
+    assert "A restore still works" in call("backup", "verify", url).err
+    path.unlink()
+    assert call("backup", "verify", url).code == 0
+
+
+@pytest.mark.parametrize("cut_bytes", [0, 100])
+def test_damaged_snapshot_after_a_gap_names_a_time_that_works(url: str, cut_bytes: int) -> None:
+    write_series(open_target(url), int(time.time()) - 600, range(8, 12), [8])
+    damage_last_snapshot(url, cut_bytes)
+    [at] = re.findall(r"revision 4 at (.* UTC)", call("backup", "verify", url).err)
+    assert "Restored revision 4" in call("backup", "verify", url, f"--at={at}").out

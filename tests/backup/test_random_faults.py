@@ -12,6 +12,7 @@ import pytest
 
 from kvserver.backup import (
     Catalog,
+    ForeignBackup,
     Moment,
     NotRestorable,
     Policy,
@@ -24,6 +25,7 @@ from kvserver.backup import (
     read_catalog,
     read_keys,
 )
+from kvserver.backup.lineage import find_place
 from kvserver.backup.progress import FAILURES
 from kvserver.backup.restore import UNKNOWN_TTL_SECONDS
 from kvserver.client.key_ranges import prefix_range
@@ -443,3 +445,63 @@ def test_leap_of_the_clock_expires_only_what_a_full_target_needs(world: World) -
         world.wait(0.1)
     world.settle()
     assert all(snapshot.name in world.objects for snapshot in others)
+
+
+@pytest.mark.parametrize("writes", [0, 5])
+def test_cluster_that_began_empty_does_not_pass_for_a_restored_one(world: World, writes: int):
+    world.stop()
+    act(world, "loss")
+    world.cluster.id = 2
+    for _ in range(writes):
+        world.cluster.put(b"heartbeat")
+    for restored_from, message in (1, "seems to have started empty"), (0, "--restored-from 1"):
+        with pytest.raises(ForeignBackup, match=message):
+            find_place(world.cluster, world.catalog(), world.cluster.sample(), restored_from)
+
+
+@pytest.mark.parametrize("evidence", ["keys", "short log"])
+def test_restore_of_an_early_state_needs_no_choice(world: World, evidence: str) -> None:
+    early = world.cluster.data
+    for number in range(5):
+        world.cluster.put(b"k%d" % number)
+    world.stop()
+    world.cluster.restore(early)
+    world.cluster.id = 2
+    if evidence == "short log":
+        world.cluster.delete(b"first")
+        world.cluster.append_entries(-1 - world.cluster.sample().surplus_max)
+    world.policy = replace(POLICY, restored_from=1)
+    world.start()
+    world.settle()
+    assert world.catalog().find().period.cluster_id == 2
+
+
+@pytest.mark.parametrize(("keys", "timelines"), [([b"a", b"b"], 1), ([b"a", b"b", b"first"], 2)])
+def test_keys_written_again_in_a_gap_count_if_another_key_remains(world: World, keys, timelines):
+    for key in keys:
+        world.cluster.put(key)
+    world.stop()
+    for key in keys:
+        world.cluster.delete(key)
+        world.cluster.put(key)
+    start_after_compaction(world)
+    assert len(world.catalog().candidates) == timelines
+
+
+@pytest.mark.parametrize("cut_bytes", [0, 100])
+@pytest.mark.parametrize(("event", "timelines"), [("put", 1), ("loss", 2)])
+def test_damaged_snapshot_after_a_gap_needs_a_choice_only_after_a_loss(
+    world: World, cut_bytes: int, event: str, timelines: int
+) -> None:
+    world.cluster.put(b"second")
+    world.stop()
+    start_after_compaction(world)
+    world.stop()
+    snapshot = world.catalog().snapshots[-1]
+    world.objects[snapshot.name] = bytes(snapshot.size_bytes - cut_bytes)
+    act(world, event)
+    world.cluster.append_entries(5)
+    for _ in range(20):
+        world.cluster.put(b"first")
+    start_after_compaction(world)
+    assert len(world.catalog().candidates) == timelines

@@ -7,6 +7,7 @@ A *moment* is one state that a backup can restore, chosen by its time or its rev
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import sys
 import threading
@@ -119,7 +120,11 @@ def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment
     if timeline:
         catalog = catalog.of_timeline(timeline)
     try:
-        return catalog.find(time=time, revision=revision)
+        moment = catalog.find(time=time, revision=revision)
+        after_possible_loss = [period.timeline for period in catalog.candidates[1:]]
+        if moment.period.timeline in after_possible_loss:
+            raise SeveralTimelines("the backup has", catalog.candidates)
+        return moment
     except SeveralTimelines as error:
         timelines = [describe_timeline(catalog, period.timeline) for period in error.periods]
         raise NotRestorable("\n".join([f"{error.summary}:", *_choice_lines(timelines)])) from None
@@ -381,7 +386,13 @@ def verify(
     reads_all: bool,
     max_age: float,
 ) -> None:
-    from kvserver.backup import find_problems, open_target, read_catalog, time_text
+    from kvserver.backup import (
+        check_newest_snapshots,
+        find_problems,
+        open_target,
+        read_catalog,
+        time_text,
+    )
     from kvserver.backup import verify as verify_moment
 
     expect_count(arguments, 1, "backup verify needs one URL or directory")
@@ -394,6 +405,8 @@ def verify(
     if problems:
         raise CommandFailed("\n".join(problems))
     moment = find_moment(arguments[0], at, rev, timeline)
+    if not (at or rev):
+        check_newest_snapshots(catalog.of_timeline(timeline) if timeline else catalog)
     with unwinding_on_signals():
         restored = verify_moment(moment)
     data = {
@@ -434,11 +447,33 @@ def download(
     arguments="<url> <timeline>",
     help="Delete a timeline that has ended. `backup list` shows its number.",
 )
-def delete(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    from kvserver.backup import delete_timeline, open_target
+@Switch.option("--yes", "-y", help="don't ask for confirmation")
+def delete(settings: CtlSettings, arguments: tuple[str, ...], yes: bool) -> None:
+    from kvserver.backup import check_deletable, delete_timeline, open_target, read_catalog
 
     if len(arguments) != 2 or not arguments[1].isdecimal():
         bad_arguments("backup delete needs a URL or directory, and the number of a timeline")
-    url, timeline = arguments
-    delete_timeline(open_target(url), int(timeline), SystemClock().wall())
-    print(f"Timeline {int(timeline)} deleted")
+    catalog = read_catalog(open_target(arguments[0]))
+    timeline = int(arguments[1])
+    check_deletable(catalog, timeline, SystemClock().wall())
+    print(*_deletion_lines(catalog, timeline), sep="\n")
+    if not yes and not os.isatty(0):
+        raise CommandFailed("nothing was deleted: add --yes to confirm")
+    if not yes and not click.confirm(f"Delete timeline {timeline} for good?", default=False):
+        raise CommandFailed("nothing was deleted")
+    delete_timeline(catalog.target, timeline, SystemClock().wall())
+    print(f"Timeline {timeline} deleted")
+
+
+def _deletion_lines(catalog: Catalog, timeline: int) -> Iterator[str]:
+    from kvserver.backup import describe_timeline
+
+    restorable = {period.timeline for period in catalog.periods}
+    yield "To be deleted:"
+    if timeline in restorable:
+        yield f"  {describe_timeline(catalog, timeline)}"
+    else:
+        yield f"  Timeline {timeline}, which has no usable snapshot."
+    yield "To be kept:"
+    for other in sorted(restorable - {timeline}):
+        yield f"  {describe_timeline(catalog, other)}"
