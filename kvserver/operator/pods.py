@@ -156,7 +156,9 @@ def has_no_node_for_volume(pod: Any) -> bool:
     """Whether the scheduler names the node affinity of its volume as a reason why a pod is pending.
     Its wording differs between Kubernetes releases."""
     condition = _condition(pod, "PodScheduled", "False")
-    return bool(condition and re.search("volume('s)? node affinity", condition.message or "", re.I))
+    return bool(
+        condition and re.search("volume('s)? node affinity", condition.message or "", re.IGNORECASE)
+    )
 
 
 def pod_problem(pod: Any, now: float) -> str:

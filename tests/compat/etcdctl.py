@@ -56,7 +56,7 @@ _REPLACEMENTS = (
     # Protobuf's text format has one space or two, depending on how etcdctl was built.
     (re.compile(r"\b(memberID:\d+) {2}(?=alarm:)"), r"\1 "),
 )
-_LOG_LINE = re.compile(r'^(\{"level":.*\}|\d{4}-\d\d-\d\d.*)$\n?', re.M)
+_LOG_LINE = re.compile(r'^(\{"level":.*\}|\d{4}-\d\d-\d\d.*)$\n?', re.MULTILINE)
 
 
 def _without_order(text: str) -> str:

@@ -179,7 +179,7 @@ def test_kvutl_prints_the_keys_and_values_of_buckets(etcd_directory: Path) -> No
     assert "<redacted len:" in printed(
         *("get", etcd_directory, "key", place, "--parse-format=hex", "--format=redacted")
     )
-    assert re.search(r"^key +\d+ +2 ", printed("stats", etcd_directory), re.M)
+    assert re.search(r"^key +\d+ +2 ", printed("stats", etcd_directory), re.MULTILINE)
 
 
 @pytest.mark.parametrize("content", [b"", b"no database", bytes(20000)])

@@ -267,7 +267,7 @@ def test_lock_command_prints_the_same_as_with_etcd(fresh: Twins) -> None:
             ctl.interrupt(first)
             wait_for_output(second, b"l2/", SECONDS_MAX)
             # etcdctl lets the first lease expire (spec/concurrency.md case 22); kvctl revokes it.
-            leases = len(re.findall("^[0-9a-f]{16}$", listed(ctl, "lease list"), re.M))
+            leases = len(re.findall("^[0-9a-f]{16}$", listed(ctl, "lease list"), re.MULTILINE))
             assert leases == 1 if isinstance(ctl, Kvctl) else leases >= 2
         finally:
             for process in (first, second):

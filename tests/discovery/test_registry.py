@@ -91,7 +91,7 @@ def test_discovery_for_size_three_admits_three_members_and_rejects_the_fourth(
     }
     assert [found for found in outcomes if isinstance(found, str)] == ["discovery: cluster is full"]
     # A member that was killed before it formed the cluster gets the same result again.
-    name = sorted(clusters[0])[0]
+    name = min(clusters[0])
     assert discovered(service, token, name, *clusters[0][name]) == clusters[0]
 
 

@@ -37,7 +37,11 @@ def pod(status: dict[str, Any], **metadata: Any) -> Any:
 
 def waiting(reason: str, message: str, /, **last: Any) -> Any:
     container = {
-        **{"name": "etcd", "image": "i", "imageID": "", "ready": False, "restartCount": 1},
+        "name": "etcd",
+        "image": "i",
+        "imageID": "",
+        "ready": False,
+        "restartCount": 1,
         "state": {"waiting": {"reason": reason, "message": message}},
         "lastState": {"terminated": last} if last else {},
     }

@@ -60,7 +60,9 @@ REPAIR = "keydeck_repair"
 """The beginning of the names of the metrics that a member serves during its repair."""
 REPAIRING = "keydeck_repairing"
 REPAIR_SECONDS = 2.0
-NOT_CONNECTED = re.compile("timed out|timeout|refused|route|unreachable|not found|resolv", re.I)
+NOT_CONNECTED = re.compile(
+    "timed out|timeout|refused|route|unreachable|not found|resolv", re.IGNORECASE
+)
 
 
 class Observer:

@@ -107,7 +107,8 @@ def hidden(text: str) -> dict[str, str]:
 
 def cell(text: str, label: str) -> list[str]:
     return [
-        plain(found) for found in re.findall(rf'data-label="{label}">(.*?)</t[dh]>', text, re.S)
+        plain(found)
+        for found in re.findall(rf'data-label="{label}">(.*?)</t[dh]>', text, re.DOTALL)
     ]
 
 

@@ -234,7 +234,9 @@ def shown(browser: Browser, name: str, objects: dict[str, str]) -> str:
 
 def confirming(text: str) -> str:
     """Return the confirmation form of a page."""
-    forms = re.findall(r'<form method="post"[^>]*>.*?</form>', text.partition("<main")[2], re.S)
+    forms = re.findall(
+        r'<form method="post"[^>]*>.*?</form>', text.partition("<main")[2], re.DOTALL
+    )
     [form] = [candidate for candidate in forms if ">Cancel<" in candidate]
     return html.unescape(form)
 

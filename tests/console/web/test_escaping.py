@@ -45,7 +45,7 @@ def assert_text(answer, where: str) -> None:
     for raw in MARKUP:
         assert raw not in text, (where, raw)
     # The edit field contains the unchanged value.
-    shown = re.sub(r"<textarea.*?</textarea>", "", text, flags=re.S)
+    shown = re.sub(r"<textarea.*?</textarea>", "", text, flags=re.DOTALL)
     for raw in INVISIBLE:
         assert raw not in shown, (where, raw)
 

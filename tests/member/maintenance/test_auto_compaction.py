@@ -33,7 +33,7 @@ def test_periodic_compactor_runs_hourly_if_the_retention_is_long() -> None:
     compactor = PeriodicCompactor(24 * 3600.0, now=0.0)
     assert compactor.step_seconds == 360.0
     found = []
-    for step in range(0, 27 * 10 + 1):
+    for step in range(27 * 10 + 1):
         now = step * 360.0
         revision = compactor.due(now, step + 1, True)
         if revision is not None:

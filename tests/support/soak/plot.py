@@ -21,8 +21,11 @@ COLORS = {
 }
 STYLE = {
     **dict.fromkeys(("text.color", "axes.edgecolor", "xtick.color", "ytick.color"), GRAY),
-    **{"axes.spines.top": False, "axes.spines.right": False, "axes.titlesize": 11},
-    **{"lines.linewidth": 1.1, "svg.hashsalt": "soak"},
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.titlesize": 11,
+    "lines.linewidth": 1.1,
+    "svg.hashsalt": "soak",
 }
 
 

@@ -142,7 +142,7 @@ def test_lasting_problem_fires_and_resolves_once_with_one_key(observe, recipient
 def test_payload_has_the_documented_fields(observe, recipient) -> None:
     hook = recipient()
     observe(FULL)
-    example = re.search(r"```json(.*?)```", (REPOSITORY / "docs/alerts.md").read_text(), re.S)
+    example = re.search(r"```json(.*?)```", (REPOSITORY / "docs/alerts.md").read_text(), re.DOTALL)
     assert example and json.loads(example[1]).keys() == hook.received[0].keys()
 
 

@@ -375,7 +375,7 @@ def test_edit_shows_a_diff_before_it_writes_the_value(as_editor, store, prefix) 
 def test_saving_an_unchanged_value_keeps_every_byte(as_editor, store, prefix, value) -> None:
     base = store.put(prefix, value)
     form = page_of(as_editor, prefix, "edit_key").text
-    area = re.search(r"<textarea[^>]*>\n(.*?)</textarea>", form, re.S)[1]
+    area = re.search(r"<textarea[^>]*>\n(.*?)</textarea>", form, re.DOTALL)[1]
     edit(as_editor, prefix, html.unescape(area).replace("\n", "\r\n"), base)
     assert store.get(prefix).value == value
 

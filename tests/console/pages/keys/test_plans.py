@@ -124,7 +124,7 @@ def test_edits_of_different_lines_are_merged(as_editor, store: Store, prefix) ->
     fields = {"value": "one\ntwo\nthree\nFOUR\n", "base": base, "step": "put"}
     response = as_editor.post(url("edit_key", prefix), fields)
     assert response.status_code == 409
-    merged = re.search(r"<textarea[^>]*>\n(ONE.*?)</textarea>", response.text, re.S)[1]
+    merged = re.search(r"<textarea[^>]*>\n(ONE.*?)</textarea>", response.text, re.DOTALL)[1]
     assert merged == "ONE\ntwo\nthree\nFOUR\n"
     review = as_editor.post(
         url("edit_key", prefix), {"value": merged, "base": theirs, "step": "review"}

@@ -146,7 +146,7 @@ def test_path_is_split_into_its_parent_folders() -> None:
 def rows_on(text: str) -> list[str]:
     return [
         html.unescape(re.sub(r"<[^>]*>", " ", row)).split()[0]
-        for row in re.findall(r'<a role="treeitem"[^>]*class="mono[^>]*>(.*?)</a>', text, re.S)
+        for row in re.findall(r'<a role="treeitem"[^>]*class="mono[^>]*>(.*?)</a>', text, re.DOTALL)
     ]
 
 
