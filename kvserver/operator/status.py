@@ -33,8 +33,8 @@ NETWORK_ADVICE = (
     " NetworkPolicy, allow connections from the operator's pod to port 2379 of the members."
 )
 FULL_ADVICE = (
-    "Delete keys and compact the history, or raise the option quota-backend-bytes. Keydeck then"
-    " recovers by itself; etcd needs `etcdctl defrag --cluster` and `etcdctl alarm disarm`"
+    "Run `etcdctl defrag --cluster` and `etcdctl alarm disarm`. If the alarm returns, raise the"
+    " option quota-backend-bytes, or delete keys and compact the history, then run both again"
 )
 CORRUPT_ADVICE = (
     "The alarm may name an intact member. Compare the members in the console, and give the"

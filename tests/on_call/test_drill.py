@@ -145,7 +145,11 @@ def database_fills(drill: Drill) -> None:
     if drill.is_keydeck:  # etcd 3.7 doesn't log alarms
         drill.expect_log(leader, "alarm raised.*NOSPACE", "m.")
     drill.expect_alert("EtcdDatabaseFull", "critical", leader)
-    drill.site.shell(drill.expect_finding("database-full", "NOSPACE on m")["command"])
+    finding = drill.expect_finding("database-full", "NOSPACE on m")
+    drill.site.shell(finding["command"])
+    for compaction in re.findall("`(.+?)`", finding["fix"]):
+        drill.site.shell(compaction)
+        drill.site.shell(finding["command"])
     if drill.is_keydeck:
         drill.expect_log(leader, "alarm disarmed")
 

@@ -378,7 +378,8 @@ def _is_near_quota(size_bytes: int, quota_bytes: int) -> bool:
 
 
 def is_defragmenting_enough(in_use_bytes: int, quota_bytes: int) -> bool:
-    """Whether a database is known to be well below its quota without its free pages."""
+    """Whether a database is known to be well below its quota without its free pages. If not,
+    defragmenting may still be enough, because half-empty pages count as in use."""
     return quota_bytes != 0 and not _is_near_quota(in_use_bytes, quota_bytes)
 
 
@@ -516,12 +517,12 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
         ):
             advice = "Defragment, and disarm the alarm. That makes enough room, and loses nothing."
         else:
-            advice = (
-                "Delete keys that you don't need. Then discard the history, defragment, and disarm "
-                "the alarm. A lower revision keeps some of the history."
-            )
             revision = max(status.revision for status in statuses)
-            command = f"{COMPACT_COMMAND} {revision} && ({command})"
+            advice = (
+                "Defragment, and disarm the alarm. That loses nothing. If the alarm returns, "
+                f"discard the history with `{COMPACT_COMMAND} {revision}`, and repeat both steps. "
+                "If it still returns, delete keys or raise --quota-backend-bytes."
+            )
         yield Finding("database-full", Severity.DANGER, "Database full", summary, advice, command)
     if statuses and not alarms:
         yield Finding("alarms", Severity.OK, "No alarms", "No alarms.")
@@ -693,7 +694,7 @@ def check_database(
     revision: int = 0,
 ) -> Iterator[Finding]:
     """Report a member's database file if it is almost full or fragmented. Its `endpoint` and
-    `revision` complete the finding's command."""
+    `revision` complete the finding's commands."""
     free_bytes = size_bytes - in_use_bytes
     free = f"{_mebibytes(free_bytes)} of it are free pages"
     advice = "Defragment it."
@@ -702,8 +703,10 @@ def check_database(
     if _is_near_quota(size_bytes, quota_bytes):
         summary = f"{name} has used {100 * size_bytes // quota_bytes} % of its quota; {free}."
         if not is_defragmenting_enough(in_use_bytes, quota_bytes):
-            advice = "Discard the history and defragment, or raise --quota-backend-bytes."
-            command = f"{COMPACT_COMMAND} {revision} && kvctl defrag --cluster"
+            advice += (
+                " If it stays almost full, raise --quota-backend-bytes, or discard the history "
+                f"with `{COMPACT_COMMAND} {revision}` and defragment again."
+            )
         yield Finding("near-quota", Severity.WARN, "Database almost full", summary, advice, command)
     elif is_fragmented and free_bytes > FREE_BYTES_MIN:
         summary = f"The database of {name} is fragmented; {free}."

@@ -209,7 +209,7 @@ def test_failures_to_connect_or_sign_in_never_give_destructive_advice() -> None:
             responding(2, db_quota_bytes=1100),
             "near-quota",
             State.NEAR_QUOTA,
-            "kvctl compaction --physical",
+            "kvctl defrag --endpoints=http://m2:2379",
         ),
         (responding(2, db_size_bytes=10**9), "fragmented", State.HEALTHY, "kvctl defrag"),
         (responding(2, raft_index=2000), "member-behind", State.BEHIND, "kvctl top"),
@@ -326,7 +326,7 @@ def test_full_database_is_one_finding_with_a_complete_command() -> None:
     full = {"db_size_bytes": 99, "db_quota_bytes": 100, "errors": ("memberID:1 alarm:NOSPACE ",)}
     members = [responding(number, revision=815, **full) for number in (1, 2, 3)]
     [finding] = diagnose(confirmed(*members)).problems
-    assert " 815 && " in finding.command
+    assert " 815`" in finding.advice
 
 
 def test_programs_of_a_mixed_cluster_are_named() -> None:
@@ -342,5 +342,6 @@ def test_history_is_kept_if_defragmenting_is_enough(errors, in_use_bytes, compac
     sizes = {"db_size_bytes": 1000, "db_quota_bytes": 1000, "db_in_use_bytes": in_use_bytes}
     [finding] = health_of([responding(1, errors=errors, **sizes)]).problems
     assert "defrag" in finding.command
-    assert ("compaction" in finding.command) == compacts
+    assert "compaction" not in finding.command
+    assert finding.advice.startswith("Defragment")
     assert ("history" in finding.advice) == compacts
