@@ -35,6 +35,8 @@ class Reclaim:
 
     compacted: int
     newest: int
+    live_bytes: int = 0
+    """The size of the records of the current values."""
     history_bytes: int = 0
     steps: list[tuple[int, int]] = field(default_factory=list)
     """Ascending revisions, each with the bytes that a compaction at it frees."""

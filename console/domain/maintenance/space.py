@@ -1,5 +1,9 @@
 """Splits a member's database into current values, history and free pages, and finds the least
-compaction that makes room."""
+compaction that makes room.
+
+The size in use includes the unused parts of pages, and it is unknown how much of those a
+defragmentation frees. So the size in use is an upper bound, and the measured records are a lower
+bound. Only the lower bound is a reason to remove data."""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ the target is higher: halfway between their size and `QUOTA_SHARE_MAX`."""
 @dataclass(frozen=True, slots=True)
 class Space:
     """The bytes of one member's database. `quota_bytes` is 0 if there is none or it is unknown.
-    Without `reclaim` the history isn't measured. What isn't measured counts as current values."""
+    Without `reclaim` the history isn't measured."""
 
     sizes: Sizes
     quota_bytes: int
@@ -37,9 +41,15 @@ class Space:
         freed = self.reclaim.freed_at(revision) if self.reclaim else None
         return None if freed is None else min(freed, self.sizes.in_use_bytes)
 
-    def size_after(self, revision: int) -> int | None:
-        """The file's size after a compaction at `revision` and a defragmentation; None if not
-        measured."""
+    def size_after_min(self, revision: int) -> int:
+        """The file's smallest size after a compaction at `revision` and a defragmentation; 0 if
+        not measured."""
+        freed = self.freed_at(revision)
+        return 0 if freed is None else self.measured_bytes - freed
+
+    def size_after_max(self, revision: int) -> int | None:
+        """The file's largest size after a compaction at `revision` and a defragmentation; None if
+        not measured."""
         freed = self.freed_at(revision)
         return None if freed is None else self.sizes.in_use_bytes - freed
 
@@ -49,7 +59,18 @@ class Space:
 
     @property
     def current_bytes(self) -> int:
-        return self.sizes.in_use_bytes - self.history_bytes
+        if self.reclaim is None:
+            return 0
+        return min(self.reclaim.live_bytes, self.sizes.in_use_bytes - self.history_bytes)
+
+    @property
+    def measured_bytes(self) -> int:
+        return self.current_bytes + self.history_bytes
+
+    @property
+    def other_bytes(self) -> int:
+        """The rest of the size in use: overhead, and records that weren't measured."""
+        return self.sizes.in_use_bytes - self.measured_bytes
 
     def percent(self, size_bytes: int) -> int:
         return 100 * size_bytes // self.quota_bytes if self.quota_bytes else 0
@@ -60,15 +81,17 @@ class Space:
 
     @property
     def segments(self) -> list[Segment]:
-        parts = [("other", self.sizes.in_use_bytes)]
-        if self.reclaim:
-            parts = [("live", self.current_bytes), ("history", self.history_bytes)]
-        parts.append(("free", self.sizes.free_bytes))
+        parts = [
+            ("live", self.current_bytes),
+            ("history", self.history_bytes),
+            ("other", self.other_bytes),
+            ("free", self.sizes.free_bytes),
+        ]
         return bar(parts, max(self.quota_bytes, self.sizes.size_bytes))
 
     @property
-    def needs_more_than_defragmenting(self) -> bool:
-        """Whether the database would be almost full even after a defragmentation. False if the
+    def may_need_more_than_defragmenting(self) -> bool:
+        """Whether the database may be almost full even after a defragmentation. False if the
         quota is unknown."""
         quota = self.quota_bytes
         return quota > 0 and not is_defragmenting_enough(self.sizes.in_use_bytes, quota)
@@ -83,14 +106,20 @@ class Space:
         return 0 < SPACE_SHARE_MAX * self.quota_bytes < size_bytes
 
     def proposed_revision(self) -> int:
-        """The revision to compact at; 0 if defragmenting is enough, compacting doesn't help, or the
-        quota or the history is unknown."""
+        """The revision to compact at; 0 if defragmenting may be enough."""
+        if is_defragmenting_enough(self.measured_bytes, self.quota_bytes):
+            return 0
+        return self.fitting_revision()
+
+    def fitting_revision(self) -> int:
+        """The revision that makes room if the overhead shrinks in proportion to the records; 0 if
+        defragmenting is enough, compacting doesn't help, or the quota or the history is unknown."""
         quota = self.quota_bytes
         used = self.sizes.in_use_bytes
-        if self.reclaim is None or not self.needs_more_than_defragmenting:
+        if self.reclaim is None or not self.may_need_more_than_defragmenting:
             return 0
         goal = SPACE_SHARE_MAX if used > SPACE_SHARE_MAX * quota else QUOTA_SHARE_MAX
         if self.current_bytes > goal * quota:
             return 0
         target = max(TARGET_SHARE * quota, (self.current_bytes + QUOTA_SHARE_MAX * quota) / 2)
-        return self.reclaim.revision_freeing(used - int(target))
+        return self.reclaim.revision_freeing((used - int(target)) * self.measured_bytes // used)

@@ -12,7 +12,7 @@ from console.cluster_api import ClusterError, Reader
 from console.cluster_api.walk import Walk
 from console.domain.maintenance.prefixes import Groups, rolled_up
 from console.domain.maintenance.reclaim import Reclaim, obsolete_bytes
-from console.domain.maintenance.sizes import PrefixUsage
+from console.domain.maintenance.sizes import PrefixUsage, total
 from console.domain.paging import EVERYTHING
 from console.domain.records import Event, History
 from console.jobs.worker import JobStep, Stopped, Worker, stage
@@ -130,7 +130,7 @@ class SizeScan(Worker):
         result["newest"] = newest
         result["compacted"] = compacted
         step["total"] = newest - max(compacted, 1)
-        reclaim = Reclaim(compacted, newest)
+        reclaim = Reclaim(compacted, newest, total(self.groups.sums.values()).live_bytes)
         events = 0
         at = compacted + 1
         first = compacted + 1

@@ -186,11 +186,11 @@ class SpacePlan:
 
     @property
     def sizes(self) -> list[tuple[Member, int, int | None]]:
-        """For each member: (member, current file size, expected file size or None), in bytes."""
+        """For each member: (member, file size, largest size afterwards or None), in bytes."""
         sizes = []
         for member in self.members:
             if space := self.usage.space_of(member):
-                sizes.append((member, space.sizes.size_bytes, space.size_after(self.revision)))
+                sizes.append((member, space.sizes.size_bytes, space.size_after_max(self.revision)))
         return sizes
 
     @property
@@ -204,7 +204,7 @@ class SpacePlan:
 
     @property
     def after_bytes(self) -> int:
-        """The size of the largest file afterwards; 0 unless the gain is known."""
+        """The upper bound of the file sizes afterwards; 0 unless the gain is known."""
         return max((after or 0 for _, _, after in self.sizes), default=0)
 
     @property
@@ -212,7 +212,15 @@ class SpacePlan:
         return self.usage.fullest.percent(self.after_bytes) if self.usage.fullest else 0
 
     @property
+    def after_bytes_min(self) -> int:
+        return self.usage.fullest.size_after_min(self.revision) if self.usage.fullest else 0
+
+    @property
     def stays_full(self) -> bool:
+        return bool(self.usage.fullest and self.usage.fullest.stays_full(self.after_bytes_min))
+
+    @property
+    def may_stay_full(self) -> bool:
         return bool(self.usage.fullest and self.usage.fullest.stays_full(self.after_bytes))
 
     @property
@@ -223,7 +231,7 @@ class SpacePlan:
             return False
         if self.revision:
             return not self.is_gain_known
-        return usage.fullest.needs_more_than_defragmenting
+        return usage.fullest.may_need_more_than_defragmenting
 
     @property
     def learners(self) -> list[str]:

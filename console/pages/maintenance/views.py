@@ -42,19 +42,20 @@ def maintenance(request: ConsoleRequest) -> HttpResponse:
         "form": form,
         "plan": plan,
         "may_measure": sees_all_results(request.cluster, request.user),
-        "suggestions": _suggestions(request, usage, needed),
+        "suggestions": _suggestions(request, usage),
         "confirm_url": page_url(request.cluster, "free_space", **dict(form.confirmed_values())),
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True, w="table"),
     }
     return render(request, "maintenance/page.html", context, status=form.status)
 
 
-def _suggestions(request: ConsoleRequest, usage: Usage, needed: int) -> list[tuple[str, int]]:
+def _suggestions(request: ConsoleRequest, usage: Usage) -> list[tuple[str, int]]:
     """Return compaction choices as (description of the kept history, revision), oldest first."""
     retained = usage.retained
     if retained is None:
         return []
-    choices = [("as much as fits", needed), *revisions_before(request.cluster)]
+    fitting = usage.fullest.fitting_revision() if usage.fullest else 0
+    choices = [("as much as fits", fitting), *revisions_before(request.cluster)]
     if usage.reclaim:
         choices.append(("changes since the measurement", usage.reclaim.newest))
     choices = [

@@ -37,12 +37,24 @@ def test_only_as_much_history_as_needed_is_proposed_for_compaction(
     in_use: int, versions: int, quota: int, proposed: int, needs_deletions: bool
 ) -> None:
     unit = record_bytes(b"k", 1000)
-    reclaim = Reclaim(0, versions + 1)
+    reclaim = Reclaim(0, versions + 1, live_bytes=(in_use - versions + 1) * unit)
     for revision in range(3, versions + 2):
         reclaim.add(revision, unit)
     space = Space(Sizes(100 * unit, in_use * unit), quota * unit, reclaim)
     assert space.proposed_revision() == proposed
     assert space.needs_deletions == needs_deletions
+
+
+def test_unused_space_within_pages_is_no_reason_to_delete_or_compact() -> None:
+    reclaim = Reclaim(0, 40)
+    for revision in range(1, 41):
+        reclaim.add(revision, 10)
+    space = Space(Sizes(2000, 2000), 1000, reclaim)
+    assert not space.needs_deletions
+    assert space.current_bytes == 0
+    assert (space.size_after_min(40), space.size_after_max(40)) == (0, 1600)
+    assert space.proposed_revision() == 0
+    assert space.fitting_revision() == 30
 
 
 def test_keys_are_grouped_by_prefixes_that_end_with_a_slash() -> None:

@@ -205,8 +205,10 @@ def test_database_full_of_current_values_is_not_compacted_before_keys_are_delete
         fill(server)
         browser = operator_of(server)
         assert texts(browser.get(PAGE), "#free .primary") == ["Measure the history"]
+        assert "may-stay-full" in states(browser.get(PAGE))
         measure(browser)
         page = browser.get(PAGE)
+        assert "stays-full" in states(page)
         assert "needs-deletions" in states(page) and not select(page, "[data-fact=compacted]")
         with monkeypatch.context() as patch:
             patch.setattr("console.cluster_api.reader.QUOTA", "missing")
