@@ -96,7 +96,7 @@ def key_versions(
         key,
         until=until,
         compacted=compacted,
-        replay_from=replay_from,
+        replay_from=lambda _: replay_from,
         seconds=HISTORY_SECONDS,
     )
     read_slot.take()

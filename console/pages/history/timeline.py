@@ -23,7 +23,7 @@ from console.web.change_filter import ChangeFilter
 from console.web.change_rows import Row
 from console.web.key_urls import BadAddress, number_of, page_url, pairs_url, query_url
 from console.web.revision_field import time_of
-from kvserver.admin.history.replay_limit import RECENT_REVISIONS, UNMEASURED_REVISIONS
+from kvserver.admin.history.replay_limit import REVISION_LIMITS
 from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
@@ -142,7 +142,7 @@ class Search:
             context["earlier_url"] = pairs_url(request.path, [*address, ("at", str(self.unread))])
         elif has_more:
             recent_count = newest - self._recent + 1
-            is_shortened = recent_count not in (RECENT_REVISIONS, UNMEASURED_REVISIONS)
+            is_shortened = recent_count not in REVISION_LIMITS
             context["stops_at_large_change"] = is_shortened and self.unread == self._recent - 1
             context["older"] = older_search(
                 request, self.unread, newest, compacted, has_found=has_found, size=self._size

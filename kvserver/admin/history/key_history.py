@@ -3,7 +3,7 @@ writes (replay_limit.py). Reading raises `CallFailed`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain
 
 from kvserver.admin.history.replay import Replay
@@ -16,8 +16,8 @@ class KeyHistory:
 
     A Range at a version's `mod_revision - 1` returns the previous version, so Range finds all
     versions back to the key's creation. Only a replay finds a deletion. The replay starts no
-    earlier than `replay_from`, and takes at most `seconds`. The oldest version may be older than
-    `compacted`, the compact revision."""
+    earlier than `replay_from(its last revision)`, and takes at most `seconds`. The oldest version
+    may be older than `compacted`, the compact revision."""
 
     def __init__(
         self,
@@ -26,14 +26,15 @@ class KeyHistory:
         *,
         until: int,
         compacted: int,
-        replay_from: int,
+        replay_from: Callable[[int], int],
         seconds: float,
     ) -> None:
         self._client = client
         self._key = key
         self._seconds = seconds
         self._oldest = max(compacted, 2)
-        self._replay_from = max(replay_from, compacted + 1)
+        self._replay_from = replay_from
+        self._replay_start = 0
         self._compacted = compacted
         self._deletions: list[int] | None = None
         self.unread = until
@@ -58,11 +59,12 @@ class KeyHistory:
     def _previous_deletion(self) -> int:
         """The revision of the last deletion up to `unread`; 0 if none was found."""
         if self._deletions is None:
+            self._replay_start = max(self._replay_from(self.unread), self._compacted + 1)
             replay = Replay(
                 self._client,
                 self._key,
                 b"",
-                start=self._replay_from,
+                start=self._replay_start,
                 until=self.unread,
                 seconds=self._seconds,
             )
@@ -73,7 +75,7 @@ class KeyHistory:
             self._deletions = deletions
         if self._deletions:
             return self._deletions.pop()
-        self.unread = min(self.unread, self._replay_from - 1)
+        self.unread = min(self.unread, self._replay_start - 1)
         if self.unread <= self._compacted:
             self.unread = 0
         return 0

@@ -5,10 +5,12 @@ wait: about a second for 400,000 versions. So only recent revisions are replayed
 asks for more. Keydeck reads old revisions in slices, and has no limit.
 
 etcd doesn't report the size of a revision. It is measured with watches of all keys, which start
-further back step by step. The last step can exceed the limit, so sizes are remembered."""
+further back step by step. The last step can exceed the limit, so sizes are remembered, and steps
+are short in a large database."""
 
 from __future__ import annotations
 
+import math
 import threading
 from contextlib import closing, suppress
 
@@ -26,9 +28,15 @@ SMALL_DATABASE_BYTES = 2 * 1024 * 1024
 """A database up to this size needs no measuring."""
 FIRST_STEP_REVISIONS = 8
 STEP_REVISIONS_MAX = 250
+SHORT_STEP_REVISIONS = 32
+LARGE_DATABASE_BYTES = 48 * 1024 * 1024
+"""The size of a short step if each of its revisions has etcd's default request limit, 1.5 MiB."""
+LARGE_DATABASE_REVISIONS = 1_000
+"""How many revisions of a large database are recent. Each step takes etcd 100 ms."""
 STEP_SECONDS = 20.0
 UNMEASURED_REVISIONS = 500
 """How many revisions are recent for a user who may not read all keys, and so can't measure."""
+REVISION_LIMITS = (RECENT_REVISIONS, LARGE_DATABASE_REVISIONS, UNMEASURED_REVISIONS)
 
 
 def replay_delays_writes(client: Client) -> bool:
@@ -47,14 +55,22 @@ class ReplayLimit:
         self._lock = threading.Lock()
         self._sizes: dict[int, int] = {}
 
-    def recent_start(self, client: Client, newest: int, compacted: int) -> int:
+    def recent_start(self, client: Client, newest: int, compacted: int, until: int = 0) -> int:
         """Return the oldest revision from which a watch is cheap; 1 if all retained ones are.
-        `compacted` is the compact revision. Raises `CallFailed`."""
+        `compacted` is the compact revision. If the replay would end at `until`, and that is too old
+        anyway, return a later revision without measuring. Raises `CallFailed`."""
         if not replay_delays_writes(client):
             return 1
         oldest = max(compacted, 1) + 1
         start = max(oldest, newest - RECENT_REVISIONS + 1)
-        if not _is_small(client):
+        step_max = STEP_REVISIONS_MAX
+        database_bytes = _database_bytes(client)
+        if database_bytes > LARGE_DATABASE_BYTES:
+            start = max(start, newest - LARGE_DATABASE_REVISIONS + 1)
+            step_max = SHORT_STEP_REVISIONS
+        if 0 < until < start:
+            return start
+        if database_bytes > SMALL_DATABASE_BYTES:
             try:
                 start = _after_large_changes(client, start, newest)
             except CallFailed as error:
@@ -63,12 +79,12 @@ class ReplayLimit:
                 start = max(start, newest - UNMEASURED_REVISIONS + 1)
             else:
                 with self._lock:
-                    start = self._measured_start(client, start, newest)
+                    start = self._measured_start(client, start, newest, step_max)
         return 1 if start == oldest else start
 
-    def _measured_start(self, client: Client, first: int, newest: int) -> int:
+    def _measured_start(self, client: Client, first: int, newest: int, step_max: int) -> int:
         """Return the oldest revision, not below `first`, from which a replay up to `newest` reads
-        at most RECENT_BYTES_MAX."""
+        at most RECENT_BYTES_MAX. Each step measures up to `step_max` revisions."""
         sizes = {at: size for at, size in self._sizes.items() if first <= at <= newest}
         self._sizes = sizes
         left_bytes = RECENT_BYTES_MAX
@@ -78,7 +94,7 @@ class ReplayLimit:
                 expected_bytes = max(sizes.get(revision + 1, 0), EVENT_BYTES)
                 fitting_revisions = left_bytes // expected_bytes
                 doubled_step = newest - revision + FIRST_STEP_REVISIONS
-                step = min(fitting_revisions + 1, doubled_step, STEP_REVISIONS_MAX)
+                step = min(fitting_revisions + 1, doubled_step, step_max)
                 last_measured = max((at for at in sizes if at < revision), default=first - 1)
                 step_start = max(last_measured, revision - step) + 1
                 sizes.update(_measure(client, step_start, revision))
@@ -88,10 +104,11 @@ class ReplayLimit:
         return first
 
 
-def _is_small(client: Client) -> bool:
+def _database_bytes(client: Client) -> float:
+    """The size in use; infinite if it is unknown."""
     with suppress(CallFailed):  # some releases give the status only to root
-        return client.status().dbSizeInUse <= SMALL_DATABASE_BYTES
-    return False
+        return client.status().dbSizeInUse
+    return math.inf
 
 
 def _after_large_changes(client: Client, start: int, newest: int) -> int:

@@ -32,10 +32,8 @@ class PastChanges:
         self._range_end = range_end
         self._newest = client.revision(key, range_end)
         self.compacted = compact_revision(client, key, self._newest, REPLAY_SECONDS)
-        self._is_start_given = replay_from > 0
-        self._start = replay_from or ReplayLimit().recent_start(
-            client, self._newest, self.compacted
-        )
+        self._replay_from = replay_from
+        self._limit = ReplayLimit()
         self.unread = 0
         """The newest revision that `read` didn't search because it is too old, or 0."""
 
@@ -54,6 +52,12 @@ class PastChanges:
             return list(islice(events, limit or None))
         finally:
             self._show_status("")
+
+    def _start(self, until: int) -> int:
+        """The first revision of a replay that ends at `until`."""
+        if self._replay_from:
+            return self._replay_from
+        return self._limit.recent_start(self._client, self._newest, self.compacted, until)
 
     def _versions(self) -> Iterator[kv_pb2.Event]:
         history = KeyHistory(
@@ -77,14 +81,14 @@ class PastChanges:
 
         replay = partial(self._replay, has_prev=deletions_only)
         oldest = max(self.compacted + 1, 2)
-        first = max(self._start, oldest)
+        first = max(self._start(self._newest), oldest)
         if limit:
             for window in replay_backwards(replay, collect, first=first, last=self._newest):
                 yield from window.entries
         else:  # windows would only read the newer revisions repeatedly
             _, events = collect(first, replay(first, self._newest))
             yield from events
-        if first > oldest and not self._is_start_given:
+        if first > oldest and not self._replay_from:
             self.unread = first - 1
 
     def _replay(self, start: int, until: int, *, has_prev: bool) -> Iterator[kv_pb2.Event]:

@@ -12,10 +12,25 @@ from kvserver.admin.history.replay_limit import (
 )
 from kvserver.client import Put
 from kvserver.client.watch_stream import WatchStream
+from kvserver.tools.kvctl.past_changes import PastChanges
 from tests.support.members.clusters import running_cluster
 from tests.support.members.servers import ETCD, wait_until
 
 pytestmark = pytest.mark.system("console")
+
+
+@pytest.fixture
+def starts(monkeypatch) -> list[int]:
+    """The start revisions of the watches that the test has opened."""
+
+    def create(stream, request):
+        revisions.append(request.start_revision)
+        original(stream, request)
+
+    revisions = []
+    original = WatchStream.create
+    monkeypatch.setattr(WatchStream, "create", create)
+    return revisions
 
 
 @pytest.mark.parametrize(
@@ -23,18 +38,11 @@ pytestmark = pytest.mark.system("console")
     [(100, 500, 600, 0), (100, 500, 600, 130), (1, 1_000_000, 60, 3)],
 )
 def test_large_revisions_are_measured_once_and_only_up_to_the_limit(
-    tmp_path, monkeypatch, keys, value_bytes, revisions, heartbeats
+    tmp_path, starts, keys, value_bytes, revisions, heartbeats
 ) -> None:
-    def create(stream, request):
-        starts.append(request.start_revision)
-        original(stream, request)
-
     def bytes_from(start: int) -> int:
         return (last_large - start + 1) * keys * (value_bytes + EVENT_BYTES)
 
-    starts = []
-    original = WatchStream.create
-    monkeypatch.setattr(WatchStream, "create", create)
     with running_cluster(ETCD, tmp_path) as [server], server.client() as connected:
         client = connected.with_options(timeout_seconds=60)
         puts = [Put(f"/state/{number}", bytes(value_bytes)) for number in range(keys)]
@@ -51,3 +59,25 @@ def test_large_revisions_are_measured_once_and_only_up_to_the_limit(
         newest = client.put("/heartbeat", "").header.revision
         assert limit.recent_start(client, newest, 0) == start
         assert starts == [newest]
+
+
+def test_large_values_behind_small_ones_are_read_only_if_needed_and_only_in_part(
+    tmp_path, starts, monkeypatch
+) -> None:
+    with running_cluster(ETCD, tmp_path) as [server], server.client() as connected:
+        client = connected.with_options(timeout_seconds=60)
+        client.put("/heartbeat", "")
+        client.put("/quiet", "old")
+        for _ in range(60):
+            last_large = client.put("/blob", bytes(1_000_000)).header.revision
+        for _ in range(125):
+            client.put("/heartbeat", "")
+        client.put("/quiet", "new")
+        wait_until(lambda: client.status().dbSizeInUse > 60_000_000, 60, "a commit")
+        assert len(PastChanges(client, b"/quiet", b"", 0).read()) == 2
+        assert last_large - min(starts) < 32
+        starts.clear()
+        assert len(PastChanges(client, b"/quiet", b"", 0).read(limit=2)) == 2
+        monkeypatch.setattr("kvserver.admin.history.replay_limit.RECENT_REVISIONS", 100)
+        assert len(PastChanges(client, b"/quiet", b"", 0).read()) == 2
+        assert not starts
