@@ -11,9 +11,9 @@ Within a file, revisions only grow, so lookups use binary search. The log is wri
 without a sync, so a crash loses the last second. A snapshot from the leader leaves a gap, too. The
 oldest file is deleted when the log is too large or too old.
 
-A record has the time at which this member applied the revision. That is the time of the write only
-if this member has just proposed it. Otherwise it may be catching up, so the record is marked as
-late.
+A record has the time at which this member applied the revision. That is close to the time of the
+write only if this member has just proposed the write. In all other cases the member may be catching
+up with old entries, so the record is marked as *late*, and its time isn't shown.
 
 Used only on the event loop; `find` may run in another thread."""
 
@@ -31,10 +31,10 @@ from kvserver.platform.clock import Clock, SystemClock
 from kvserver.platform.json_object import parse_texts
 
 ENTRY_BYTES: Final = 16
-FILES: Final = 8
+FULL_FILES_MAX: Final = 8
 """The number of full log files that fit the size limit. The oldest file is deleted as a whole."""
 FILES_MAX: Final = 256
-"""The maximum number of log files. Each start of the member begins one."""
+"""The maximum number of log files. The member begins a new file after each restart."""
 CACHED_AUTHORS_MAX: Final = 10_000
 """The cache of authors is emptied at this size. An author may then appear twice in a file."""
 AUTHOR_BITS: Final = 32
@@ -89,7 +89,7 @@ class AuthorLog:
         time (0: no limit). `requests` maps request types to their names."""
         self.is_enabled = bytes_max > 0
         self._directory = directory
-        self._file_bytes_max = max(bytes_max // FILES, ENTRY_BYTES)
+        self._file_bytes_max = max(bytes_max // FULL_FILES_MAX, ENTRY_BYTES)
         self._seconds_max = seconds_max
         self._clock: Clock = clock or SystemClock()
         self._call_later = call_later
@@ -103,30 +103,30 @@ class AuthorLog:
         """The monotonic time at which the second `_seconds` ends."""
         self._batch = object()
         """A marker that each flush replaces, which invalidates every cached `KnownAuthor`."""
-        self._known_without_peer: KnownAuthor | None = None
-        self._numbers: dict[tuple[str, str, str], int] = {}
+        self._known_without_connection: KnownAuthor | None = None
+        self._author_numbers: dict[tuple[str, str, str], int] = {}
         self._cached_authors_max = cached_authors_max
         self._next_number = 0
         self._new_authors: list[tuple[str, str, str]] = []
-        self._starts: set[int] = set()
+        self._first_revisions: set[int] = set()
         """The first revision of each log file."""
-        self._last = 0
-        self._size = 0
+        self._last_revision = 0
+        self._current_file_bytes = 0
         if self.is_enabled:
             self._open()
 
-    def _path(self, start: int, ending: str) -> str:
-        return os.path.join(self._directory, f"{start:020}.{ending}")
+    def _path(self, start: int, extension: str) -> str:
+        return os.path.join(self._directory, f"{start:020}.{extension}")
 
     def _open(self) -> None:
         os.makedirs(self._directory, mode=0o700, exist_ok=True)
         names = [FILE_NAME.fullmatch(name) for name in os.listdir(self._directory)]
-        self._starts = {int(name[1]) for name in names if name}
-        if self._starts:
-            revisions = self._read(max(self._starts))[::2]
-            self._last = revisions[-1] if revisions else 0
+        self._first_revisions = {int(name[1]) for name in names if name}
+        if self._first_revisions:
+            revisions = self._read(max(self._first_revisions))[::2]
+            self._last_revision = revisions[-1] if revisions else 0
         # Start a new file with the next entry: the author numbers of the last file aren't loaded.
-        self._size = self._file_bytes_max
+        self._current_file_bytes = self._file_bytes_max
 
     # Writing
 
@@ -136,14 +136,17 @@ class AuthorLog:
         """Record who wrote a revision. `remote` is the client's connection, or None if unknown.
         `now` is the monotonic time. A revision that is applied again after a crash keeps its first
         record."""
-        if not self._entries or revision != self._last + 1 or now >= self._batch_end:
-            if revision <= self._last:
+        if not self._entries or revision != self._last_revision + 1 or now >= self._batch_end:
+            if revision <= self._last_revision:
                 if is_late:
                     return
-                self._delete_all()  # a new write: the records are from before a restore
+                # A new write reuses a revision only after a restore, so all records are outdated.
+                self._delete_all()
             self._begin_batch(now)
-        self._last = revision
-        known: KnownAuthor | None = self._known_without_peer if remote is None else remote.author
+        self._last_revision = revision
+        known: KnownAuthor | None = (
+            self._known_without_connection if remote is None else remote.author
+        )
         if (
             known is None
             or known.batch is not self._batch
@@ -164,15 +167,15 @@ class AuthorLog:
 
     def _cache_author(self, remote: Any, user: str, kind: int) -> KnownAuthor:
         author = ("" if remote is None else remote.address, user, self._requests[kind])
-        number = self._numbers.get(author)
+        number = self._author_numbers.get(author)
         if number is None:
-            number = self._numbers[author] = self._next_number
+            number = self._author_numbers[author] = self._next_number
             self._next_number += 1
             self._new_authors.append(author)
         entry = self._seconds << AUTHOR_BITS | number
         known = KnownAuthor(self._batch, kind, user, entry)
         if remote is None:
-            self._known_without_peer = known
+            self._known_without_connection = known
         else:
             remote.author = known
         return known
@@ -185,71 +188,77 @@ class AuthorLog:
             return
         self._batch = object()
         entries = array("q", bytes(ENTRY_BYTES * len(authors)))
-        entries[::2] = array("q", range(self._last - len(authors) + 1, self._last + 1))
+        entries[::2] = array(
+            "q", range(self._last_revision - len(authors) + 1, self._last_revision + 1)
+        )
         entries[1::2] = array("q", authors)
-        if self._size >= self._file_bytes_max:
+        if self._current_file_bytes >= self._file_bytes_max:
             self._begin_file(entries)
-        if len(self._numbers) >= self._cached_authors_max:
-            self._numbers = {}
-        start = max(self._starts)
+        if len(self._author_numbers) >= self._cached_authors_max:
+            self._author_numbers = {}
+        start = max(self._first_revisions)
         names = "".join(json.dumps(author) + "\n" for author in self._new_authors)
         self._new_authors = []
         try:
             _append(self._path(start, "json"), names.encode())
             _append(self._path(start, "log"), entries.tobytes())
         except OSError:
-            self._size = self._file_bytes_max
+            self._current_file_bytes = self._file_bytes_max
             return
-        self._size += len(entries) * entries.itemsize + len(names)
+        self._current_file_bytes += len(entries) * entries.itemsize + len(names)
 
     def _begin_file(self, entries: array[int]) -> None:
         """Start a new log file, and delete the oldest files if necessary. The records in `entries`
         are changed to refer to the new file's own list of authors."""
-        authors_by_number = {number: author for author, number in self._numbers.items()}
+        authors_by_number = {number: author for author, number in self._author_numbers.items()}
         used = sorted({number & AUTHOR_MASK for number in entries[1::2]})
         renumbered = {number: position for position, number in enumerate(used)}
         for position in range(1, len(entries), 2):
             seconds = entries[position] & ~AUTHOR_MASK
             entries[position] = seconds | renumbered[entries[position] & AUTHOR_MASK]
         self._new_authors = [authors_by_number[number] for number in used]
-        self._numbers = {author: position for position, author in enumerate(self._new_authors)}
+        self._author_numbers = {
+            author: position for position, author in enumerate(self._new_authors)
+        }
         self._next_number = len(used)
-        self._starts.add(entries[0])
-        self._size = 0
-        bytes_left = (FILES - 1) * self._file_bytes_max
-        for age, start in enumerate(sorted(self._starts, reverse=True)):
+        self._first_revisions.add(entries[0])
+        self._current_file_bytes = 0
+        bytes_left = (FULL_FILES_MAX - 1) * self._file_bytes_max
+        for age, start in enumerate(sorted(self._first_revisions, reverse=True)):
             bytes_left -= self._file_bytes(start)
             if (age > 1 and bytes_left < 0) or age >= FILES_MAX:
                 self._delete(start)
-        while self._is_expired():
-            self._delete(min(self._starts))
+        while self._is_oldest_file_expired():
+            self._delete(min(self._first_revisions))
 
     def _file_bytes(self, start: int) -> int:
         try:
-            return sum([os.path.getsize(self._path(start, ending)) for ending in ("log", "json")])
+            return sum(
+                [os.path.getsize(self._path(start, extension)) for extension in ("log", "json")]
+            )
         except OSError:
             return 0
 
     def _delete_all(self) -> None:
         self.flush()
-        for start in list(self._starts):
+        for start in list(self._first_revisions):
             self._delete(start)
-        self._size = self._file_bytes_max
+        self._current_file_bytes = self._file_bytes_max
 
     def _delete(self, start: int) -> None:
-        for ending in ("log", "json"):
+        for extension in ("log", "json"):
             try:
-                os.unlink(self._path(start, ending))
+                os.unlink(self._path(start, extension))
             except OSError:
                 continue
-        self._starts.remove(start)
+        self._first_revisions.remove(start)
 
-    def _is_expired(self) -> bool:
+    def _is_oldest_file_expired(self) -> bool:
         """Whether all records in the oldest log file are older than the retention time."""
-        if not self._seconds_max or len(self._starts) < 2:
+        if not self._seconds_max or len(self._first_revisions) < 2:
             return False
         try:
-            written = os.path.getmtime(self._path(min(self._starts), "log"))
+            written = os.path.getmtime(self._path(min(self._first_revisions), "log"))
         except OSError:
             return True
         return written < self._clock.wall() - self._seconds_max
@@ -257,9 +266,10 @@ class AuthorLog:
     # Reading
 
     def find(self, revisions: Iterable[int]) -> list[Author]:
-        """The recorded authors of these revisions, in order. Call `flush` first."""
+        """Return the recorded authors of `revisions`, sorted by revision. Buffered records aren't
+        searched, so call `flush` first."""
         by_file: dict[int, list[int]] = {}
-        starts = sorted(self._starts)
+        starts = sorted(self._first_revisions)
         for revision in sorted(set(revisions)):
             position = bisect_right(starts, revision) - 1
             if position >= 0:

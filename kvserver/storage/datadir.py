@@ -21,10 +21,10 @@ it, so neither server starts on a directory that the other one is using.
 Files that root creates in another user's directory, e.g. with `kvutl`, get that user as their
 owner.
 
-The format number is 3: everything above, the log and snapshot files in etcd's own formats, LMDB
-tables as in spec/storage.md §4.1 with checksums (backend/checksums.py). Formats 1 and 2 were never
-released and are refused. So are a higher number, which a newer Keydeck wrote, and a directory with
-data but no number.
+The current format number is 3. It stands for the layout above, with the log and snapshot files in
+etcd's formats, and with the LMDB tables of spec/storage.md §4.1 plus checksums
+(backend/checksums.py). The server refuses formats 1 and 2, which were never released. It also
+refuses a higher format, and a directory that has data but no format number.
 
 If all users of the machine have access to a path, the server sets its mode to 0700 (0600 for a
 file) at the start. The server starts even if that fails, because a volume may belong to another
@@ -74,7 +74,7 @@ DISK_FULL = re.compile("space left|quota exceeded")
 BBOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
 BBOLT_MAGIC_OFFSET = 16
 FORMAT_FILE_BYTES_MAX = 32
-OTHERS = 0o007
+OTHER_USERS_BITS = 0o007
 """The permission bits of users who are neither the owner nor in the group."""
 
 
@@ -110,7 +110,9 @@ class DataDir(NamedTuple):
 
     @property
     def diverged(self) -> str:
-        """This file keeps the member stopped, so that no leader's snapshot replaces its data."""
+        """The path of a marker file that exists if this member has writes that the leader lacks.
+        The marker keeps the member from starting, so that the leader can't overwrite those
+        writes."""
         return os.path.join(self.member, "diverged")
 
     @classmethod
@@ -138,7 +140,8 @@ class DataDirLock:
                 for name in OWN_NAMES & set(fs.listdir(layout.member)):
                     fs.unlink(os.path.join(layout.member, name))
             for path, _ in _paths_with_modes(fs, layout):
-                # Copy the owner of the parent directory: a symlink may lead to a directory of root.
+                # Use the owner of the file's own directory, not of the data directory, because a
+                # symlink may lead into a directory that belongs to root.
                 directory = os.path.dirname(path)
                 if path not in (layout.root, layout.wal) or directory == layout.member:
                     fs.copy_owner(directory, path)
@@ -176,7 +179,7 @@ def prepare(fs: FileSystem, layout: DataDir, log: Logger = NULL_LOGGER) -> DataD
                 f"cannot access data directory: {error.filename or layout.root}: "
                 f"{(error.strerror or str(error)).lower()}. {advice}"
             ) from error
-        _check(fs, layout, lock, log)
+        _check_and_clean_up(fs, layout, lock, log)
     return lock
 
 
@@ -192,17 +195,20 @@ def reject_wrong_level(fs: FileSystem, layout: DataDir) -> None:
     for other in candidates:
         if fs.exists(DataDir.at(other).database):
             raise DataDirError(
-                f"{layout.root!r} isn't a member's data directory, but {other!r} is one. "
+                f"{layout.root!r} isn't a member's data directory, but {other!r} is one: use that "
+                "path instead. "
                 "`keydeck serve --data-dir DIR` uses DIR/member as its member's data directory"
             )
 
 
 def reject_diverged(fs: FileSystem, layout: DataDir) -> None:
-    """Raise `DataDirError` if the member has stopped so that a leader can't overwrite its data."""
+    """Raise `DataDirError` if the directory has the marker file `diverged`, which means that this
+    member has writes that the leader lacks."""
     if read_or_empty(fs, layout.diverged):
         raise DataDirError(
-            f"{DIVERGED}, and this member has writes that the leader lacks. Replace it, or "
-            "continue with its data alone (kvserver --force-new-cluster)"
+            f"{DIVERGED}, and this member has writes that the leader lacks. Either replace this "
+            "member and lose those writes, or start a new cluster from its data "
+            "(kvserver --force-new-cluster)"
         )
 
 
@@ -221,8 +227,8 @@ def reject_old_format(fs: FileSystem, layout: DataDir) -> None:
 
 
 def reject_old_database(fs: FileSystem, path: str) -> None:
-    """Call `reject_old_format` if `path` is the database in a data directory. Otherwise its missing
-    checksums would be reported as damage."""
+    """Raise `DataDirError` if `path` is the database of a data directory with an old format. Old
+    formats have no checksums, so reading such a database would wrongly report damage."""
     for place in os.path.abspath(path), os.path.realpath(path):
         layout = DataDir.at(os.path.abspath(os.path.join(place, "../../..")))
         if layout.database == place:
@@ -253,11 +259,11 @@ def etcd_excluded(fs: FileSystem, layout: DataDir) -> Iterator[None]:
         yield
 
 
-def _check(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> None:
+def _check_and_clean_up(fs: FileSystem, layout: DataDir, lock: DataDirLock, log: Logger) -> None:
     try:
         _check_file_names(fs, layout, log)
         if holds_etcd_database(fs, layout):
-            # An interrupted conversion may have left these, and etcd doesn't update them.
+            # Delete the files of an interrupted conversion. They are outdated if etcd ran since.
             for name in {*RECORD_NAMES, END_NAME} & set(fs.listdir(layout.member)):
                 fs.unlink(os.path.join(layout.member, name))
         elif not has_format(fs, layout):
@@ -335,8 +341,8 @@ def has_format(fs: FileSystem, layout: DataDir) -> bool:
 
 
 def _reject_foreign_data(fs: FileSystem, layout: DataDir) -> None:
-    """Raise `DataDirError` if there is a database or a WAL. Called for a directory without a
-    `keydeck.format` file, whose data is therefore incomplete or from another program."""
+    """Raise `DataDirError` if the directory has a database or a WAL. Call this when
+    `keydeck.format` is missing: any data is then incomplete, or was written by another program."""
     if not fs.exists(layout.database):
         if has_segments(fs, layout.wal):
             raise DataDirError(
@@ -381,7 +387,7 @@ def _restrict_permissions(fs: FileSystem, layout: DataDir, log: Logger) -> None:
     refused: dict[str, str] = {}
     for path, mode in _paths_with_modes(fs, layout):
         old_mode = fs.mode(path)
-        if not old_mode & OTHERS:
+        if not old_mode & OTHER_USERS_BITS:
             continue
         try:
             fs.set_mode(path, mode)
@@ -396,7 +402,8 @@ def _restrict_permissions(fs: FileSystem, layout: DataDir, log: Logger) -> None:
             )
     if refused:
         log.warn(
-            "other users have access to the data directory, and the server can't change its mode",
+            "other users have access to the data directory, and the server can't change its mode; "
+            "run `chmod o-rwx` on these paths as their owner",
             paths=refused,
         )
 

@@ -84,10 +84,11 @@ class FileSystem(Protocol):
     def unlink(self, path: str) -> None: ...
 
     def exists(self, path: str) -> bool:
-        """Whether `path` exists. Raises `OSError` if that is unknown, e.g. without permission."""
+        """Whether `path` exists. Raises `OSError` if the check fails, e.g. for lack of
+        permission."""
 
     def is_dir(self, path: str) -> bool:
-        """Whether `path` is a directory. Raises `OSError` if that is unknown."""
+        """Whether `path` is a directory. Raises `OSError` if the check fails."""
 
     def volume(self, path: str) -> int:
         """Return a number that is equal for paths on the same file system."""
@@ -259,8 +260,9 @@ def read_or_empty(fs: FileSystem, path: str, size_max: int = -1) -> bytes:
 
 
 def require_space(fs: FileSystem, directory: str, size_bytes: int) -> None:
-    """Raise ENOSPC unless `size_bytes` fit into `directory` and leave a reserve, so that a copy of
-    the database never takes the space that the member's own writes need."""
+    """Raise `OSError` (ENOSPC) unless the disk of `directory` has room for `size_bytes` plus a
+    reserve. The reserve keeps a copy of the database from using the space that the member's own
+    writes need."""
     needed = size_bytes + SNAPSHOT_DISK_RESERVE_BYTES
     free = fs.free_bytes(directory)
     if free < needed:

@@ -48,10 +48,10 @@ class KeyTable(Generic[Value]):
 
 @contextmanager
 def key_table() -> Iterator[KeyTable[Any]]:
-    """Yield an empty table. Beyond `CACHE_KIB`, it uses an unnamed file, or more memory if no
-    temporary directory is writable. Raises OSError."""
+    """Yield an empty `KeyTable`. Data that exceeds `CACHE_KIB` goes to a temporary file, or stays
+    in memory if no temporary directory is writable. Raises OSError if the file can't be written."""
     try:
-        tempfile.gettempdir()
+        tempfile.gettempdir()  # raises if no temporary directory is writable
         name = ""  # SQLite creates a temporary file
         store = "DEFAULT"
     except FileNotFoundError:
@@ -63,4 +63,8 @@ def key_table() -> Iterator[KeyTable[Any]]:
             yield KeyTable(connection)
     except sqlite3.OperationalError as error:
         code = errno.ENOSPC if error.sqlite_errorcode == sqlite3.SQLITE_FULL else errno.EIO
-        raise OSError(code, f"a temporary file in TMPDIR can't be written: {error}") from None
+        raise OSError(
+            code,
+            f"a temporary file in TMPDIR can't be written: {error}; "
+            "set TMPDIR to a writable directory with free space",
+        ) from None

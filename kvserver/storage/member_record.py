@@ -21,7 +21,8 @@ _CRC_DIGITS = 8
 
 
 class Repair(NamedTuple):
-    """The time at which a member set its data aside, and the part that was damaged."""
+    """One self-repair of a member: when it set its damaged data aside, and which part was
+    damaged."""
 
     wall_seconds: float
     part: str
@@ -29,7 +30,7 @@ class Repair(NamedTuple):
 
 
 class MemberRecord(NamedTuple):
-    """The content of the file."""
+    """The facts that a member needs to repair itself, as stored in `member/keydeck.member`."""
 
     member_id: int
     cluster_id: int
@@ -45,9 +46,11 @@ class MemberRecord(NamedTuple):
     """The directories, relative like `wal_dir`, that may be on a separate volume. If such a
     directory is empty, its data isn't necessarily lost: the volume might not be mounted."""
     history_id: int = 0
-    """Differs between clusters that were founded with the same IDs; 0 if it is unknown."""
+    """An ID that distinguishes clusters which were created with the same cluster and member IDs. It
+    is 0 if unknown."""
     lost_index: int = 0
-    """The commit index of the data that a repair has set aside, until the member serves again."""
+    """The commit index of the data that a repair has set aside. It is kept until the member serves
+    requests again."""
 
 
 class Peer(NamedTuple):
@@ -76,7 +79,8 @@ def read_record(fs: FileSystem, directory: str) -> MemberRecord | None:
 
 
 def write_record(fs: FileSystem, directory: str, record: MemberRecord) -> None:
-    """Replace each file in `directory` that differs from `record`, atomically and durably."""
+    """Write `record` to both copies of the member file in `directory`, atomically and durably. A
+    copy that is already up to date isn't written."""
     content = _with_crc(json.dumps(record._asdict()).encode())
     for name in RECORD_NAMES:
         path = os.path.join(directory, name)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.storage.author_log import ENTRY_BYTES, FILES, Author, AuthorLog
+from kvserver.storage.author_log import ENTRY_BYTES, FULL_FILES_MAX, Author, AuthorLog
 from kvserver.transport.remote import Remote
 
 
@@ -46,7 +46,7 @@ def opened(
     directory: Path, time: Time, entries: int = 1000, seconds_max: float = 0.0, **limits: int
 ) -> AuthorLog:
     """Open an author log whose files hold up to `entries` entries each."""
-    size = entries * ENTRY_BYTES * FILES
+    size = entries * ENTRY_BYTES * FULL_FILES_MAX
     return AuthorLog(
         str(directory),
         size,
@@ -119,7 +119,7 @@ def test_author_log_deletes_its_oldest_file_when_it_reaches_the_size_limit(
         log.record(revision, peer(f"host-{revision % 3}"), "", 1, time.monotonic())
         time.pass_(1)
     kept = [author.revision for author in log.find(range(2, 202))]
-    assert kept[-1] == 201 and 50 < len(kept) <= 10 * FILES
+    assert kept[-1] == 201 and 50 < len(kept) <= 10 * FULL_FILES_MAX
     assert [log.find([revision])[0].address for revision in kept] == [
         f"host-{revision % 3}" for revision in kept
     ]
@@ -138,7 +138,10 @@ def test_addresses_count_against_the_size_limit(tmp_path: Path, time: Time) -> N
     for revision in range(2, 502):
         log.record(revision, peer(f"10.0.0.1:{30_000 + revision}"), "", 1, time.monotonic())
         time.pass_(1)
-    assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 1.1 * 50 * ENTRY_BYTES * FILES
+    assert (
+        sum(path.stat().st_size for path in tmp_path.iterdir())
+        < 1.1 * 50 * ENTRY_BYTES * FULL_FILES_MAX
+    )
 
 
 def test_late_record_has_no_time(tmp_path: Path, time: Time) -> None:

@@ -35,8 +35,10 @@ class AppliedPosition(NamedTuple):
 
 
 class Defragmented(NamedTuple):
-    """The result of a defragmentation's step. `failure` is empty, or says why the old file was
-    kept. While it isn't finished, `size_bytes_after` is the size of the incomplete copy."""
+    """The result of one step of a defragmentation.
+
+    If the defragmentation failed, `failure` gives the reason, and the old file stays in use. Until
+    the last step, `size_bytes_after` is the size of the incomplete copy."""
 
     size_bytes_before: int
     size_bytes_after: int
@@ -177,8 +179,8 @@ class Backend(Protocol):
         It doesn't write buffered changes; flushes may run between the steps."""
 
     def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
-        """Complete a step; after the last one, switch to the defragmented file. Return the result,
-        and a job for the flush thread that closes the old file."""
+        """Complete a defragmentation step. After the last step, switch to the new file. Return the
+        step's result, and a job for the flush thread that closes the old file."""
 
     # Views and sizes
 
@@ -211,16 +213,19 @@ class FileBackend(Backend, Protocol):
 
     def adopt(self, path: str) -> Job:
         """Replace this database with the database file at `path`, and drop all unflushed changes.
-        Return a job that closes the old file. Must not be called while another job runs. The file
-        isn't checked: a backend of this process must have written or prepared it. Raises
-        `FatalError` if the file can't be opened or renamed."""
+        Return a job that closes the old file.
+
+        Don't call this while a job runs. The new file isn't checked for damage, so pass only a file
+        that this process has written or checked. Raises `FatalError` if the file can't be opened or
+        renamed."""
 
     def raise_damage(self) -> None:
-        """Raise the `DamagedDatabase` that an earlier read has raised, if any."""
+        """Raise `DamagedDatabase` if an earlier read has found damage."""
 
     def scrub(self) -> tuple[int, bool]:
-        """Verify the next few rows of the file, in about a millisecond. Return their number, and
-        whether this has completed a pass over all rows. Raises `DamagedDatabase`."""
+        """Verify the checksums of the next few rows, which takes about a millisecond. Return
+        (number of rows verified, whether the pass over all rows is complete). Raises
+        `DamagedDatabase`."""
 
     def scrub_upcoming(self) -> Span | None:
         """Return the records that the next `scrub` reads, if they are known."""

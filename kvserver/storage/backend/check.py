@@ -31,9 +31,10 @@ class Catalog(NamedTuple):
 
 @contextmanager
 def open_pages(path: str, *, skips_damage: bool = False) -> Iterator[Pages]:
-    """Open a file at its last transaction. Raises `DamagedDatabase` or `OSError`."""
+    """Open an LMDB file to read the pages of its last transaction. Raises `DamagedDatabase` or
+    `OSError`."""
     try:
-        file = open(path, "rb", buffering=0)  # noqa: SIM115  # errors of the caller aren't converted
+        file = open(path, "rb", buffering=0)  # noqa: SIM115  # the `with` below closes it
     except OSError as error:
         if error.errno in BAD_SECTOR:
             raise damaged(str(error)) from None

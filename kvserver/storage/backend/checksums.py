@@ -8,7 +8,8 @@ The CRC covers the table's name, the key, the value and the number. The records 
 numbered in the order in which they were appended; other rows have the number 0.
 
 Every transaction also stores the `Totals`: each table's number of rows and the sum of their CRCs. A
-read of a whole table compares them. A read of a part of the key table checks the numbers instead.
+read of a whole table compares the rows with these totals. A read of a part of the key table checks
+instead that no record number is missing.
 
 LMDB has no checksums, so without ours a flipped bit would reach clients as a valid value. The CRC
 of a row isn't enough: if the disk loses a write, the page keeps older rows whose CRCs are correct.
@@ -49,10 +50,10 @@ def damaged(reason: str) -> DamagedDatabase:
 
 
 class Checksum:
-    """Adds and verifies the trailers of one table.
+    """Adds checksums to the rows of one table, and verifies them.
 
-    The seed is chosen so that the CRC of a key and its stored value is the seed again. The same
-    then holds for any number of concatenated rows, so one call verifies them all."""
+    The CRC starts from a special seed: after an intact row (key, value and trailer), the CRC equals
+    the seed again. So one CRC call can verify any number of concatenated rows."""
 
     def __init__(self, table: str) -> None:
         self._table = table
@@ -60,7 +61,7 @@ class Checksum:
         self._seed: int = extend_crc(0, self._mask.to_bytes(CRC_BYTES, "little"))
 
     def seal(self, key: bytes, value: bytes, number: int = 0) -> bytes:
-        """Return `value` with its trailer."""
+        """Return `value` followed by its trailer, which holds the record number and the CRC."""
         body = value + number.to_bytes(NUMBER_BYTES, "little")
         crc: int = extend_crc(extend_crc(self._seed, key), body)
         return body + (crc ^ self._mask).to_bytes(CRC_BYTES, "little")
@@ -70,13 +71,15 @@ class Checksum:
         return crc == self._seed
 
     def value(self, key: bytes, stored: bytes) -> bytes:
-        """Return a stored value without its trailer. Raises `DamagedDatabase`."""
+        """Verify a stored value's checksum, and return the value without its trailer. Raises
+        `DamagedDatabase`."""
         if extend_crc(extend_crc(self._seed, key), stored) != self._seed:  # hot: every get
             raise damaged(f"row {key[:32].hex()} of table {self._table} has a wrong checksum")
         return stored[:-TRAILER_BYTES]
 
     def values(self, keys: Sequence[bytes], stored: list[bytes]) -> list[bytes]:
-        """Return stored values without their trailers. Raises `DamagedDatabase`."""
+        """Verify the checksums of stored values, and return the values without their trailers.
+        Raises `DamagedDatabase`."""
         if stored and len(stored[0]) <= JOINED_BYTES_MAX:
             parts = stored * 2  # becomes [key, value, key, value, ...]
             parts[::2] = keys
@@ -140,7 +143,8 @@ class Totals:
     appended: int = 0
     """The number of the last record that was appended to the key table."""
     removed: int = 0
-    """The highest number of a removed record. All records above it exist."""
+    """The highest number of a record that a compaction has removed. All records with a higher
+    number must still exist."""
 
     def copy(self) -> Totals:
         tables = {name: Tally(tally.rows, tally.digest) for name, tally in self.tables.items()}
@@ -187,7 +191,7 @@ def checked_records(
     number = totals.removed
     if before is not None:
         after, stored_before = before
-        CHECKSUMS[KEY].value(after, stored_before)
+        CHECKSUMS[KEY].value(after, stored_before)  # raises if the record is damaged
         number = max(number, number_of(stored_before))
     for piece in pieces:
         records = CHECKSUMS[KEY].pairs(piece, after)

@@ -1,10 +1,12 @@
 """Defragments the database: rewrites its file without free pages while requests continue.
 
-The flush thread copies the rows to a new file in steps, and flushes to the old file between them.
-Each step reads the newest commit, so no long read transaction makes the old file grow. A step first
-repeats the changes to rows that are already copied. Records are only appended, so the copy is
-complete when a step reaches the last record. That step renames the copy over the old file. Then the
-event loop swaps the files, and the flush thread unmaps the old file.
+The flush thread copies the rows to a new file in steps. Between the steps, flushes still write to
+the old file. Each step uses a new read transaction, because a long one would make the old file
+grow. A step first updates the copied rows that have changed since the previous step.
+
+Records are only appended, so the copy is complete when a step reaches the last record. That step
+renames the copy over the old file. Then the event loop switches to the new file, and the flush
+thread unmaps the old file.
 
 The copy keeps all checksums and totals, so damage in the old file is found in the new one.
 
@@ -41,16 +43,17 @@ from kvserver.storage.backend.write_buffer import bounded_slices, slices
 from kvserver.storage.filesystem import RealFileSystem
 
 RESERVE_BYTES = WAL_SEGMENT_BYTES + FULL_DISK_BYTES
-"""The disk space to leave free if the whole copy may not fit, because a failed flush is fatal."""
+"""The disk space that a defragmentation leaves free if its copy may not fit. The member needs this
+space, because a write that fails on a full disk stops the member."""
 
 
 class DefragmentJob:
-    """Makes a compact copy of an LMDB file, one step in each `run`. The flush thread owns it during
-    a step, and the event loop between them.
+    """Makes a compact copy of an LMDB file. Each call of `run` does one step. The flush thread owns
+    the job during a step, and the event loop owns it between steps.
 
-    After the last step, `replacement` is the new environment, or `failure` says why the old one is
-    kept. A failure to copy, e.g. on a full disk, doesn't stop the member. Any later error is fatal.
-    """
+    On success, `replacement` is the new file. If copying fails, e.g. on a full disk, `failure`
+    gives the reason, and the member continues with the old file. An error while the files are being
+    swapped stops the member."""
 
     def __init__(
         self, environment: Environment, map_size_bytes: int, number: int, step_bytes: int
@@ -64,23 +67,24 @@ class DefragmentJob:
         self._step_bytes = step_bytes
         self._temporary = temporary_path(environment.path, number)
         self._copy: Environment | None = None
-        self._tables = [*SMALL_TABLES, KEY]
+        self._remaining_tables = [*SMALL_TABLES, KEY]
         """The tables that aren't complete. The first one is copied up to the key `_last_key`."""
         self._last_key = b""
-        self._changed: list[tuple[str, bytes]] = []
+        self._outdated_rows: list[tuple[str, bytes]] = []
         self._appended_bytes = 0
 
     def note(self, flush: FlushJob) -> None:
-        """Record a flush that has finished since the last step."""
+        """Remember which copied rows a flush has changed, so that the next step copies them
+        again."""
         self._appended_bytes += flush.buffer.record_bytes
         for table, key, _, _ in flush.changes:
             if self._is_copied(table, key):
-                self._changed.append((table, key))
+                self._outdated_rows.append((table, key))
 
     def _is_copied(self, table: str, key: bytes) -> bool:
-        if table not in self._tables:
+        if table not in self._remaining_tables:
             return True
-        return table == self._tables[0] and key <= self._last_key
+        return table == self._remaining_tables[0] and key <= self._last_key
 
     def run(self, pause: Pause) -> None:
         """Do one step. Raises `FatalError` if the old file is damaged or the rename fails."""
@@ -93,7 +97,7 @@ class DefragmentJob:
                 if isinstance(error, (DamagedDatabase, *DAMAGE_ERRORS)):
                     raise
                 return
-        if not self._tables:
+        if not self._remaining_tables:
             with lmdb_errors("the defragmentation failed"):
                 failpoints.hit("defragBeforeRename")
                 rename_over(self._temporary, self.environment.path)
@@ -110,33 +114,38 @@ class DefragmentJob:
     def _step(self, pause: Pause) -> Environment:
         """Copy the next rows and commit them. A step copies more bytes than were appended since the
         last step. Otherwise the copy would never catch up with a busy member."""
-        room = self._step_bytes + self._appended_bytes
+        budget_bytes = self._step_bytes + self._appended_bytes
         if self._copy is None:
             failpoints.hit("defragBeforeCopy")
             self._copy = Environment(self._temporary, self._map_size_bytes)
-        elif RealFileSystem().free_bytes(self._temporary) < self._needed_disk_bytes(room):
+        elif RealFileSystem().free_bytes(self._temporary) < self._needed_disk_bytes(budget_bytes):
             raise OSError(
-                f"no space left on the disk of {self._temporary} for both the copy and writes"
+                f"no space left on the disk of {self._temporary} for both the defragmented copy "
+                "and new writes; free some space and try again"
             )
         copy = self._copy
         with self.environment.lmdb.begin() as old, copy.lmdb.begin(write=True) as new:
             self._repeat_changes(old, new, copy, pause)
-            while self._tables and room > 0:
+            while self._remaining_tables and budget_bytes > 0:
                 with pause:
-                    room -= self._copy_slice(old, new, copy, min(room, FLUSH_SLICE_BYTES))
-            if not self._tables:
+                    budget_bytes -= self._copy_slice(
+                        old, new, copy, min(budget_bytes, FLUSH_SLICE_BYTES)
+                    )
+            if not self._remaining_tables:
                 with pause:
                     self._complete(old, new, copy)
         self._appended_bytes = 0
         self.size_bytes = copy.allocated_bytes()
         return copy
 
-    def _needed_disk_bytes(self, room: int) -> int:
-        """Return the free space that a step of `room` bytes needs. If the rest of the copy fits,
-        little more is required: a defragmentation is the remedy for a nearly full disk."""
+    def _needed_disk_bytes(self, budget_bytes: int) -> int:
+        """Return the free disk space that is required to copy another `budget_bytes`.
+
+        A step normally leaves `RESERVE_BYTES` free. A smaller reserve is enough if all remaining
+        rows fit, so that a nearly full disk can still be defragmented."""
         with self.environment.begin_read() as txn:
-            rest = max(self.environment.in_use_bytes(txn) - self.size_bytes, room)
-        return min(2 * room + RESERVE_BYTES, rest + FULL_DISK_BYTES)
+            uncopied_bytes = max(self.environment.in_use_bytes(txn) - self.size_bytes, budget_bytes)
+        return min(2 * budget_bytes + RESERVE_BYTES, uncopied_bytes + FULL_DISK_BYTES)
 
     def _repeat_changes(
         self,
@@ -145,7 +154,7 @@ class DefragmentJob:
         copy: Environment,
         pause: Pause,
     ) -> None:
-        for rows in slices(self._changed, FLUSH_SLICE_RECORDS):
+        for rows in slices(self._outdated_rows, FLUSH_SLICE_RECORDS):
             with pause:
                 for table, key in rows:
                     stored = old.get(key, db=self.environment.tables[table])
@@ -153,7 +162,7 @@ class DefragmentJob:
                         new.delete(key, db=copy.tables[table])
                     else:
                         new.put(key, stored, db=copy.tables[table])
-        self._changed = []
+        self._outdated_rows = []
 
     def _copy_slice(
         self,
@@ -163,8 +172,8 @@ class DefragmentJob:
         bytes_max: int,
     ) -> int:
         """Copy the next rows of the first incomplete table, and return the size of their values."""
-        while self._tables:
-            table = self._tables[0]
+        while self._remaining_tables:
+            table = self._remaining_tables[0]
             cursor = old.cursor(self.environment.tables[table])
             has_more = cursor.set_range(self._last_key) if self._last_key else cursor.first()
             if has_more and cursor.key() == self._last_key:
@@ -176,13 +185,15 @@ class DefragmentJob:
                     raise damaged(f"the rows of table {table} are out of order")
                 self._last_key = rows[-1][0]
                 return sum([len(stored) for _, stored in rows])
-            self._tables = self._tables[1:]
+            self._remaining_tables = self._remaining_tables[1:]
             self._last_key = b""
         return 0
 
     def _complete(
         self, old: lmdb.Transaction[bytes], new: lmdb.Transaction[bytes], copy: Environment
     ) -> None:
+        """Check that the copy has all rows, and store the totals in it. Raises
+        `DamagedDatabase`."""
         totals = self.environment.totals
         if decode_totals(old.get(TOTALS) or b"") != totals:
             raise damaged("the defragmentation found outdated totals")
@@ -196,8 +207,8 @@ class DefragmentJob:
 
 
 class CloseJob:
-    """Closes a replaced LMDB file in the flush thread, because unmapping it is slow. Also discards
-    an unfinished copy of it."""
+    """Closes a replaced LMDB file in the flush thread, because unmapping a file is slow. If a
+    defragmentation of that file is unfinished, the job also deletes the incomplete copy."""
 
     def __init__(self, environment: Environment | None, copy: DefragmentJob | None = None) -> None:
         self._environment = environment

@@ -34,9 +34,10 @@ FILE_MODE: Final = 0o600
 TEMPORARY: Final = ".tmp."
 LOCK: Final = "-lock"
 FULL_DISK_BYTES: Final = 16 << 20
-"""A file system may refuse writes while it still reports some free space."""
+"""A disk with less free space than this counts as full, because a file system may reject writes
+while it still reports some free space."""
 LMDB_VERSION: Final = 0
-"""py-lmdb also contains LMDB 1, whose pages have another layout than pages.py reads."""
+"""Selects LMDB 0.9. py-lmdb also contains LMDB 1, but pages.py can't read that version's pages."""
 DAMAGE_ERRORS: Final = (
     lmdb.BadTxnError,
     lmdb.CorruptedError,
@@ -54,13 +55,16 @@ class Environment:
     it while it runs a job."""
 
     def __init__(self, path: str, map_size_bytes: int) -> None:
-        """Create the file, or open one that was just written or checked (check.py). Raises
-        FatalError."""
+        """Open the LMDB file at `path`, or create it if it doesn't exist. Raises `FatalError`.
+
+        A damaged file can crash LMDB. So the caller must check an existing file with `check_file`
+        first, unless this process has just written the file."""
         self.path = path
         self.damage: DamagedDatabase | None = None
         """The damage that a read has found."""
         self.snapshots = 0
-        """Number of open snapshots, counted on the event loop."""
+        """The number of snapshots and read-ahead jobs that use this file. Only the event loop
+        changes it."""
         self.is_retired = False
         """Whether this file was replaced. A replaced file is closed when no snapshot reads it."""
         is_new = not os.path.exists(path)
@@ -68,7 +72,8 @@ class Environment:
             self.lmdb = _open_for_writing(path, map_size_bytes)
             stack.callback(self.lmdb.close)
             self._lock = stack.enter_context(write_lock(path))
-            weakref.finalize(self.lmdb, self._lock.close)  # a failed start doesn't call `close`
+            # Also unlock on garbage collection, because a failed start never calls `close`.
+            weakref.finalize(self.lmdb, self._lock.close)
             self._open_tables()
             stack.pop_all()
         if is_new:
@@ -141,7 +146,8 @@ class Environment:
 
 
 def _open_for_writing(path: str, map_size_bytes: int) -> lmdb.Environment:
-    """Open a file that no other process writes, with a lock file that belongs to it.
+    """Open an LMDB file, and replace its lock file if that is outdated. No other process may be
+    writing to the database.
 
     LMDB takes the last transaction's number from the lock file, and doesn't reset it while a tool
     like `mdb_dump` has the lock file open. If the database was replaced meanwhile, e.g. by `kvutl
@@ -164,9 +170,10 @@ def _open_for_writing(path: str, map_size_bytes: int) -> lmdb.Environment:
 
 
 @contextmanager
-def lmdb_errors(context: str, written: str = "") -> Iterator[None]:
-    """Convert LMDB's errors to a `FatalError` that explains what happened and what to do. `written`
-    is the path of the file, if the block writes to it."""
+def lmdb_errors(context: str, written_path: str = "") -> Iterator[None]:
+    """Convert LMDB's errors to a `FatalError` that explains what happened and what to do. If the
+    `with` block writes to a file, pass `written_path`, so that the message can report a full
+    disk."""
     try:
         yield
     except lmdb.MapFullError as error:
@@ -177,13 +184,15 @@ def lmdb_errors(context: str, written: str = "") -> Iterator[None]:
     except DAMAGE_ERRORS as error:
         raise damaged(f"{context} ({error})") from error
     except (lmdb.Error, OSError) as error:
-        cause = write_failure(error, written) if written else error
+        cause = write_failure(error, written_path) if written_path else error
         raise FatalError(f"{context}: {cause}. Check the disk's space and health.") from error
 
 
 def write_failure(error: Exception, path: str) -> str:
-    """Describe a failed write of the file `path`, which must not be deleted yet. LMDB reports a
-    short write, and thus a full disk, as an I/O error."""
+    """Return a message that explains why writing to `path` failed.
+
+    LMDB reports a full disk as a general I/O error, so this function checks the free space. Call it
+    before deleting the file, because the deletion frees space."""
     with suppress(OSError):
         free = RealFileSystem().free_bytes(os.path.dirname(path) or ".")
         if free < FULL_DISK_BYTES:

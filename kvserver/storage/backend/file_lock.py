@@ -35,7 +35,7 @@ def _lock(path: str, mode: Literal["rb", "r+b"], holder: str) -> BinaryIO:
     try:
         is_locked = system.lock(file.fileno(), is_shared=mode == "rb", offset=OFFSET)
     except OSError:
-        return file  # a copy may be on a file system without locks
+        return file  # continue without a lock, because some file systems don't support locks
     if not is_locked:
         file.close()
         raise FatalError(f"{path!r} is in use by {holder}")

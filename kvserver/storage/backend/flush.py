@@ -22,7 +22,8 @@ from kvserver.storage.backend.tables import KEY
 from kvserver.storage.backend.write_buffer import WriteBuffer, bounded_slices, slices
 
 Change = tuple[str, bytes, int, int]
-"""A change of a row, as (table, key, change of the number of rows, change of the digest)."""
+"""A change of a row, as (table, key, difference in the table's row count, difference in the table's
+sum of CRCs)."""
 
 
 class FlushJob:
@@ -66,14 +67,14 @@ class FlushJob:
                 piece = next(pieces, None)
                 if piece is None:
                     return
-                _, added = cursor.putmulti(self._sealed(piece), append=True)
+                _, added = cursor.putmulti(self._seal_records(piece), append=True)
                 if added != len(piece):
                     raise damaged(
                         f"it already has a record at or above {piece[0][0].hex()}, so its file and "
                         "the log do not belong together"
                     )
 
-    def _sealed(self, records: list[Pair]) -> list[Pair]:
+    def _seal_records(self, records: list[Pair]) -> list[Pair]:
         """Number the records and add their checksums."""
         checksum = CHECKSUMS[KEY]
         number = self.totals.appended

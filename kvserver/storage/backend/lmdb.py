@@ -53,7 +53,7 @@ from kvserver.storage.backend.write_buffer import (
 BULK_RECORDS: Final = 100
 """The number of records in each list that `scan_all` yields. A list this small stays in the CPU
 cache, which speeds up building the key index."""
-RECORDS: Final = CHECKSUMS[KEY]
+RECORD_CHECKSUM: Final = CHECKSUMS[KEY]
 
 
 class LmdbBackend:
@@ -73,7 +73,7 @@ class LmdbBackend:
         self._records = self._active.records
         self._job: Job | None = None
         self._defragmentations = 0
-        self._copy: DefragmentJob | None = None
+        self._defragmentation: DefragmentJob | None = None
         """The unfinished defragmentation."""
         self.reads_ahead = False
         self._resident = ResidentRecords()
@@ -129,15 +129,15 @@ class LmdbBackend:
         return record
 
     def _stored_record(self, key: bytes) -> bytes | None:
-        try:  # hot: entering `reading` would cost more than the lookup
+        try:  # `reading` is entered only after an error, because it costs more than the lookup
             stored = self._stored_get(key)
-            return None if stored is None else RECORDS.value(key, stored)
+            return None if stored is None else RECORD_CHECKSUM.value(key, stored)
         except (lmdb.Error, DamagedDatabase):
             with self._environment.reading():
                 raise
 
     def get_many(self, revision_keys: Sequence[bytes]) -> list[bytes]:
-        # Hot: the body of every Range. map() over bound methods saves a third of a loop of `get`.
+        # Every Range runs this. It uses map(), which is a third faster than a loop.
         active = self._records
         flushing = self._flushing.records
         if not active and not flushing:
@@ -163,7 +163,7 @@ class LmdbBackend:
                     is_present = list(map(bool, stored))
                     missing = batch[is_present.index(False)]
                     raise damaged(f"record {missing.hex()} is in the index but not in the backend")
-                records += RECORDS.values(batch, cast("list[bytes]", stored))
+                records += RECORD_CHECKSUM.values(batch, cast("list[bytes]", stored))
             return records
         except (lmdb.Error, DamagedDatabase):
             with self._environment.reading():
@@ -179,7 +179,7 @@ class LmdbBackend:
                 self._active.range(first, last),
             )
             if flushing or active:
-                # mypyc would turn a generator expression into a list of all records.
+                # Use filter(), because mypyc would turn a generator expression into a full list.
                 pairs = filter(lambda row: row[0] not in active and row[0] not in flushing, pairs)
             pairs = islice(pairs, limit)
             if bytes_max:
@@ -187,8 +187,9 @@ class LmdbBackend:
             return list(pairs)
 
     def _stored_from(self, first: bytes, limit: int) -> Iterator[Pair]:
-        """Yield the records in the file from `first` on, verified. The record before them is read
-        too, to check that none is missing in between. About `limit` records will be needed."""
+        """Verify and yield the file's records, starting at the revision key `first`. The preceding
+        record is read too, to detect a missing record at the start. `limit` only sets how many
+        records are verified at a time."""
         cursor = self._reader.cursor()
         has_previous = cursor.prev() if cursor.set_range(first) else cursor.last()
         rows = cursor.iternext()
@@ -289,7 +290,8 @@ class LmdbBackend:
         return self._active.record_bytes + self._flushing.record_bytes
 
     def begin_flush(self) -> Job | None:
-        # A read that found damage may have interrupted an entry. A flush would store half of it.
+        # Don't flush after a read has found damage. The error may have interrupted the apply of an
+        # entry, and the flush would store half of that entry's changes.
         self.raise_damage()
         if self._job is not None or self._active.is_empty:
             return None
@@ -306,9 +308,9 @@ class LmdbBackend:
         self._environment.totals = job.totals
         if self._scrub is not None:
             self._scrub.note(job.changes)
-        if self._copy is not None:
-            self._copy.note(job)
-        self._read_from(self._environment)
+        if self._defragmentation is not None:
+            self._defragmentation.note(job)
+        self._renew_reader(self._environment)
         index = self._flushing.tables[META].get(CONSISTENT_INDEX)
         if index is not None:
             self._durable_index = int.from_bytes(index)
@@ -321,15 +323,15 @@ class LmdbBackend:
     def begin_defragment(self) -> Job | None:
         if self._job is not None:
             return None
-        if self._copy is None:
+        if self._defragmentation is None:
             self._defragmentations += 1
-            self._copy = DefragmentJob(
+            self._defragmentation = DefragmentJob(
                 self._environment,
                 self._map_size_bytes,
                 self._defragmentations,
                 self._limits.defragment_step_bytes,
             )
-        self._job = self._copy
+        self._job = self._defragmentation
         return self._job
 
     def finish_defragment(self, job: Job) -> tuple[Defragmented, Job]:
@@ -338,11 +340,11 @@ class LmdbBackend:
         before = self._size_bytes
         if job.replacement is None and not job.failure:
             return Defragmented(before, job.size_bytes, is_finished=False), CloseJob(None)
-        self._copy = None
+        self._defragmentation = None
         if job.replacement is None:
             return Defragmented(before, before, job.failure), CloseJob(None)
         old = self._environment
-        self._read_from(job.replacement)
+        self._renew_reader(job.replacement)
         self._size_bytes = job.size_bytes
         self._size_in_use_bytes = job.size_in_use_bytes
         old.is_retired = True
@@ -351,7 +353,9 @@ class LmdbBackend:
     def adopt(self, path: str) -> Job:
         assert self._job is None
         if not os.path.exists(path):
-            raise FatalError(f"the received database {path} is gone. {RESTORE_HINT}")
+            raise FatalError(
+                f"the received database {path} is gone, so it can't be installed. {RESTORE_HINT}"
+            )
         old = self._environment
         replacement = Environment(path, self._map_size_bytes)
         with lmdb_errors(f"cannot replace the backend with {path}"):
@@ -361,11 +365,11 @@ class LmdbBackend:
         self._active = WriteBuffer()
         self._records = self._active.records
         self._scrub = None
-        self._read_from(replacement)
+        self._renew_reader(replacement)
         self._read_state()
         old.is_retired = True
-        copy = self._copy
-        self._copy = None
+        copy = self._defragmentation
+        self._defragmentation = None
         return CloseJob(None if old.snapshots else old, copy)
 
     def _new_getter(self) -> Callable[[bytes], bytes | None]:
@@ -374,7 +378,7 @@ class LmdbBackend:
         get: Callable[[bytes], bytes | None] = self._reader.cursor().get
         return get
 
-    def _read_from(self, environment: Environment) -> None:
+    def _renew_reader(self, environment: Environment) -> None:
         """Replace the read transaction with a new one, which sees the newest commit and no longer
         keeps old pages from being reused."""
         self._reader.abort()
@@ -427,4 +431,4 @@ class LmdbBackend:
 
     def close(self) -> None:
         self._reader.abort()
-        CloseJob(self._environment, self._copy).run(api.NO_PAUSE)
+        CloseJob(self._environment, self._defragmentation).run(api.NO_PAUSE)

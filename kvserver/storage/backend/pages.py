@@ -1,7 +1,7 @@
 """Reads the pages of an LMDB file without LMDB, and checks their structure.
 
-LMDB trusts its file: a damaged page ends in an assertion or a signal. This reader uses `pread` and
-checks every offset. Unlike `lmdb.verify`, it yields the rows, checks the keys of branch pages
+LMDB doesn't validate its file, so a damaged page can crash the process. This reader uses `pread`
+and checks every offset. Unlike `lmdb.verify`, it yields the rows, checks the keys of branch pages
 against their children, and can continue after damage.
 
 The layout is that of LMDB 0.9 on 64-bit machines. Pages 0 and 1 describe the last two transactions.
@@ -30,7 +30,8 @@ NODE_BYTES: Final = 8
 PAGE_NUMBER_BYTES: Final = 8
 PAGE_SIZES: Final = (4096, 8192, 16384, 32768)
 UNWRITTEN_PAGES_MAX: Final = 1 << 24
-"""LMDB doesn't write pages that a transaction has freed again, so a file may lack its last ones."""
+"""The maximum number of pages that may be missing at the end of a valid file. LMDB doesn't write
+pages that a transaction has allocated and freed again."""
 DEPTH_MAX: Final = 32
 NO_PAGE: Final = (1 << 64) - 1
 # Flags of pages, of nodes and of trees.
@@ -54,7 +55,7 @@ class Tree(NamedTuple):
     """LMDB's description of a B+ tree."""
 
     page_bytes: int
-    """Only set for the free list."""
+    """The file's page size. LMDB stores it only in the tree of the free list."""
     flags: int
     depth: int
     branch_pages: int
@@ -87,7 +88,8 @@ def read_meta(descriptor: int, number: int) -> Meta | None:
 
 
 def newest_meta(descriptor: int) -> Meta:
-    """Return the meta page that LMDB uses. Raises `DamagedDatabase` unless both are valid."""
+    """Return the newer of the file's two meta pages. Raises `DamagedDatabase` if either page is
+    invalid."""
     even = read_meta(descriptor, 0)
     odd = read_meta(descriptor, 1)
     if even is None or odd is None:
@@ -110,9 +112,11 @@ def _read(descriptor: int, size: int, offset: int) -> bytes:
 
 
 class Pages:
-    """Reads the trees of one transaction, each of them once.
+    """Reads the B+ trees of one LMDB transaction. Read each tree only once, because a page that is
+    visited twice counts as damage.
 
-    Damage raises `DamagedDatabase`. With `skips_damage`, it is added to `problems` instead."""
+    Damage raises `DamagedDatabase`. With `skips_damage`, the damage is described in `problems`
+    instead, and reading continues."""
 
     def __init__(self, descriptor: int, meta: Meta, *, skips_damage: bool = False) -> None:
         self.meta = meta
@@ -123,13 +127,13 @@ class Pages:
         self._is_seen = bytearray(meta.last_page + 1)
         for number in range(META_PAGES):
             self._is_seen[number] = 1
-        self._seen = 0
+        self._seen_count = 0
         self._tree = meta.main
 
     def leaves(self, tree: Tree) -> Iterator[list[Pair]]:
         """Yield the rows of a tree, a page at a time."""
         self._tree = tree
-        seen_before = self._seen
+        seen_before = self._seen_count
         rows = 0
         if tree is self.meta.free:
             has_valid_flags = (tree.flags & TREE_FLAGS) == INTEGER_KEYS
@@ -142,7 +146,7 @@ class Pages:
                 rows += len(leaf)
                 yield leaf
         pages = tree.branch_pages + tree.leaf_pages + tree.overflow_pages
-        if rows != tree.rows or self._seen - seen_before != pages:
+        if rows != tree.rows or self._seen_count - seen_before != pages:
             self._report(f"the tree at page {tree.root} has the wrong number of rows or pages")
 
     def check_free_list(self) -> None:
@@ -156,7 +160,7 @@ class Pages:
             if not has_valid_length or not is_descending:
                 self._report("the free list is invalid")
             for page in pages:
-                self._claim(page, 1)
+                self._mark_seen(page, 1)
         if not self._is_seen[-1]:
             self._report("the last page is neither used nor free")
 
@@ -172,20 +176,20 @@ class Pages:
             raise damaged(problem)
         self.problems.append(problem)
 
-    def _claim(self, first: int, count: int) -> bool:
+    def _mark_seen(self, first: int, count: int) -> bool:
         """Mark pages as seen. Return False if they don't exist or were seen before."""
         if first + count > len(self._is_seen) or any(self._is_seen[first : first + count]):
             self._report(f"page {first} is used twice or doesn't exist")
             return False
         self._is_seen[first : first + count] = b"\1" * count
-        self._seen += count
+        self._seen_count += count
         return True
 
     def _walk(
         self, number: int, depth: int, low: bytes, high: bytes | None
     ) -> Iterator[list[Pair]]:
         """Yield the leaves below a page, whose keys must be in [low, high)."""
-        nodes = self._nodes(number, BRANCH if depth > 1 else LEAF)
+        nodes = self._read_nodes(number, BRANCH if depth > 1 else LEAF)
         keys = [key for key, _ in nodes]
         if self._tree is self.meta.free and sys.byteorder == "little":
             keys = [key[::-1] for key in keys]  # so that integer keys sort as bytes
@@ -204,7 +208,7 @@ class Pages:
             end = keys[at + 1] if at + 1 < len(keys) else high
             yield from self._walk(int.from_bytes(child_page), depth - 1, keys[at], end)
 
-    def _nodes(self, number: int, kind: int) -> list[Pair]:
+    def _read_nodes(self, number: int, kind: int) -> list[Pair]:
         """Return the keys and values of a leaf, or the keys and page numbers of a branch."""
         size = self._page_bytes
         page = b""
@@ -215,7 +219,7 @@ class Pages:
         if len(page) != size or not has_valid_bounds or page_id != number or flags != kind:
             self._report(f"page {number} is missing or invalid")
             return []
-        if not self._claim(number, 1):
+        if not self._mark_seen(number, 1):
             return []
         offsets = unpack_from(f"={(free_start - HEADER_BYTES) // 2}H", page, HEADER_BYTES)
         nodes: list[Pair] = []
@@ -247,7 +251,7 @@ class Pages:
             child_page = flags << 32 | size
             nodes.append((key, child_page.to_bytes(PAGE_NUMBER_BYTES, "big")))
         elif flags == LARGE_VALUE:
-            nodes.append((key, self._large_value(page[key_end:end], size)))
+            nodes.append((key, self._read_large_value(page[key_end:end], size)))
         else:
             is_table = self._tree is self.meta.main and size == TREE.size
             expected_flags = TABLE if is_table else 0
@@ -256,7 +260,7 @@ class Pages:
         node_bytes = end - offset
         return node_bytes + node_bytes % 2  # nodes are padded to an even size
 
-    def _large_value(self, reference: bytes, size: int) -> bytes:
+    def _read_large_value(self, reference: bytes, size: int) -> bytes:
         number = int.from_bytes(reference, sys.byteorder)
         page_bytes = self._page_bytes
         data = b""
@@ -265,7 +269,7 @@ class Pages:
         page_id, flags, count = _OVERFLOW_HEADER.unpack_from(data.ljust(HEADER_BYTES, b"\0"))
         is_whole = HEADER_BYTES + size == len(data) <= count * page_bytes
         if is_whole and page_id == number and flags == OVERFLOW:
-            self._claim(number, count)
+            self._mark_seen(number, count)
         else:
             self._report(f"page {number} is missing or invalid")
         return data[HEADER_BYTES:]

@@ -38,7 +38,8 @@ class ReadAheadJob:
     def run(self) -> None:
         before = major_faults()
         upcoming = self.upcoming
-        # Only a running job has a transaction: LMDB allows 126, and any number of jobs may wait.
+        # Begin the transaction here and not in `__init__`, because LMDB allows only 126 readers,
+        # and more jobs than that may be queued.
         with lmdb_errors("cannot read the backend"), self._environment.begin_read() as txn:
             cursor = txn.cursor()
             if isinstance(upcoming, Span):

@@ -23,7 +23,8 @@ STEP_BYTES: Final = 1024 * 1024
 
 
 class Scrub:
-    """The position of a pass. Used only on the event loop."""
+    """One pass that verifies the checksums of all rows, in short steps. Used only on the event
+    loop."""
 
     def __init__(
         self, environment: Environment, txn: lmdb.Transaction[bytes], step_rows: int
@@ -33,7 +34,7 @@ class Scrub:
         """The tables that aren't finished. The first one is being read."""
         self._expected = environment.totals.copy().tables
         self._found = Tally()
-        self._after = b""
+        self._last_verified_key = b""
         cursor = txn.cursor(environment.tables[KEY])
         self._last_record = cursor.key() if cursor.last() else b""
 
@@ -41,34 +42,34 @@ class Scrub:
         """Return the records that the next step reads, if it reads the key table."""
         if self.tables[0] != KEY:
             return None
-        return Span(self._after, self._last_record, self._step_rows)
+        return Span(self._last_verified_key, self._last_record, self._step_rows)
 
     def step(self, environment: Environment, txn: lmdb.Transaction[bytes]) -> int:
         """Verify the next rows, and return their number. Raises `DamagedDatabase`."""
         table = self.tables[0]
         cursor = txn.cursor(environment.tables[table])
-        has_rows = cursor.set_range(self._after)
-        if has_rows and cursor.key() == self._after:
+        has_rows = cursor.set_range(self._last_verified_key)
+        if has_rows and cursor.key() == self._last_verified_key:
             has_rows = cursor.next()
         rows = cursor.iternext() if has_rows else iter(())
         if table == KEY:
             rows = takewhile(lambda row: row[0] <= self._last_record, rows)
         piece = next(bounded_slices(rows, self._step_rows, STEP_BYTES), [])
         if piece:
-            CHECKSUMS[table].pairs(piece, self._after)
+            CHECKSUMS[table].pairs(piece, self._last_verified_key)  # raises if a row is damaged
             self._found.add_rows(piece)
-            self._after = piece[-1][0]
+            self._last_verified_key = piece[-1][0]
         else:
             self._found.expect(self._expected[table], table)
             self.tables.pop(0)
             self._found = Tally()
-            self._after = b""
+            self._last_verified_key = b""
         return len(piece)
 
     def note(self, changes: Iterable[Change]) -> None:
         """Adjust the expected totals for a flush's changes to rows that this pass will read."""
         for table, key, rows, digest in changes:
-            is_read = table == self.tables[0] and key <= self._after
+            is_read = table == self.tables[0] and key <= self._last_verified_key
             is_for_next_pass = table == KEY and key > self._last_record
             if not is_read and not is_for_next_pass:
                 self._expected[table].add(rows, digest)

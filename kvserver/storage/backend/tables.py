@@ -31,7 +31,7 @@ SMALL_TABLES: Final = (
 """All tables except the key table. Their rows are changed with `put` and `delete`."""
 TABLES: Final = (KEY, *SMALL_TABLES)
 
-# Keys of `meta` that the backend itself writes, always in the transaction of their effects.
+# Keys of `meta` that the backend itself writes, in one transaction with the applied changes.
 CONSISTENT_INDEX: Final = b"consistent_index"
 TERM: Final = b"term"
 CONF_STATE: Final = b"confState"

@@ -29,8 +29,9 @@ class FixedBump:
 
 @dataclass(frozen=True, slots=True)
 class ClockBump:
-    """Derives the revision from the time, so that each restore starts above all earlier clusters,
-    whichever backup it uses. Raises `WrongClock` for a time before 2025."""
+    """Derives the restored cluster's revision from the current time. So even a cluster that is
+    restored from an old backup starts above the revisions of all earlier clusters. Raises
+    `WrongClock` for a time before 2025."""
 
     unix_seconds: float
 
@@ -43,8 +44,9 @@ class ClockBump:
 
     def revision_after(self, backup_revision: int) -> int:
         revision = int((self.unix_seconds - REVISION_EPOCH_SECONDS) * REVISIONS_PER_SECOND)
-        # A backup is ahead of the clock after a very large --bump-revision, for example. Unlike
-        # adding to the backup's revision, doubling gives older and newer backups the same result.
+        # The backup's revision may be higher, e.g. after a very large --bump-revision. Then double
+        # the revision from the clock. Adding to the backup's revision instead would let a restore
+        # from an older backup start at a lower revision.
         while revision <= backup_revision:
             revision *= 2
         return revision

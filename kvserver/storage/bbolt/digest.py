@@ -70,11 +70,12 @@ class SnapshotFile:
         if expected != actual.digest():
             # Go prints bytes as numbers in brackets. Scripts match the text before them.
             raise ImageError(
-                f"expected sha256 {_numbers(expected)}, got {_numbers(actual.digest())}"
+                f"expected sha256 {_format_like_go(expected)}, "
+                f"got {_format_like_go(actual.digest())}"
             )
 
 
-def _numbers(data: bytes) -> str:
+def _format_like_go(data: bytes) -> str:
     return f"[{' '.join(map(str, data))}]"
 
 

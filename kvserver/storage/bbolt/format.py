@@ -1,11 +1,13 @@
 """The bbolt file format, version 2: definitions that the reader and the writer share
 (spec/bbolt.md §1). In this package, labels such as (F4) are rules of that page.
 
-All integers are little-endian. Page n starts at byte n x page size. A page has a header (id,
-flags, count, overflow); with overflow o it covers o + 1 page numbers. Pages 0 and 1 are metas: the
-valid one with the higher txid counts. Trees are made of branch pages (first key of the child,
-child) and leaf pages (flags, key, value); a value with the bucket flag is a bucket's header,
-followed by a small leaf page when the bucket is inline.
+All integers are little-endian. Page n starts at byte n * page size. Each page has a header (id,
+flags, count, overflow). `overflow` is the number of following pages that belong to this page.
+Pages 0 and 1 are meta pages. A reader uses the valid meta page with the higher transaction ID.
+
+A tree consists of branch pages and leaf pages. A branch element holds a child's first key and page
+number. A leaf element holds flags, a key and a value. If the bucket flag is set, the value is a
+bucket's header. A small bucket is *inline*: its only leaf page follows that header.
 """
 
 from __future__ import annotations

@@ -46,14 +46,14 @@ _SEPARATOR_OFFSET: Final = 8
 """The position of the `_` in a revision key."""
 FLUSH_ROWS = 50_000
 """The number of imported rows per flush. It is high because the import waits for each flush."""
-PASSED_TABLES = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, LEASE)
+COPIED_TABLES = (ALARM, AUTH, AUTH_ROLES, AUTH_USERS, LEASE)
 ROW_MESSAGES: dict[str, type[Message]] = {
     AUTH_ROLES: auth_pb2.Role,
     AUTH_USERS: auth_pb2.User,
     LEASE: lease_pb2.Lease,
 }
 NUMBER_ROWS = ((AUTH, b"authRevision"), (META, CONSISTENT_INDEX), (META, TERM))
-PASSED_META = (FINISHED_COMPACT_REVISION, SCHEDULED_COMPACT_REVISION)
+COPIED_META_KEYS = (FINISHED_COMPACT_REVISION, SCHEDULED_COMPACT_REVISION)
 
 
 class Importer:
@@ -62,7 +62,7 @@ class Importer:
     def __init__(self, backend: Backend, extra_tables: Sequence[str] = ()) -> None:
         """`extra_tables` names tables to import that are normally skipped as cluster-specific."""
         self._backend = backend
-        self._tables = (*PASSED_TABLES, *extra_tables)
+        self._tables = (*COPIED_TABLES, *extra_tables)
         self._last_revision = b""
 
     def run(
@@ -85,13 +85,13 @@ class Importer:
         """Put the next rows of the table `name` into the backend's buffer. Raises ImageError."""
         table = name.decode(errors="replace")
         if table == KEY:
-            self._records(rows)
+            self._import_records(rows)
         elif table in self._tables:
-            self._rows(table, rows)
+            self._import_rows(table, rows)
         elif table == META:
-            self._meta(rows)
+            self._import_meta(rows)
         elif table == CLUSTER:
-            self._cluster(rows)
+            self._import_cluster(rows)
 
     def flush(self) -> None:
         job = self._backend.begin_flush()
@@ -106,13 +106,13 @@ class Importer:
             backend.pending_bytes >= FLUSH_BYTES_MAX or backend.pending_records >= FLUSH_RECORDS_MAX
         )
 
-    def _records(self, rows: list[Pair]) -> None:
+    def _import_records(self, rows: list[Pair]) -> None:
         append = self._backend.append
         for revision, record in rows:
             has_valid_length = PUT_LENGTH <= len(revision) <= TOMBSTONE_LENGTH
             if not has_valid_length or revision[_SEPARATOR_OFFSET] != ord("_"):
                 raise ImageError(
-                    f"the key bucket holds {_short(revision)}, which is not a revision"
+                    f"the key bucket holds {_short_hex(revision)}, which is not a revision"
                 )
             try:
                 create_revision, version, _ = numbers_of(record)
@@ -122,31 +122,34 @@ class Importer:
                 ) from None
             # All three must fit a signed 64-bit integer, and the version needs room to grow.
             if revision[0] >> 7 or create_revision >> 63 or version >> 62:
-                raise ImageError(f"the record at {_short(revision)} has a number out of range")
+                raise ImageError(
+                    f"the record at {_short_hex(revision)} has a revision or version "
+                    "number out of range"
+                )
             append(revision, record)
             self._last_revision = revision
 
-    def _rows(self, table: str, rows: Iterable[Pair]) -> None:
+    def _import_rows(self, table: str, rows: Iterable[Pair]) -> None:
         for key, value in rows:
             if full_name(stored_key(key), value) != key:
                 raise ImageError(f"{table} holds a key of {len(key)} bytes, which is too long")
             _check_row(table, key, value)
             self._backend.put(table, key, value)
 
-    def _meta(self, rows: Iterable[Pair]) -> None:
+    def _import_meta(self, rows: Iterable[Pair]) -> None:
         for key, value in rows:
             _check_row(META, key, value)
-            if key not in PASSED_META:
+            if key not in COPIED_META_KEYS:
                 continue
             if len(value) != PUT_LENGTH:
-                raise ImageError(f"{key.decode()} is {_short(value)}, which is not a revision")
+                raise ImageError(f"{key.decode()} is {_short_hex(value)}, which is not a revision")
             self._backend.put(META, key, value)
 
-    def _cluster(self, rows: Iterable[Pair]) -> None:
+    def _import_cluster(self, rows: Iterable[Pair]) -> None:
         for key, value in rows:
             if key == CLUSTER_VERSION_KEY and not _is_valid_version(value):
                 continue  # the new cluster decides its version
-            self._rows(CLUSTER, [(key, value)])
+            self._import_rows(CLUSTER, [(key, value)])
 
     def _bump(self, bump: Bump) -> None:
         """Raise the revision with an empty record, and mark all earlier revisions as compacted."""
@@ -173,7 +176,7 @@ def _check_row(table: str, key: bytes, value: bytes) -> None:
         elif (table, key) == (META, CONF_STATE) and value:
             decode_conf_state(value)
     except (DecodeError, ValueError):
-        raise ImageError(f"{table} holds an unreadable record at {_short(key)}") from None
+        raise ImageError(f"{table} holds an unreadable record at {_short_hex(key)}") from None
 
 
 def _is_valid_version(version: bytes) -> bool:
@@ -192,5 +195,5 @@ def _is_valid_version(version: bytes) -> bool:
     return len(numbers) == 3
 
 
-def _short(data: bytes) -> str:
+def _short_hex(data: bytes) -> str:
     return data[:32].hex() or "nothing"

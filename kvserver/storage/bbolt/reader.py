@@ -303,12 +303,12 @@ def _inline_elements(name: bytes, page: bytes) -> Leaf:
 
 
 def leaf_elements(page: bytes, count: int, where: str, low: bytes, high: bytes | None) -> Leaf:
-    """Parse the elements of a leaf page. Raises ImageError if they are out of
-    bounds or out of order."""
+    """Parse the `count` elements of a leaf page, whose keys must be in [low, high). Raises
+    `ImageError` for an invalid or misplaced element. `where` names the page in that error."""
     data_at = HEADER_BYTES + count * ELEMENT_BYTES
     if data_at > len(page):
         raise ImageError(f"corrupt image, {where}: invalid element count {count}")
-    # Hot: once per record; one unpack for the whole array.
+    # For speed, unpack all elements in one call. Each element consists of four numbers.
     numbers: tuple[int, ...] = struct.unpack_from(f"<{4 * count}I", page, HEADER_BYTES)
     keys: list[bytes] = []
     pairs: list[Pair] = []
@@ -338,8 +338,8 @@ def leaf_elements(page: bytes, count: int, where: str, low: bytes, high: bytes |
 def branch_elements(
     page: bytes, count: int, where: str, low: bytes, high: bytes | None
 ) -> list[tuple[bytes, int]]:
-    """Parse a branch page into (key, child page) pairs. Raises ImageError if they are out of
-    bounds or out of order."""
+    """Parse a branch page into (key, child page) pairs. The keys must be in [low, high). Raises
+    `ImageError` for an invalid or misplaced element. `where` names the page in that error."""
     data_at = HEADER_BYTES + count * ELEMENT_BYTES
     if not count or data_at > len(page):
         raise ImageError(f"corrupt image, {where}: invalid element count {count}")

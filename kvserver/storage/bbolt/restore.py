@@ -74,8 +74,8 @@ class NewCluster:
 
 
 def random_token() -> str:
-    """Return a token that gives a cluster new IDs. With the old IDs, a member of the old cluster
-    could append its log to that of the restored member."""
+    """Return a random cluster token, which gives the restored cluster and its members new IDs. If
+    they kept their IDs, a running member of the old cluster could send them its log entries."""
     return os.urandom(16).hex()
 
 
@@ -96,7 +96,7 @@ def restore(
     for an invalid snapshot, or `OSError`; the target is then unchanged."""
     refuse_used_target(fs, target)
     with _locked_staging_root(fs, target) as root, ExitStack() as on_error:
-        staging = _staging(target, root)
+        staging = _staging_layout(target, root)
         _remove(fs, staging.member)  # left by a restore that was killed
         on_error.callback(_remove, fs, staging.member)
         lock = prepare(fs, staging, log)
@@ -106,7 +106,8 @@ def restore(
                     staging, contents, cluster, bump, open_backend, on_progress
                 )
             if _has_separate_wal_directory(target):
-                _refuse_used_wal(fs, target)  # again, because the lock doesn't cover it
+                # Check again, because the lock doesn't protect a separate WAL directory.
+                _refuse_used_wal(fs, target)
                 existed = fs.exists(target.wal)
                 on_error.callback(_remove_wal, fs, target.wal, keeps_directory=existed)
             _create_wal(fs, staging, cluster, snapshot, segment_bytes)
@@ -122,18 +123,18 @@ def refuse_used_target(fs: FileSystem, target: DataDir) -> None:
     has_link = os.path.islink(os.path.join(target.root, STAGING_NAME))
     has_separate_wal = _has_separate_wal_directory(target)
     wal_name = os.path.relpath(target.wal, target.root) if has_separate_wal else ""
-    if has_link or not _is_free(fs, target.root, STAGING_NAME, wal_name):
+    if has_link or not _is_missing_or_empty(fs, target.root, STAGING_NAME, wal_name):
         raise RestoreRefused(f'data-dir "{target.root}" not empty or could not be read')
     if has_separate_wal:
         _refuse_used_wal(fs, target)
 
 
 def _refuse_used_wal(fs: FileSystem, target: DataDir) -> None:
-    if not _is_free(fs, target.wal):
+    if not _is_missing_or_empty(fs, target.wal):
         raise RestoreRefused(f'wal-dir "{target.wal}" not empty or could not be read')
 
 
-def _is_free(fs: FileSystem, path: str, *ignored: str) -> bool:
+def _is_missing_or_empty(fs: FileSystem, path: str, *ignored: str) -> bool:
     allowed = {LOST_AND_FOUND, *ignored}
     return not fs.exists(path) or (fs.is_dir(path) and set(fs.listdir(path)) <= allowed)
 
@@ -161,10 +162,13 @@ def _locked_staging_root(fs: FileSystem, target: DataDir) -> Iterator[str]:
     handle = fs.open(lock)
     if not fs.lock(handle):
         fs.close(handle)
-        raise RestoreRefused(f'another restore into "{target.root}" is running')
+        raise RestoreRefused(
+            f'another restore into "{target.root}" is running: wait for it to finish'
+        )
     try:
-        with closing_handle(fs, handle):  # NFS can't delete a directory that has an open file
-            refuse_used_target(fs, target)  # again, now that no other restore can finish
+        # Close the lock file first, because NFS can't delete a directory that has an open file.
+        with closing_handle(fs, handle):
+            refuse_used_target(fs, target)  # check again: another restore may have just finished
             yield root
     finally:
         _remove(fs, root)
@@ -173,7 +177,7 @@ def _locked_staging_root(fs: FileSystem, target: DataDir) -> Iterator[str]:
     fs.sync_dir(target.root)
 
 
-def _staging(target: DataDir, root: str) -> DataDir:
+def _staging_layout(target: DataDir, root: str) -> DataDir:
     """Return the paths that `target` has while it is being built in `root`."""
     if _has_separate_wal_directory(target):
         return DataDir.at(root, target.wal)
@@ -181,7 +185,7 @@ def _staging(target: DataDir, root: str) -> DataDir:
 
 
 def _remove_wal(fs: FileSystem, path: str, *, keeps_directory: bool) -> None:
-    if keeps_directory:  # it may be a mount point
+    if keeps_directory:  # only empty the directory, because it may be a mount point
         for name in set(fs.listdir(path)) - {LOST_AND_FOUND}:
             fs.unlink(os.path.join(path, name))
     else:
@@ -219,7 +223,8 @@ def _fill_backend(
         backend.set_applied_position(index, FIRST_TERM, encode_conf_state(conf_state))
         membership = Membership(backend)
         membership.restore()
-        if membership.downgrade_target:  # no member could join the new cluster
+        if membership.downgrade_target:
+            # Cancel the old cluster's downgrade, because it would keep members from joining.
             membership.set_downgrade("")
         importer.flush()
         return RaftSnapshot(index, FIRST_TERM, conf_state, encode_legacy_image(membership))

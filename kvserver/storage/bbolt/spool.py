@@ -30,8 +30,10 @@ SYNC_BYTES = 8 * 1024 * 1024
 """The temporary file is synced in pieces of this size. Otherwise the kernel would flush hundreds of
 megabytes at once and delay the WAL's syncs."""
 BURST_BYTES = 2 * WAL_SEGMENT_BYTES
-"""The disk space that the member can take between two checks: a WAL segment and a flush."""
+"""The disk space that the member's own writes may use between two checks of the free space. It
+allows for one new WAL segment and one flush."""
 CHECK_SECONDS = 0.02
+"""The interval at which the free disk space is checked while a snapshot is being sent."""
 STEP_RECORDS = 250
 """The number of records that are copied into a backup before other requests can run. Copying them
 takes about 0.3 ms."""
@@ -114,8 +116,10 @@ class SpoolFile:
         self._failure: tuple[object, ...] = ()
 
     def _require_space(self, new_bytes: int, file_bytes: int) -> None:
-        """Raise OSError unless `new_bytes` and a margin fit on the disk. The margin is at most the
-        file's size, so that a small database can still be saved from a nearly full disk."""
+        """Raise OSError unless the disk has room for `new_bytes` plus a safety margin.
+
+        The margin is `BURST_BYTES`, or the snapshot's size `file_bytes` if that is smaller. So a
+        small database can still be saved when the disk is nearly full."""
         require_space(RealFileSystem(), self._directory, new_bytes + min(file_bytes, BURST_BYTES))
 
     def write(self, pages: bytes) -> None:
@@ -125,9 +129,10 @@ class SpoolFile:
         self._written_bytes += len(pages)
 
     def complete(self, metas: bytes) -> None:
-        """Write the meta pages, sync the file, and start to watch the space. Raises OSError."""
+        """Write the meta pages, sync the file, and start the thread that watches the free disk
+        space. Raises OSError."""
         self._write_at(metas, 0)
-        system.sync_data(self._file.fileno())  # reports a failed write
+        system.sync_data(self._file.fileno())  # raises if an earlier write didn't reach the disk
         threading.Thread(target=self._watch_space, name="snapshot-space", daemon=True).start()
 
     def _watch_space(self) -> None:
@@ -141,6 +146,8 @@ class SpoolFile:
                     self._file.close()
 
     def _make_room(self) -> None:
+        """If the disk is nearly full, free the part of the file that was already read. Raises
+        OSError if that isn't enough."""
         try:
             self._require_space(0, self._written_bytes)
         except OSError:

@@ -95,16 +95,19 @@ class BranchLevel:
     def add(self, child: Child) -> Child | None:
         """Add a child. If that completes a branch page, write the page and return it."""
         key, _ = child
-        need = ELEMENT_BYTES + len(key)
+        element_bytes = ELEMENT_BYTES + len(key)
         written = None
-        if self._bytes + need > self._pages.page_bytes and len(self.pending) >= CHILDREN_MIN:
+        if (
+            self._bytes + element_bytes > self._pages.page_bytes
+            and len(self.pending) >= CHILDREN_MIN
+        ):
             last = self.pending.pop()
             written = self.write()
             self.pending = [last]
             last_key, _ = last
             self._bytes = HEADER_BYTES + ELEMENT_BYTES + len(last_key)
         self.pending.append(child)
-        self._bytes += need
+        self._bytes += element_bytes
         return written
 
     def write(self) -> Child:
@@ -141,7 +144,7 @@ class TreeWriter:
         for pair in pairs:
             key, value = pair
             if key <= last or len(key) > KEY_BYTES_MAX:
-                # etcd doesn't check the order later; it would just not find the keys (F12).
+                # Fail here, because etcd would accept the file but not find such keys (F12).
                 raise ValueError(f"key {key[:32].hex()} is out of order or too long for an image")
             last = key
             used += ELEMENT_BYTES + len(key) + len(value)
@@ -158,14 +161,16 @@ class TreeWriter:
         that gets the pair."""
         page = self._pages.page_bytes
         key, value = pair
-        need = ELEMENT_BYTES + len(key) + len(value)
-        if self._leaf and not self._may_grow(used, used - need):
+        element_bytes = ELEMENT_BYTES + len(key) + len(value)
+        if self._leaf and not self._may_grow(used, used - element_bytes):
             self._add_to_parent(self._write_leaf())
-            used = HEADER_BYTES + need
+            used = HEADER_BYTES + element_bytes
         return used, _pages_for(used, page) * page
 
     def _may_grow(self, used: int, used_before: int) -> bool:
-        """Whether to add pages to the leaf, because ending it at `used_before` wastes space."""
+        """Whether the current leaf should get more pages for the next pair. That is the case if
+        ending the leaf now would waste space, and if the leaf stays within `LEAF_PAGES_MAX`. `used`
+        and `used_before` are the leaf's size in bytes with and without the pair."""
         page = self._pages.page_bytes
         unused_bytes = _pages_for(used_before, page) * page - used_before
         return unused_bytes > page // WASTE_PARTS and used <= LEAF_PAGES_MAX * page

@@ -104,7 +104,8 @@ class Compactions:
         scheduled = self._stored_revision(SCHEDULED_COMPACT_REVISION)
         if scheduled <= self.finished_revision:
             return None
-        # Some records may be removed already, so the hash would differ from other members' (X5).
+        # Don't keep this job's hash. Some records may be removed already, so the hash would differ
+        # from that of other members (X5).
         self.jobs.append(CompactionJob(self, scheduled, self.finished_revision, hashes=False))
         return self.jobs[0]
 
@@ -146,10 +147,10 @@ class CompactionJob:
     __slots__ = (
         "_bound",
         "_compactions",
-        "_hashes",
+        "_keeps_hash",
         "_limits",
         "_next_key",
-        "_oldest",
+        "_oldest_removed",
         "_removable",
         "_scan",
         "is_finished",
@@ -165,13 +166,13 @@ class CompactionJob:
         self.last_step = CompactionStep()
         self._compactions = compactions
         self._limits = compactions.limits
-        self._hashes = hashes
+        self._keeps_hash = hashes
         self._bound = bound_after(revision)
         self._next_key: bytes | None = b""
         """The next key to compact in the key index, or None when all keys are done."""
         self._removable = _RevisionSet()
         """Revisions that are removed from the index, but not yet from the backend."""
-        self._oldest = self._bound
+        self._oldest_removed = self._bound
         """The oldest revision that this compaction removes. The scan of the backend starts there,
         unless a hash of all records is needed."""
         step_records = min(
@@ -191,7 +192,8 @@ class CompactionJob:
         if compactions.jobs[0] is not self:
             compactions.jobs[0].step()
         elif index.deletions and index.deletions[0].main <= self.revision:
-            index.step_deletions()  # the first pass needs these tombstones in the histories
+            # Finish large deletions first, because the compaction needs their tombstones.
+            index.step_deletions()
         elif compactions.open_reads.is_any_below(self.revision):
             self.last_step = WAITED
         elif self._next_key is not None:
@@ -204,8 +206,9 @@ class CompactionJob:
         """Return the range of records that the next step reads, or None if it reads none."""
         return self._scan.upcoming() if self._next_key is None else None
 
-    def _next_keys(self) -> list[tuple[bytes, KeyHistory, int]]:
-        """The next keys to compact, as (key, history, number of revisions to remove)."""
+    def _take_next_keys(self) -> list[tuple[bytes, KeyHistory, int]]:
+        """Return the next keys to compact, as (key, history, number of revisions to remove), and
+        move `_next_key` past them."""
         batch: list[tuple[bytes, KeyHistory, int]] = []
         keys_seen = 0
         histories_seen = 0
@@ -231,14 +234,14 @@ class CompactionJob:
 
     def _remove_from_index(self) -> None:
         removed: list[RevisionKey] = []
-        for key, history, count in self._next_keys():
+        for key, history, count in self._take_next_keys():
             for revision in key_history.revisions(history, 0, count):
                 self._removable.shard(revision).add(revision)
                 removed.append(revision)
             self._compactions.index.remove_oldest(key, history, count)
-        if not self._hashes:
-            self._oldest = min([self._oldest, *removed])
-            self._scan.skip_to(self._oldest)
+        if not self._keeps_hash:
+            self._oldest_removed = min([self._oldest_removed, *removed])
+            self._scan.skip_to(self._oldest_removed)
 
     def _remove_from_backend(self) -> None:
         compactions = self._compactions
@@ -256,4 +259,4 @@ class CompactionJob:
                 min(read_bytes, len(revisions) * BACKEND_PAGE_BYTES),
             )
         if self.is_finished:
-            compactions.finish(self, self._scan.result() if self._hashes else None)
+            compactions.finish(self, self._scan.result() if self._keeps_hash else None)

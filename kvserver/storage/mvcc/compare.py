@@ -26,14 +26,15 @@ _NOT_EQUAL: Final[int] = rpc_pb2.Compare.NOT_EQUAL
 
 
 _MISSING: Final = kv_pb2.KeyValue()
-KEY_COST: Final = 5
+KEY_COMPARE_MICROSECONDS: Final = 5
 """The estimated microseconds for a compare of one key that reads no record."""
 
 Stored = TypeVar("Stored", int, bytes)
 
 
 class Comparer:
-    """Evaluates compares at one revision. `answer` gets the records to preload from disk."""
+    """Evaluates the compares of a transaction at one revision. If records must first be loaded from
+    disk, it lists them in `answer.upcoming`."""
 
     def __init__(self, store: Store, revision: int, answer: Answer) -> None:
         self.holds = True
@@ -51,8 +52,8 @@ class Comparer:
                 yield from self._evaluate_range(compare)
             else:
                 stored, given = _indexed_numbers(store, compare)
-                self.holds = _relates(compare.result, stored, given)
-                yield KEY_COST
+                self.holds = _apply_operator(compare.result, stored, given)
+                yield KEY_COMPARE_MICROSECONDS
             if not self.holds:
                 return
 
@@ -69,7 +70,9 @@ class Comparer:
             if compare.target == _MOD:
                 result = compare.result
                 given = compare.mod_revision
-                self.holds = all(_relates(result, main_of(revision), given) for revision in page)
+                self.holds = all(
+                    _apply_operator(result, main_of(revision), given) for revision in page
+                )
             else:
                 for records in fetch(self._store, page, self._answer):
                     self.holds = self.holds and _all_hold(compare, records)
@@ -77,7 +80,7 @@ class Comparer:
                     records.clear()
                     yield cost
             if key is None:
-                yield KEY_COST + len(page)
+                yield KEY_COMPARE_MICROSECONDS + len(page)
             else:
                 yield self._store.limits.page_keys_min
         if is_empty:
@@ -91,16 +94,16 @@ def _all_hold(compare: rpc_pb2.Compare, records: list[bytes]) -> bool:
 def _holds(compare: rpc_pb2.Compare, kv: kv_pb2.KeyValue) -> bool:
     target: int = compare.target
     if target == _VALUE:
-        return _relates(compare.result, kv.value, compare.value)
+        return _apply_operator(compare.result, kv.value, compare.value)
     if target == _MOD:
-        return _relates(compare.result, kv.mod_revision, compare.mod_revision)
+        return _apply_operator(compare.result, kv.mod_revision, compare.mod_revision)
     if target == _CREATE:
-        return _relates(compare.result, kv.create_revision, compare.create_revision)
+        return _apply_operator(compare.result, kv.create_revision, compare.create_revision)
     if target == _VERSION:
-        return _relates(compare.result, kv.version, compare.version)
+        return _apply_operator(compare.result, kv.version, compare.version)
     if target == _LEASE:
-        return _relates(compare.result, kv.lease, compare.lease)
-    return _relates(compare.result, 0, 0)
+        return _apply_operator(compare.result, kv.lease, compare.lease)
+    return _apply_operator(compare.result, 0, 0)
 
 
 def _indexed_numbers(store: Store, compare: rpc_pb2.Compare) -> tuple[int, int]:
@@ -123,7 +126,7 @@ def _indexed_numbers(store: Store, compare: rpc_pb2.Compare) -> tuple[int, int]:
     return 0, 0
 
 
-def _relates(result: int, stored: Stored, given: Stored) -> bool:
+def _apply_operator(result: int, stored: Stored, given: Stored) -> bool:
     if result == _EQUAL:
         return stored == given
     if result == _NOT_EQUAL:

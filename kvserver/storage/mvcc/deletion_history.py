@@ -11,7 +11,8 @@ from kvserver.storage.mvcc.store import Store
 
 
 class DeletionHistory:
-    """The events of the newest revision: those of its `deletions`, and its other `events`.
+    """Provides the watch events of the store's newest revision, which has deleted very many keys.
+    The events of `deletions` are created on demand, and merged with the revision's other `events`.
 
     Later compactions wait until this object is freed. So the keys' previous values stay readable,
     unless a snapshot from the leader replaces the database (spec/watch.md N3)."""

@@ -10,13 +10,13 @@ from kvserver.errors import Compacted, FutureRev
 from kvserver.proto import rpc_pb2
 from kvserver.storage.backend.api import Backend, Pair, Span
 from kvserver.storage.backend.tables import CONF_STATE, CONSISTENT_INDEX, META, TABLES, TERM
-from kvserver.storage.mvcc.hash_scan import HashScan, Kept
+from kvserver.storage.mvcc.hash_scan import HashScan, RecordFilter
 from kvserver.storage.mvcc.index import Index
 from kvserver.storage.mvcc.revision import bound_after
 from kvserver.storage.mvcc.store import Result, Store
 from kvserver.wire.key_value import key_of
 
-_BOOKKEEPING = frozenset((CONSISTENT_INDEX, TERM, CONF_STATE))
+_RAFT_POSITION_KEYS = frozenset((CONSISTENT_INDEX, TERM, CONF_STATE))
 
 
 class HashJob:
@@ -30,7 +30,7 @@ class HashJob:
         self._store = store
         compactions = store.compactions
         compact_revision = store.compact_revision
-        # The hash of a compaction is found by its exact revision only.
+        # Reuse the hash that a compaction has computed, if it is for exactly this revision.
         self.hash = next(
             (stored for stored in compactions.hashes if stored.revision == revision), None
         )
@@ -39,7 +39,7 @@ class HashJob:
                 raise FutureRev
             if 0 < revision < compact_revision:
                 raise Compacted
-            # All records after the compact revision count, so every later compaction has to wait.
+            # Make later compactions wait, because they would remove records that the hash covers.
             self._open_read = compactions.open_reads.begin(compact_revision)
         revision = revision or store.revision
         kept = _live_at(store.index, bound_after(revision))
@@ -70,7 +70,7 @@ class HashJob:
         return self._store.revision, body.SerializeToString()
 
 
-def _live_at(index: Index, bound: bytes) -> Kept:
+def _live_at(index: Index, bound: bytes) -> RecordFilter:
     """Return a filter that keeps each key's newest put before the revision key `bound`."""
 
     def kept(pairs: list[Pair]) -> list[Pair]:
@@ -108,7 +108,7 @@ class BackendHash:
         table, pairs = next_slice
         parts: list[bytes] = []
         for key, value in pairs:
-            if table != META or key not in _BOOKKEEPING:
+            if table != META or key not in _RAFT_POSITION_KEYS:
                 parts += (key, value)
         self._hash = extend_crc(self._hash, b"".join(parts))
         return False

@@ -25,8 +25,9 @@ SEED = extend_crc(0, b"key")
 """The initial hash value: the CRC of the table's name."""
 STEP_BYTES = 2_000_000
 
-Kept = Callable[[list[Pair]], list[Pair]]
-"""A function that keeps only the records that were current at the hashed revision (X2)."""
+RecordFilter = Callable[[list[Pair]], list[Pair]]
+"""A function that returns those of the given records that were current at a certain revision
+(X2)."""
 
 
 class KVHash(NamedTuple):
@@ -46,14 +47,14 @@ class HashScan:
         "_bound",
         "_compact_bound",
         "_compact_revision",
-        "_counted",
+        "_filter_current",
+        "_filter_surviving",
+        "_hash",
         "_hash_of_all",
-        "_kept",
         "_limit",
         "_next",
         "_revision",
         "_step_records",
-        "_survives",
         "last_read",
     )
 
@@ -62,17 +63,18 @@ class HashScan:
         backend: Backend,
         revision: int,
         compact_revision: int,
-        kept: Kept,
+        kept: RecordFilter,
         step_records: int,
-        survives: Kept | None = None,
+        survives: RecordFilter | None = None,
     ) -> None:
+        # `kept` selects the records that are current at `revision`.
         # `survives` selects, among the records up to the compact revision, those that the
         # compaction keeps. It is None if the compaction has already removed all others.
         self._backend = backend
         self._revision = revision
         self._compact_revision = compact_revision
-        self._kept = kept
-        self._survives = survives
+        self._filter_current = kept
+        self._filter_surviving = survives
         self._bound = bound_after(revision)
         self._compact_bound = bound_after(compact_revision)
         self._next = FIRST
@@ -80,7 +82,7 @@ class HashScan:
         self._limit = step_records
         self.last_read: list[Pair] = []
         """The records that the last step has read."""
-        self._counted = SEED
+        self._hash = SEED
         self._hash_of_all: int | None = SEED
         """A second hash, which also covers the records up to the compact revision. It is the result
         if no key exists at the hashed revision. It is set to None once an existing key is found."""
@@ -111,27 +113,26 @@ class HashScan:
         return Span(self._next, self._bound, self._limit)
 
     def result(self) -> KVHash:
-        value = self._counted if self._hash_of_all is None else self._hash_of_all
+        value = self._hash if self._hash_of_all is None else self._hash_of_all
         return KVHash(value, self._compact_revision, self._revision)
 
     def _add(self, pairs: list[Pair]) -> None:
-        below = bisect_left(pairs, self._compact_bound, key=itemgetter(0))
+        old_count = bisect_left(pairs, self._compact_bound, key=itemgetter(0))
         if self._hash_of_all is not None:
-            if self._kept(pairs):
+            if self._filter_current(pairs):
                 self._hash_of_all = None
             else:
-                self._hash_of_all = _crc(self._surviving(pairs, below), self._hash_of_all)
-        if below:
-            pairs = self._kept(pairs[:below]) + pairs[below:]
-        self._counted = _crc(pairs, self._counted)
+                self._hash_of_all = _crc(self._surviving(pairs, old_count), self._hash_of_all)
+        if old_count:
+            pairs = self._filter_current(pairs[:old_count]) + pairs[old_count:]
+        self._hash = _crc(pairs, self._hash)
 
-    def _surviving(self, pairs: list[Pair], below: int) -> list[Pair]:
+    def _surviving(self, pairs: list[Pair], old_count: int) -> list[Pair]:
         """Return `pairs` without the records that a running compaction will remove, so that all
-        members get the same hash. `below` is the number of leading pairs that are old enough to be
-        removed."""
-        if self._survives is None or not below:
+        members get the same hash. Only the first `old_count` pairs are old enough to be removed."""
+        if self._filter_surviving is None or not old_count:
             return pairs
-        return self._survives(pairs[:below]) + pairs[below:]
+        return self._filter_surviving(pairs[:old_count]) + pairs[old_count:]
 
     def _without_tombstones_at_compact_revision(self, pairs: list[Pair]) -> list[Pair]:
         """Drop the tombstones whose revision is the compact revision. Other members may have

@@ -1,8 +1,9 @@
 """The key index: which revisions every key has. Everything here is in memory.
 
 Invariants
-- `live` has the keys that exist now, each with the revision of its newest put, and the pending keys
-  of `deletions` (long_delete.py). The methods of `Index` treat those as deleted.
+- `live` has the keys that exist now, each with the revision of its newest put. It also has
+  *pending* keys: a large deletion has deleted them, but hasn't removed them from the tree yet
+  (long_delete.py). The methods of `Index` treat pending keys as deleted.
 - `dead` has the deleted keys that still have a history, each with the revision of its deletion.
 - Every revision in the index has a record in the backend.
 
@@ -32,7 +33,7 @@ class Index:
 
     __slots__ = (
         "_changes_max",
-        "_deleted",
+        "_recent_long_deletes",
         "_skipped_keys",
         "changes",
         "changes_floor",
@@ -51,7 +52,7 @@ class Index:
         No key is waiting in more than one deletion."""
         self.changes: list[tuple[int, bytes, int]] = []
         """The recent key creations as (revision, key, 1) and deletions as (revision, key, -1)."""
-        self._deleted: list[tuple[int, list[bytes]]] = []
+        self._recent_long_deletes: list[tuple[int, list[bytes]]] = []
         """(revision, keys) of each recent `LongDelete`. These deletions aren't in `changes`."""
         self.changes_floor = 0
         """The index remembers all key creations and deletions after this revision."""
@@ -78,9 +79,9 @@ class Index:
     def begin_deletion(self, deletion: LongDelete) -> None:
         """Mark very many keys as deleted. `step_deletions` removes them from the index later."""
         self.deletions.append(deletion)
-        self._deleted.append((deletion.main, deletion.keys))
-        while sum([len(keys) for _, keys in self._deleted]) > self._changes_max:
-            oldest_revision, _ = self._deleted.pop(0)
+        self._recent_long_deletes.append((deletion.main, deletion.keys))
+        while sum([len(keys) for _, keys in self._recent_long_deletes]) > self._changes_max:
+            oldest_revision, _ = self._recent_long_deletes.pop(0)
             self.changes_floor = max(self.changes_floor, oldest_revision)
 
     def step_deletions(self) -> None:
@@ -142,7 +143,7 @@ class Index:
         tombstone. Return their (key, history) pairs, and the key at which to continue.
 
         The search starts at `key`, and examines up to `limit` existing and `limit` deleted keys."""
-        stop = self._skip(key, None, limit)
+        stop = self._batch_end(key, None, limit)
         candidates = []
         for tree, revisions_min in ((self.live, 1), (self.dead, 0)):
             histories = tree.histories(key, stop)
@@ -167,8 +168,9 @@ class Index:
                 self.live.replace(self.live.revision(), None)
 
     def discard_some(self, count: int) -> bool:
-        """Free about `count` keys of an index that is no longer used; True when it is empty.
-        Freeing a million at once would block the event loop."""
+        """Free about `count` keys of an index that is no longer used, and return whether the index
+        is now empty. Keys are freed in steps, because freeing a million at once would block the
+        event loop."""
         self.live.discard_some(count)
         self.dead.discard_some(count)
         self.changes.clear()
@@ -177,7 +179,8 @@ class Index:
     # Looking up one key
 
     def _seek(self, key: bytes) -> bool:
-        """Move the cursor of the `live` tree to `key`. Return whether the key exists now."""
+        """Move the cursor of the `live` tree to `key`, and return whether the key exists now. If a
+        large deletion has yet to remove the key, the key is removed first."""
         for deletion in self.deletions:
             deletion.remove(key)
         return self.live.seek(key)
@@ -212,6 +215,7 @@ class Index:
         return self.live.count(key, end) - self.pending_count(key, end)
 
     def pending_count(self, key: bytes, end: bytes | None) -> int:
+        """Return how many keys in [key, end) are deleted, but are still in the `live` tree."""
         return sum([deletion.pending_count(key, end) for deletion in self.deletions])
 
     def keys(self, key: bytes, end: bytes | None) -> list[bytes]:
@@ -224,7 +228,7 @@ class Index:
             stop = self.live.skip(first, end, self._skipped_keys)
             if self.count(first, stop):
                 batch = self.live.keys(first, stop)
-                pending = self._pending(first, stop)
+                pending = self._pending_keys(first, stop)
                 if pending:
                     batch = [live_key for live_key in batch if live_key not in pending]
                 keys += batch
@@ -236,14 +240,14 @@ class Index:
         which to continue. The result can be shorter while a large deletion is unfinished, because
         deleted keys count towards `limit`."""
         stop = self.live.skip(key, end, limit)
-        following = None if stop == end else stop
+        next_key = None if stop == end else stop
         if not self.pending_count(key, stop):
-            return self.live.revisions(key, stop), following
+            return self.live.revisions(key, stop), next_key
         if not self.count(key, stop):
-            return [], following
-        pending = self._pending(key, stop)
+            return [], next_key
+        pending = self._pending_keys(key, stop)
         rows = zip(self.live.keys(key, stop), self.live.revisions(key, stop), strict=True)
-        return [revision for current_key, revision in rows if current_key not in pending], following
+        return [revision for current_key, revision in rows if current_key not in pending], next_key
 
     def newest_puts(
         self, key: bytes, end: bytes | None
@@ -267,13 +271,13 @@ class Index:
         """Return the revision keys that the keys in [key, end) had just before the revision key
         `bound`, and the key at which to continue. At most `limit` existing and `limit` deleted keys
         are examined."""
-        stop = self._skip(key, end, limit)
-        following = None if stop == end else stop
+        stop = self._batch_end(key, end, limit)
+        next_key = None if stop == end else stop
         live = self.live.revisions(key, stop)
         dead = self.dead.revisions(key, stop)
-        pending = self._pending(key, stop, bound)
+        pending = self._pending_keys(key, stop, bound)
         if not pending and max(live + dead, default=b"") < bound:  # no key has changed since
-            return live, following
+            return live, next_key
         rows: list[tuple[bytes, RevisionKey]] = []
         for tree, revisions in ((self.live, live), (self.dead, dead)):
             histories = tree.histories(key, stop)
@@ -285,9 +289,11 @@ class Index:
                 elif tree is self.live and not (pending and current_key in pending):
                     rows.append((current_key, revisions[position]))
         rows.sort()
-        return [revision for _, revision in rows], following
+        return [revision for _, revision in rows], next_key
 
-    def _pending(self, key: bytes, end: bytes | None, before: bytes | None = None) -> set[bytes]:
+    def _pending_keys(
+        self, key: bytes, end: bytes | None, before: bytes | None = None
+    ) -> set[bytes]:
         """Return the keys in [key, end) that a `LongDelete` has yet to remove from the index. With
         `before`, only deletions below that revision key count."""
         pending_keys: set[bytes] = set()
@@ -296,7 +302,7 @@ class Index:
                 pending_keys.update(deletion.pending(key, end))
         return pending_keys
 
-    def _skip(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
+    def _batch_end(self, key: bytes, end: bytes | None, count: int) -> bytes | None:
         """Return a range end that shortens [key, end) to at most `count` existing keys and at most
         `count` deleted keys."""
         return self.dead.skip(key, self.live.skip(key, end, count), count)
@@ -317,7 +323,7 @@ class Index:
         for _, changed, growth in self.changes[first_later:]:
             if key <= changed and (end is None or changed < end):
                 count -= growth
-        for main, keys in self._deleted:
+        for main, keys in self._recent_long_deletes:
             if main > revision:
                 first = bisect_left(keys, key)
                 last = len(keys) if end is None else bisect_left(keys, end, first)
@@ -332,10 +338,13 @@ class Index:
             self.forget_changes(middle_revision)
 
     def forget_changes(self, revision: int) -> None:
-        """Free the key creations and deletions up to `revision`."""
+        """Forget which keys were created and deleted up to `revision`. `count_at` then returns None
+        for earlier revisions."""
         self.changes_floor = max(self.changes_floor, revision)
         del self.changes[: bisect_left(self.changes, (revision + 1,))]
-        self._deleted = [(main, keys) for main, keys in self._deleted if main > revision]
+        self._recent_long_deletes = [
+            (main, keys) for main, keys in self._recent_long_deletes if main > revision
+        ]
 
 
 def _find(history: KeyHistory | None, bound: bytes) -> RevisionKey | None:

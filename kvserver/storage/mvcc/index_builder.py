@@ -1,7 +1,8 @@
 """Rebuilds the key index from the records in the backend, in one pass in revision order. This takes
 most of a member's startup time.
 
-A member that is already serving requests adds a few records at a time."""
+A running member builds the index of a leader's snapshot in short steps, so that it can still serve
+requests."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """The history of one key: its retained revisions, its create revision and its version.
 
-A key that has been put only once has no history, because the revision key of that put contains
-everything: create_revision = mod_revision = its main, version 1.
+A key that has been put only once has no history, because it needs none: its version is 1, and its
+create and mod revisions are both the revision of that put.
 
-A history is a bytearray. A list of revision keys takes three times the memory, and the garbage
-collector would visit all such lists in one pause. The layout:
+A history is a bytearray, because a list of revision keys would take three times the memory, and the
+garbage collector would visit all such lists in one pause. The layout:
 
     create revision and version of the newest generation, 8 bytes each; invalid for a deleted key
     revision keys, ascending, 18 bytes each: those of puts are padded with a zero byte

@@ -47,8 +47,8 @@ class KeyTree:
     __slots__ = (
         "_leaf",
         "_leaf_keys_max",
+        "_leaf_number",
         "_leaves",
-        "_number",
         "_position",
         "_separators",
         "_sizes",
@@ -60,7 +60,7 @@ class KeyTree:
         self._leaf_keys_max = leaf_keys_max
         # The cursor: a leaf, its number, and a position in it.
         self._leaf = _Leaf([], bytearray(), [])
-        self._number = 0
+        self._leaf_number = 0
         self._position = 0
         self._leaves = [self._leaf]
         self._separators: list[bytes] = []
@@ -72,13 +72,15 @@ class KeyTree:
 
     def seek(self, key: bytes) -> bool:
         """Move the cursor to the key, or to where it would be inserted; True if it exists."""
-        if self._is_at(key):  # a transaction usually changes the key that it has compared
+        # Try the current and the next position before searching. A transaction usually changes the
+        # key that it has just compared, and deletions and imports often go in ascending order.
+        if self._is_at(key):
             return True
-        if self._is_just_before(key):  # deletions and many imports go in ascending order
+        if self._is_just_before(key):
             self._position += 1
         else:
-            self._number, self._position = self._locate(key)
-            self._leaf = self._leaves[self._number]
+            self._leaf_number, self._position = self._locate(key)
+            self._leaf = self._leaves[self._leaf_number]
         return self._is_at(key)
 
     def revision(self) -> RevisionKey:
@@ -100,10 +102,10 @@ class KeyTree:
         leaf.keys.insert(position, key)
         leaf.histories.insert(position, history)
         leaf.revisions[position * PUT_LENGTH : position * PUT_LENGTH] = revision
-        self._sizes[self._number] += 1
+        self._sizes[self._leaf_number] += 1
         self.size += 1
         if len(leaf.keys) > self._leaf_keys_max:
-            self._rebalance(self._number, 1, leaf)
+            self._rebalance(self._leaf_number, 1, leaf)
 
     def remove(self) -> None:
         """Remove the key at the cursor. A leaf that becomes small is merged with a neighbor."""
@@ -112,10 +114,10 @@ class KeyTree:
         del leaf.keys[position]
         del leaf.histories[position]
         del leaf.revisions[position * PUT_LENGTH : (position + 1) * PUT_LENGTH]
-        self._sizes[self._number] -= 1
+        self._sizes[self._leaf_number] -= 1
         self.size -= 1
         if len(leaf.keys) <= self._leaf_keys_max // 4 and self._separators:
-            number = max(self._number - 1, 0)
+            number = max(self._leaf_number - 1, 0)
             left, right = self._leaves[number : number + 2]
             left.keys += right.keys
             left.revisions += right.revisions
@@ -133,7 +135,9 @@ class KeyTree:
             return False
         if position + 1 < len(keys):
             return key <= keys[position + 1]
-        return self._number == len(self._separators) or key < self._separators[self._number]
+        return (
+            self._leaf_number == len(self._separators) or key < self._separators[self._leaf_number]
+        )
 
     def _locate(self, key: bytes) -> tuple[int, int]:
         number = bisect_right(self._separators, key)
@@ -151,7 +155,7 @@ class KeyTree:
         self._separators[number : number + count - 1] = [
             new_leaf.keys[0] for new_leaf in leaves[1:]
         ]
-        self._number = number
+        self._leaf_number = number
         self._leaf = leaves[0]
 
     # Intervals

@@ -22,7 +22,8 @@ LARGE_BYTES: Final = 512 * 1024
 """A Range response of at least this size is sent in parts instead of being joined."""
 
 Work = Callable[[Answer], Iterator[int]]
-"""A read that fills an `Answer`, and yields the estimated microseconds of each piece."""
+"""A generator function that reads the store and fills an `Answer`. After each piece of work, it
+yields that piece's estimated duration in microseconds."""
 
 
 class Cursor:
@@ -47,12 +48,15 @@ class Cursor:
         self._slices = self._work(self.answer)
 
     def suspend(self) -> None:
-        """Free the collected records before a wait of unknown length. The read starts again."""
+        """Free the collected records, because the read may have to wait for a long time. The next
+        `step` starts the read from the beginning."""
         self.restart()
 
     def step(self) -> bool:
-        """Read the next part. Return True when the read is complete. Unless `hold` is called, the
-        first call must be in the event loop iteration that created the cursor."""
+        """Read the next part. Return True when the read is complete.
+
+        After creating a cursor, call `step` or `hold` before returning to the event loop. Otherwise
+        a compaction could remove the records that the cursor needs."""
         spent = 0
         answer = self.answer
         answer.upcoming = []
@@ -119,7 +123,8 @@ class RangeCursor(Cursor):
         return self.answer.kv_count
 
     def has_many_records(self) -> bool:
-        """Estimate from the current keys whether the response has more than `records_at_once`."""
+        """Whether the response probably has more than `limits.records_at_once` records. The
+        estimate counts the keys that exist now, even if the Range reads an older revision."""
         query = self._query
         few = self._store.limits.records_at_once
         if query.count_only or 0 < query.limit <= few:

@@ -94,7 +94,7 @@ class Filters:
         self.min_create = request.min_create_revision
         self.max_create = request.max_create_revision
 
-    def pass_revision(self, revision: RevisionKey) -> bool:
+    def accepts_mod_revision(self, revision: RevisionKey) -> bool:
         main = main_of(revision)
         if self.min_mod and main < self.min_mod:
             return False
@@ -104,7 +104,7 @@ class Filters:
     def need_record(self) -> bool:
         return bool(self.min_create or self.max_create)
 
-    def pass_record(self, record: bytes) -> bool:
+    def accepts_create_revision(self, record: bytes) -> bool:
         created = create_revision_of(record)
         if self.min_create and created < self.min_create:
             return False

@@ -51,7 +51,7 @@ _SORT_FIELDS: Final[dict[int, Callable[[bytes], int | bytes]]] = {
 _field_of: Final = itemgetter(0)
 
 Row = tuple[Any, RevisionKey]
-"""A key's value of the sort target, and its revision key."""
+"""One key to sort, as (value of the field to sort by, revision key)."""
 
 
 class Answer:
@@ -59,11 +59,12 @@ class Answer:
 
     def __init__(self) -> None:
         self.held_bytes = 0
-        """The size of all records that are kept so far. `reset` doesn't clear it."""
+        """The estimated memory that the read holds so far. `reset` doesn't clear this number."""
         self.reset(is_deleted=False)
 
     def reset(self, *, is_deleted: bool) -> None:
-        """Start again. With `is_deleted`, records are encoded as a DeleteRange's `prev_kvs`."""
+        """Clear the result for the next operation. With `is_deleted`, records will be encoded as
+        the `prev_kvs` of a DeleteRange."""
         self.is_deleted = is_deleted
         self.count = 0
         self.parts: list[bytes] = []
@@ -189,11 +190,11 @@ def _collect(
         keys_needed = query.limit + 1
     elif query.keys_needed is not None:
         keys_needed = min(keys_needed, query.keys_needed)
-    page, following = index.page(key, end, min(keys_needed, store.limits.page_keys_max))
+    page, resume_key = index.page(key, end, min(keys_needed, store.limits.page_keys_max))
     revisions += page
     yield len(page) // 2
-    if following is not None and keys_needed > store.limits.page_keys_max:
-        yield from _walk(store, query, following, revisions, answer)
+    if resume_key is not None and keys_needed > store.limits.page_keys_max:
+        yield from _walk(store, query, resume_key, revisions, answer)
 
 
 def _walk(
@@ -201,19 +202,19 @@ def _walk(
 ) -> Iterator[int]:
     """Read the key index from `key` on, and append each key's revision key to `revisions`. Stop
     when the query has all the keys it needs."""
-    following: bytes | None = key
+    resume_key: bytes | None = key
     keys_needed = query.keys_needed
-    while following is not None and (keys_needed is None or len(revisions) < keys_needed):
+    while resume_key is not None and (keys_needed is None or len(revisions) < keys_needed):
         limit = store.limits.page_keys_max
         if keys_needed is not None:
             limit = min(limit, max(keys_needed - len(revisions), store.limits.page_keys_min))
-        page, following = page_of(store, query, following, limit)
+        page, resume_key = page_of(store, query, resume_key, limit)
         revisions += page
         if query.wants_last:
             del revisions[: -query.limit - 1]
         else:
             answer.held_bytes += REVISION_BYTES * len(page)
-        yield len(page) if following is None else limit
+        yield len(page) if resume_key is None else limit
     if keys_needed is not None:
         del revisions[keys_needed:]
 
@@ -319,7 +320,7 @@ def _rows(
         page = revisions[first : first + store.limits.page_keys_max]
         cost = len(page) // 2
         if filters is not None:
-            page = [revision for revision in page if filters.pass_revision(revision)]
+            page = [revision for revision in page if filters.accepts_mod_revision(revision)]
         if field is None and (filters is None or not filters.need_record):
             yield [(main_of(revision) if by_mod else 0, revision) for revision in page], cost
             continue
@@ -340,7 +341,7 @@ def _rows_of(records: list[bytes], revisions: list[RevisionKey], query: RangeQue
     field = _SORT_FIELDS.get(query.target)
     rows: list[Row] = []
     for record, revision in zip(records, revisions, strict=True):
-        if filters is not None and not filters.pass_record(record):
+        if filters is not None and not filters.accepts_create_revision(record):
             continue
         if field is not None:
             rows.append((field(record), revision))
@@ -356,7 +357,7 @@ def _encode(store: Store, records: list[bytes], answer: Answer) -> None:
         parts.append(prev_kvs(records))
     else:
         parts += range_kvs_parts(records)
-    # Slice by slice: joining a whole response of 100 MB would block the event loop.
+    # Join the parts in batches, because joining 100 MB at the end would block the event loop.
     if len(parts) - answer.final_parts > UNJOINED_PARTS_MAX:
         # A short list means that the records are large, and those aren't worth copying.
         if len(records) >= store.limits.first_fetch_records:

@@ -114,7 +114,7 @@ def _chunks(
             )
             revisions += page
             if len(revisions) < chunk_keys and key is not None:
-                yield b""  # very many deleted keys may lie in between
+                yield b""  # let other requests run, because skipping deleted keys can take long
         if store.backend.reads_ahead:
             yield revisions[:chunk_keys]
         _check_revision(store, query)

@@ -128,8 +128,8 @@ class Store:
         return events
 
     def take_long_deletes(self) -> Sequence[LongDelete]:
-        """Return the last request's deletions of very many keys, once. Their watch events must be
-        read separately (deletion_history.py)."""
+        """Return the large deletions since the last call, and forget them. Their watch events
+        aren't in `take_events`; read them with `DeletionHistory`."""
         deletions = self._long_deletes
         if deletions:
             self._long_deletes = []
@@ -215,7 +215,8 @@ class Store:
         self.write_put(key, value, lease, main, sub)
 
     def delete_op(self, request: rpc_pb2.DeleteRangeRequest, main: int, sub: int) -> int:
-        """Execute a DeleteRange from revision (main, sub) on. Return the number of deleted keys."""
+        """Execute a DeleteRange at revision `main`, and return the number of deleted keys. The keys
+        get consecutive sub revisions, starting at `sub`."""
         key = request.key
         if not request.range_end:
             keys = [key] if self.index.is_live(key) else []
@@ -227,7 +228,7 @@ class Store:
     # Changes of single keys
 
     def write_put(self, key: bytes, value: bytes, lease: int, main: int, sub: int) -> None:
-        # Hot: every put ends here; a budget of 5 us with everything it calls.
+        # Every put runs this method, so it should take at most 5 us, including its calls.
         revision = revision_key(main, sub) if sub else main.to_bytes(8, "big") + SUB_ZERO
         created, version = self.index.put(key, revision, main)
         is_create = created == main
@@ -257,7 +258,9 @@ class Store:
         """Write the deletion of live keys, given in ascending order."""
         keys_max = self.limits.long_delete_keys
         if sub > keys_max:
-            keys_max //= 5  # a transaction can have hundreds of deletes
+            # The transaction has already changed many keys, and may have hundreds more deletes.
+            # Lower the limit, so that together they don't block the event loop.
+            keys_max //= 5
         if len(keys) <= keys_max and sum([len(key) for key in keys]) <= LONG_BYTES:
             for position, key in enumerate(keys):
                 self._write_delete(key, main, sub + position)

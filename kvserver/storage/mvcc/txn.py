@@ -56,7 +56,8 @@ class Choice(Cursor):
     def __init__(self, store: Store, request: rpc_pb2.TxnRequest) -> None:
         self.path: Path = []
         self.changes: list[int] = []
-        """The number of changes before each element of `path`. `execute` fills it."""
+        """For each element of `path`, the number of keys that the transaction changed before it.
+        `execute` fills this list."""
         self.revision = store.revision
         self.compact_revision = store.compact_revision
         work = partial(_choose, store, store.revision, request, self.path)
@@ -85,9 +86,11 @@ def _choose(
 
 
 def execute(store: Store, choice: Choice) -> None:
-    """Make the changes of the chosen operations, or raise the error of the first one that would
-    fail (T10). If there are writes, the store must still have the revision of `choice`. Its
-    revision increases only if a key changes (M8)."""
+    """Apply the writes in the branches that a transaction's compares have chosen.
+
+    If an operation would fail, its `RequestError` is raised before anything changes (T10). If the
+    transaction has writes, the caller must not change the store between creating `choice` and this
+    call. The store's revision increases only if a key changes (M8)."""
     store.counters.txns += 1
     for kind, request in choice.path:
         if kind == PUT:

@@ -1,8 +1,9 @@
-"""Refuses a writing transaction that would stop the cluster, before it is proposed.
+"""Rejects a writing transaction that would block the cluster for too long. The check runs before
+the transaction is proposed.
 
-Every member applies a committed entry while all later writes wait, and again at a restart. etcd has
-none of these limits, so they are far above what applications send. Reads have no limit, because
-they hold up no write."""
+While a member applies a transaction, all later writes wait. After a restart, it may have to apply
+the transaction again. etcd doesn't have these limits, so they are set far above what applications
+send. Read-only transactions aren't limited, because they don't delay writes."""
 
 from __future__ import annotations
 
@@ -26,12 +27,13 @@ change before the transaction is applied."""
 
 
 def check_txn_cost(store: Store, request: rpc_pb2.TxnRequest, ops_max: int) -> None:
-    """Raise `TxnTooCostly` if a limit is exceeded. The operations of all branches count."""
+    """Raise `TxnTooCostly` if a transaction compares, deletes or copies too much. The operations of
+    all branches count, because it isn't known yet which branches will run."""
     compared: list[tuple[bytes, bytes]] = []
     deleted: list[tuple[bytes, bytes]] = []
     copied: set[bytes] = set()
     txns = [request]
-    for txn in txns:  # the list grows
+    for txn in txns:  # the loop appends nested transactions, and then visits them too
         compared += [
             (compare.key, compare.range_end) for compare in txn.compare[:] if compare.range_end
         ]

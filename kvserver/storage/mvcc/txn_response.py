@@ -28,19 +28,21 @@ from kvserver.wire.responses import (
     range_summary,
 )
 
-READ_COST: Final = 50
+READ_OVERHEAD_MICROSECONDS: Final = 50
 """The estimated microseconds that a read takes in addition to those for its keys."""
 SMALL_BYTES: Final = 4 * 1024
-"""The size up to which the result of an operation doesn't count as repeated."""
+"""Results up to this size don't count towards the limit on repeated data in a response."""
 
 
 class TxnResponse(Cursor):
-    """Reads the response of executed operations. `step` raises `ResponseTooLarge`."""
+    """Builds the response of a write or transaction that was already executed, in steps. `step`
+    raises `ResponseTooLarge` if the response repeats too much data."""
 
     def __init__(
         self, store: Store, path: Path, changes: list[int], before: int, oldest: int
     ) -> None:
-        # `before` is the revision before the operations; they read none below `oldest`.
+        # `before` is the store's revision before the operations ran. `oldest` is the oldest
+        # revision that they may read.
         super().__init__(store, oldest, partial(_respond, store, path, changes, before))
 
     def response(self, header: bytes) -> list[bytes]:
@@ -50,13 +52,14 @@ class TxnResponse(Cursor):
 
 
 def txn_response(store: Store, choice: Choice) -> TxnResponse:
-    """Start to read the response of a transaction, right after `execute`."""
+    """Return a cursor that builds a transaction's response. Call this right after `execute`."""
     return TxnResponse(store, choice.path, choice.changes, choice.revision, choice.compact_revision)
 
 
 def write_response(store: Store, request: Any, body: bytes) -> TxnResponse:
-    """Start to read the response of a Put or DeleteRange with `prev_kv`, right after it has been
-    applied with the result `body`."""
+    """Return a cursor that builds the response of a Put or DeleteRange with `prev_kv`. Call this
+    right after the store has applied the request. `body` is the response that the store
+    returned."""
     kind = PUT
     changes = 1
     if isinstance(request, rpc_pb2.DeleteRangeRequest):
@@ -67,7 +70,8 @@ def write_response(store: Store, request: Any, body: bytes) -> TxnResponse:
 
 
 def conflict_response(store: Store, key: bytes) -> TxnResponse:
-    """Start to read the response of a `PlainTxn` whose compare has just failed."""
+    """Return a cursor that builds the response of a `PlainTxn` whose compare has just failed. The
+    response has the current value of `key`."""
     path: Path = [(TXN, False), (RANGE, rpc_pb2.RangeRequest(key=key)), (END, None)]
     return TxnResponse(store, path, [0, 0, 0], store.revision, store.revision)
 
@@ -80,7 +84,7 @@ def _respond(
     `changes[n]` is the number of changes that were made before the operation `path[n]`. `before` is
     the store's revision before the first operation."""
     parts: list[bytes] = []
-    repeats = _Repeats(store.limits.repeated_response_bytes_max)
+    repeats = _RepeatedBytesLimit(store.limits.repeated_response_bytes_max)
     size = 0
     # For each open transaction: the index of its first part, and `size` when it began.
     open_txns: list[tuple[int, int]] = []
@@ -110,7 +114,7 @@ def _respond(
                 query = RangeQuery(read, before + 1)
             else:
                 query = RangeQuery(read, before, earlier_changes)
-            yield READ_COST
+            yield READ_OVERHEAD_MICROSECONDS
             yield from slices(store, query, answer)
             read_bytes = answer.size_bytes()
             repeats.add(query, read_bytes)
@@ -149,7 +153,7 @@ def _read_of(kind: str, request: Any) -> rpc_pb2.RangeRequest | None:
     return rpc_pb2.RangeRequest(key=request.key, range_end=range_end)
 
 
-class _Repeats:
+class _RepeatedBytesLimit:
     """Limits the bytes that overlapping reads repeat in one response. A transaction can return all
     the data once, as a Range can, but not many times."""
 

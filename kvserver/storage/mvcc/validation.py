@@ -33,8 +33,8 @@ _IN_KEY_ORDER: Final = (rpc_pb2.RangeRequest.ASCEND, rpc_pb2.RangeRequest.KEY)
 _PARSED_OP_BYTES: Final = 512
 
 NESTED_OPS_FACTOR: Final = 100
-"""Limits the total number of operations, and that of compares, in a Txn and its nested Txns to this
-multiple of `--max-txn-ops`. A transaction's changes are applied without a pause."""
+"""A Txn and its nested Txns may have at most this factor times `--max-txn-ops` operations in total,
+and as many compares. The limit exists because applying a transaction blocks the event loop."""
 
 
 def check_range(request: rpc_pb2.RangeRequest) -> None:
@@ -73,11 +73,11 @@ def check_delete(request: rpc_pb2.DeleteRangeRequest) -> None:
 def check_txn(request: rpc_pb2.TxnRequest, ops_max: int) -> bool:
     """Validate a transaction, and return whether it has no writes (T6). Raises `RequestError` for
     too many operations, an invalid operation or a duplicate key (T1 to T4)."""
-    check = _LevelCheck(ops_max * NESTED_OPS_FACTOR)
-    check.level(request, ops_max)
+    check = _TxnValidator(ops_max * NESTED_OPS_FACTOR)
+    check.validate(request, ops_max)
     if check.changes > 1:  # look for duplicate keys
-        _changes(request.success)
-        _changes(request.failure)
+        _check_duplicate_keys(request.success)
+        _check_duplicate_keys(request.failure)
     return not check.changes
 
 
@@ -100,7 +100,7 @@ def txn_is_serializable(request: rpc_pb2.TxnRequest) -> bool:
     )
 
 
-class _LevelCheck:
+class _TxnValidator:
     """Validates the operations in a Txn and its nested Txns, and checks that there aren't too many.
     It also counts the writes in `changes`."""
 
@@ -113,7 +113,7 @@ class _LevelCheck:
         """The start keys of the Txn's open-ended deletes that could run before the operation being
         checked."""
 
-    def level(self, request: rpc_pb2.TxnRequest, budget: int) -> None:
+    def validate(self, request: rpc_pb2.TxnRequest, budget: int) -> None:
         """Validate a Txn that may have `budget` compares, and `budget` operations in each branch.
         Its nested Txns get the rest of the budget. Raises `RequestError`."""
         compares = request.compare
@@ -134,15 +134,15 @@ class _LevelCheck:
                 raise EmptyKey
         earlier = len(self._deleted_from)
         for op in success[:]:
-            self._op(op, budget - count)
+            self._validate_op(op, budget - count)
         # Only one branch runs, so the deletes of `success` don't affect the puts of `failure`.
         on_success = self._deleted_from[earlier:]
         del self._deleted_from[earlier:]
         for op in failure[:]:
-            self._op(op, budget - count)
+            self._validate_op(op, budget - count)
         self._deleted_from += on_success
 
-    def _put(self, put: rpc_pb2.PutRequest) -> None:
+    def _validate_put(self, put: rpc_pb2.PutRequest) -> None:
         """Validate a put in a Txn.
 
         Raises `KeyNotFound` if the put sets `ignore_value` or `ignore_lease`, and an earlier
@@ -153,10 +153,10 @@ class _LevelCheck:
         if deleted and (put.ignore_value or put.ignore_lease) and put.key >= min(deleted):
             raise KeyNotFound
 
-    def _op(self, op: rpc_pb2.RequestOp, budget: int) -> None:
+    def _validate_op(self, op: rpc_pb2.RequestOp, budget: int) -> None:
         kind = op.WhichOneof("request")
         if kind == "request_put":
-            self._put(op.request_put)
+            self._validate_put(op.request_put)
         elif kind == "request_range":
             check_range(op.request_range)
             return
@@ -166,7 +166,7 @@ class _LevelCheck:
             if delete.range_end == b"\0":
                 self._deleted_from.append(delete.key)
         elif kind == "request_txn":
-            self.level(op.request_txn, budget)
+            self.validate(op.request_txn, budget)
             return
         else:
             raise KeyNotFound  # etcd's error for an empty operation (T3)
@@ -199,7 +199,7 @@ class KeyRanges:
         return at >= 0 and key < self._ends[at]
 
 
-def _changes(ops: Ops) -> tuple[set[bytes], KeyRanges]:
+def _check_duplicate_keys(ops: Ops) -> tuple[set[bytes], KeyRanges]:
     """Return the keys that the operations may put and the intervals that they may delete. Raises
     `DuplicateKey` if they change a key twice. The order of the checks follows T4 exactly."""
     direct_puts: list[bytes] = []
@@ -215,8 +215,8 @@ def _changes(ops: Ops) -> tuple[set[bytes], KeyRanges]:
             children.append(op.request_txn)
     put: set[bytes] = set()
     for child in children:
-        success_put, success_deleted = _changes(child.success)
-        failure_put, failure_deleted = _changes(child.failure)
+        success_put, success_deleted = _check_duplicate_keys(child.success)
+        failure_put, failure_deleted = _check_duplicate_keys(child.failure)
         child_put = success_put | failure_put
         _reject_duplicates(child_put, put, deleted)
         put |= child_put

@@ -39,7 +39,7 @@ class StoredLog:
         while the cluster has another leader.
 
         A leader appends a conf change only after it has applied the previous one. So all conf
-        changes but the last are committed. This doesn't hold for the entries that found a cluster
+        changes but the last are committed. This doesn't hold for the first entries of a new cluster
         (term 1), because no leader wrote them."""
         commit = self.contents.hard_state.commit
         changes = [entry for entry in self.contents.entries if entry.type != EntryType.NORMAL]
@@ -76,8 +76,11 @@ class StartingPoint(StoredLog):
 def read_stored_log(
     fs: FileSystem, wal_directory: str, snapshotter: Snapshotter, synced: WalEnd | None
 ) -> StoredLog:
-    """Read the log like `open_starting_point`, but change and lock no file. Raises `WalError`."""
-    reader, snapshot = _read(fs, wal_directory, snapshotter, synced, NULL_LOGGER)
+    """Return the newest committed snapshot and the WAL's contents after it, without changing or
+    locking any file. Raises `WalError` if the WAL is damaged or ends before `synced`."""
+    reader, snapshot = _read_from_newest_snapshot(
+        fs, wal_directory, snapshotter, synced, NULL_LOGGER
+    )
     return StoredLog(reader.contents, snapshot)
 
 
@@ -93,13 +96,15 @@ def open_starting_point(
     """Open the WAL at its newest committed snapshot record, or at its beginning if there is none
     (spec/storage.md §1). Raises `WalError`, also if the WAL ends before `synced`.
 
-    The record needs no snapshot file; without one, the snapshot has no `data`. A file that the WAL
-    doesn't record was left by a crash, and is skipped. No file is changed before the WAL is known
-    to be intact."""
+    If the record's `.snap` file is missing, the returned snapshot has empty `data`. A `.snap` file
+    without a WAL record is ignored, because a crash left it behind. No file is changed until the
+    WAL is known to be intact."""
     if is_locked(fs, wal_directory):
         raise WalLocked(wal_directory)
-    reader, snapshot = _read(fs, wal_directory, snapshotter, synced, log)
-    wal = Wal.open(fs, wal_directory, _position(snapshot), segment_bytes=segment_bytes, log=log)
+    reader, snapshot = _read_from_newest_snapshot(fs, wal_directory, snapshotter, synced, log)
+    wal = Wal.open(
+        fs, wal_directory, _index_and_term(snapshot), segment_bytes=segment_bytes, log=log
+    )
     try:
         snapshotter.rename_damaged()
         wal.resume(reader)
@@ -109,37 +114,45 @@ def open_starting_point(
     return StartingPoint(reader.contents, snapshot, wal)
 
 
-def _read(
+def _read_from_newest_snapshot(
     fs: FileSystem, directory: str, snapshotter: Snapshotter, synced: WalEnd | None, log: Logger
 ) -> tuple[LogReader, Snapshot | None]:
-    # The newest file usually names the right record, and then the WAL is read only once.
+    # Try the newest `.snap` file first. It usually matches the WAL's newest snapshot record, and
+    # then the WAL is read only once.
     snapshot = next(snapshotter.newest_first(), None)
     with suppress(WalDamaged):
-        reader = LogReader(_position(snapshot))
+        reader = LogReader(_index_and_term(snapshot))
         contents = reader.read_files(fs, directory, synced)
-        newest_record = _newest(contents.snapshots, contents.hard_state.commit)
-        if _position(newest_record) == _position(snapshot):
+        newest_record = _newest_committed(contents.snapshots, contents.hard_state.commit)
+        if _index_and_term(newest_record) == _index_and_term(snapshot):
             return reader, snapshot
     record = _find_record(fs, directory)
-    index, term = _position(record)
+    index, term = _index_and_term(record)
     reader = LogReader((index, term))
     reader.read_files(fs, directory, synced)
     if snapshot and snapshot.index > index:
-        log.warn("snapshot is not used", index=snapshot.index, error="it is not yet committed")
+        log.warn(
+            "ignoring the newest snapshot file",
+            index=snapshot.index,
+            error="it is not yet committed",
+        )
     if record is None:
         return reader, None
     for saved in snapshotter.newest_first():
-        if _position(saved) == (index, term):
+        if _index_and_term(saved) == (index, term):
             return reader, saved
     return reader, Snapshot(index, term, record.conf_state or ConfState())
 
 
 def _find_record(fs: FileSystem, directory: str) -> SnapshotRecord | None:
-    """Return the newest committed snapshot record. The segments are searched newest first.
+    """Return the WAL's newest usable record of a committed snapshot, or None.
 
-    A record is skipped if a later segment begins at or below its index: a crash has interrupted
-    the installation of that snapshot, and the member has received the entries instead. Reading from
-    that index would begin in the later segment, miss the record, and report an intact WAL as
+    A record is unusable if a later segment starts at or below the snapshot's index. This happens
+    when a crash interrupts the installation of a snapshot, and the leader then sends the entries
+    instead.
+
+    Example: segment 1 records a snapshot at index 100, and segment 2 starts at index 90. A read
+    from index 100 would start in segment 2. It would miss the record, and report the WAL as
     damaged."""
     commit = 0
     later_index = _ABOVE_ALL_INDEXES
@@ -148,17 +161,17 @@ def _find_record(fs: FileSystem, directory: str) -> SnapshotRecord | None:
         reader = LogReader((_ABOVE_ALL_INDEXES, None))  # collects no entries
         reader.read_file(fs, os.path.join(directory, str(name)), is_last=name is names[-1])
         commit = max(commit, reader.contents.hard_state.commit)
-        record = _newest(reader.contents.snapshots, min(commit, later_index - 1))
+        record = _newest_committed(reader.contents.snapshots, min(commit, later_index - 1))
         if record is not None:
             return record
         later_index = min(later_index, name.first_index)
     return None
 
 
-def _newest(records: Iterable[SnapshotRecord], commit: int) -> SnapshotRecord | None:
+def _newest_committed(records: Iterable[SnapshotRecord], commit: int) -> SnapshotRecord | None:
     committed = (record for record in records if 0 < record.index <= commit)
-    return max(committed, key=_position, default=None)
+    return max(committed, key=_index_and_term, default=None)
 
 
-def _position(snapshot: Snapshot | SnapshotRecord | None) -> tuple[int, int]:
+def _index_and_term(snapshot: Snapshot | SnapshotRecord | None) -> tuple[int, int]:
     return (snapshot.index, snapshot.term) if snapshot else (0, 0)

@@ -1,4 +1,4 @@
-"""Records where the WAL ends, outside the WAL, so that a lost end isn't taken for a torn write.
+"""Stores the WAL's end position in a separate file, to detect the loss of synced records.
 
 If a disk loses the last synced records, the WAL looks as if a crash had happened before they were
 written. The member would start without entries that it has acknowledged, and could help to elect a
@@ -9,8 +9,9 @@ this file, the member detects the loss, and treats its WAL as damaged.
 is less than a sector, so a write replaces it completely or not at all.
 
 The file is written after each sync of the WAL and before raft learns of that sync. It therefore
-never claims more than the WAL has. It is itself synced only when the term, the vote or the segment
-changes: after a power failure these three are exact, and the offset may be too low."""
+never claims more than the WAL has. The file itself is synced only when the term, the vote or the
+segment changes. So after a power failure, its term and segment are exact, but its offset may be too
+low."""
 
 from __future__ import annotations
 
@@ -42,7 +43,8 @@ class WalEnd(NamedTuple):
 
 
 def read_end(fs: FileSystem, directory: str) -> WalEnd | None:
-    """Return the end that is recorded in `directory`, or None if the file is missing or damaged."""
+    """Return the WAL's end position from `keydeck.wal-end` in `directory`, or None if that file is
+    missing or damaged."""
     path = os.path.join(directory, END_NAME)
     content = read_or_empty(fs, path)
     if len(content) < _NUMBERS.size:
@@ -52,12 +54,12 @@ def read_end(fs: FileSystem, directory: str) -> WalEnd | None:
 
 
 def write_end(fs: FileSystem, directory: str, end: WalEnd) -> None:
-    """Create or replace the file in `directory`, atomically and durably."""
+    """Create or replace `keydeck.wal-end` in `directory`, atomically and durably."""
     replace_file(fs, os.path.join(directory, END_NAME), end.encode())
 
 
 class EndFile:
-    """The open file of a running member. Used only by the WAL thread."""
+    """Keeps `keydeck.wal-end` up to date while a member runs. Used only by the WAL thread."""
 
     def __init__(self, fs: FileSystem, directory: str, lost_term: int) -> None:
         self._fs = fs

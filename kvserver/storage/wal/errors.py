@@ -22,7 +22,7 @@ class WalError(FatalError):
 
 
 class WalDamaged(WalError, DamagedLog):
-    """The WAL lacks something that was written to it."""
+    """Data that was written to the WAL is missing or corrupt."""
 
 
 class WalFileNotFound(WalDamaged):

@@ -141,8 +141,8 @@ class LogReader:
     """Reads the segments of one WAL in order, and collects their records into `WalContents`."""
 
     def __init__(self, at: tuple[int, int | None]) -> None:
-        """Collect the entries after the snapshot `at` (index, term). Without a term, the index need
-        not be that of a snapshot."""
+        """`at` is the (index, term) of a snapshot; the reader collects the entries after it. If the
+        term is None, any index is allowed, and the WAL needs no snapshot record for it."""
         self.contents = WalContents()
         self.crc = 0
         self.offset = 0
@@ -152,7 +152,7 @@ class LogReader:
         self.torn: WalTorn | None = None
         """The incomplete record at the end, left by a crash or being written by a member."""
         self._at_index, self._at_term = at
-        self._is_matched = self._at_term is None
+        self._has_found_snapshot = self._at_term is None
         self._has_metadata = False
 
     def read_files(self, fs: FileSystem, directory: str, synced: WalEnd | None) -> WalContents:
@@ -194,23 +194,23 @@ class LogReader:
         try:
             for kind, data in segment:
                 if kind == RecordType.ENTRY:
-                    self._entry(data, segment)
+                    self._add_entry(data, segment)
                 else:
-                    self._other(kind, data, segment)
+                    self._add_other_record(kind, data, segment)
         finally:
             self.crc = segment.crc
             self.offset = segment.offset
 
     def finish(self) -> WalContents:
         """Return the contents. Raises `SnapshotNotFound` if the snapshot's record wasn't read."""
-        if not self._is_matched:
+        if not self._has_found_snapshot:
             raise SnapshotNotFound(
                 f"wal: snapshot not found: no record of index {self._at_index} "
                 f"term {self._at_term}. {RESTORE_ADVICE}"
             )
         return self.contents
 
-    def _entry(self, data: bytes, segment: SegmentReader) -> None:
+    def _add_entry(self, data: bytes, segment: SegmentReader) -> None:
         try:
             message = _decode_entry(data)
             index = message.Index
@@ -228,7 +228,9 @@ class LogReader:
             entry = entry_value(message, data)
         except (DecodeError, ValueError) as error:
             raise WalCorrupt(f"wal: bad entry ({error})", segment.path, segment.offset) from None
-        if not entry.term:  # the CRC doesn't cover the type, so this may be another record
+        # The CRC doesn't cover a record's type. So damage can make another record look like an
+        # entry, or an entry like a hard state. Checking the terms detects this.
+        if not entry.term:
             raise WalCorrupt(f"wal: entry {index} has no term", segment.path, segment.offset)
         entries = self.contents.entries
         if position == len(entries):
@@ -245,7 +247,7 @@ class LogReader:
             reason = f"wal: the term goes back to {entry.term} at entry {index}"
             raise WalCorrupt(reason, segment.path, segment.offset)
 
-    def _other(self, kind: int, data: bytes, segment: SegmentReader) -> None:
+    def _add_other_record(self, kind: int, data: bytes, segment: SegmentReader) -> None:
         contents = self.contents
         try:
             if kind == RecordType.STATE:
@@ -255,7 +257,7 @@ class LogReader:
                     raise WalCorrupt(reason, segment.path, segment.offset)
                 contents.hard_state = state
             elif kind == RecordType.SNAPSHOT:
-                self._snapshot(decode_snapshot_record(data))
+                self._add_snapshot_record(decode_snapshot_record(data))
             elif kind == RecordType.METADATA:
                 if self._has_metadata and data != contents.metadata:
                     reason = "wal: conflicting metadata found"
@@ -269,17 +271,17 @@ class LogReader:
             reason = f"wal: unreadable record of type {kind}"
             raise WalCorrupt(reason, segment.path, segment.offset) from None
 
-    def _snapshot(self, record: SnapshotRecord) -> None:
+    def _add_snapshot_record(self, record: SnapshotRecord) -> None:
         if record.index == self._at_index and self._at_term is not None:
             if record.term != self._at_term:
                 raise SnapshotMismatch(
                     f"wal: snapshot mismatch: index {record.index} has term {record.term} in the "
                     f"log and {self._at_term} in the snapshot. {RESTORE_ADVICE}"
                 )
-            self._is_matched = True
+            self._has_found_snapshot = True
             entries = self.contents.entries
             if entries and entries[0].term < record.term:
-                # A new leader's snapshot has replaced these entries. `_entry` explains why they
+                # A new leader's snapshot has replaced these entries. `_add_entry` explains why they
                 # must not come back.
                 entries.clear()
         self.last_index = max(self.last_index, record.index)

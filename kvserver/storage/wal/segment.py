@@ -170,7 +170,8 @@ def clear_tail(
     if len(image) >= segment_bytes and is_zero_from(image, good_bytes):
         return
     fs.truncate(handle, good_bytes)
-    with contextlib.suppress(OSError):  # Without space for all of it, the file grows as it is used.
+    # Ignore a failed preallocation, e.g. on a full disk. The file then grows with each write.
+    with contextlib.suppress(OSError):
         fs.allocate(handle, segment_bytes)
     fs.sync(handle)
 

@@ -36,7 +36,7 @@ from kvserver.wire.wal_frame import RecordType, encode_record
 
 
 class Wal:
-    """An open log. Made by `create` or `open`."""
+    """An open write-ahead log. Use `Wal.create` or `Wal.open` to get one."""
 
     def __init__(
         self,
@@ -161,7 +161,8 @@ class Wal:
         )
 
     def record_end_in(self, end_file: EndFile) -> None:
-        """Keep `end_file` up to date until the WAL is closed. Call before there are threads."""
+        """From now on, store the WAL's end position in `end_file` after each sync. Call this before
+        the WAL thread starts."""
         self._writer.record_end_in(end_file, self._ready_encoder().end)
 
     def _start(self, position: Position) -> None:

@@ -58,7 +58,8 @@ class SegmentWriter:
 
     def record_end_in(self, end_file: EndFile, end: tuple[int, int, HardState]) -> None:
         """Record the WAL's current `end` in `end_file`, and from now on the end of every sync."""
-        self._fs.sync(self._handle)  # a killed process may have left records in the page cache
+        # Sync first, because a killed process may have left records that aren't on disk yet.
+        self._fs.sync(self._handle)
         end_file.record(*end)
         self._end_file = end_file
 
