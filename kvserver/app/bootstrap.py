@@ -59,6 +59,7 @@ from kvserver.storage.wal.segment import DAMAGED_SUFFIX, SegmentName, has_segmen
 from kvserver.storage.wal.wal import Wal
 
 RESTORED_LOG_BYTES_MAX = 1 << 20
+"""How much of two WALs is compared to find out whether both come from the same restore."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +159,8 @@ def recover(
         )
     else:
         recovered = _create(fs, wal_dir, new_cluster, snapshotter, backend, log, segment_bytes)
-    # Only now is the WAL known to be intact, and its term to be this member's latest.
+    # Start to record the WAL's end only now, when the WAL is known to be intact and to contain this
+    # member's latest term.
     recovered.wal.record_end_in(EndFile(records_fs, directory, lost_term))
     volumes = tuple(
         os.path.relpath(path, directory)
@@ -172,29 +174,33 @@ def recover(
 
 
 def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_dir: str) -> None:
-    """Raise `FatalError` if a separate volume of the member in `directory` has none of its files.
-    That isn't damage: the files may be intact."""
+    """Raise `FatalError` if the member keeps its WAL or its database on a separate volume, and that
+    volume has none of its files. The volume is probably not mounted. This doesn't count as damage,
+    because the files may be intact."""
     for name in record.volumes:
         path = os.path.normpath(os.path.join(directory, name))
         if name == record.wal_dir and os.path.abspath(path) != os.path.abspath(wal_dir):
-            continue  # the log was moved, or the repair rejects the flag
+            # --wal-dir has changed. Either the log was moved, or the repair reports the wrong flag.
+            continue
         files = fs.listdir(path) if fs.is_dir(path) else []
         if not any(file.endswith((".wal", ".snap", "db", DAMAGED_SUFFIX)) for file in files):
             raise FatalError(
                 f"{path!r} has none of this member's files: is its volume mounted? Nothing was "
                 f"changed. If the files are lost for good, create the file 'lost{DAMAGED_SUFFIX}' "
-                "there, and the member gets its data from the others"
+                "there and start again; the member then gets its data from the others"
             )
 
 
 def _refuse_log_from_before_restore(
     fs: FileSystem, directory: str, wal_dir: str, backend: FileBackend
 ) -> None:
-    """Raise `FatalError` if a restore has left its log in `directory`, and `wal_dir` has another.
+    """Raise `FatalError` if `wal_dir` holds an old WAL, while a restore has written a new WAL into
+    `directory`.
 
-    Comparing IDs can't detect this, because a restore with the same token creates the same IDs.
-    Only a database without client URLs, which has not run since its restore, is checked. Otherwise
-    a migrated member with an outdated log in `directory` would be refused."""
+    Comparing IDs can't detect this, because a restore with the same token creates the same IDs. The
+    check runs only if the database has no client URLs, which means that it hasn't been used since
+    its restore. Otherwise the check would also refuse a migrated member that has an outdated WAL in
+    `directory`."""
     members = [decode_member(row) for _, row in backend.items("members")]
     if not members or any(member.client_urls for member in members):
         return
@@ -242,7 +248,7 @@ def _create(
 
 
 def defragment_above_threshold(backend: FileBackend, threshold_bytes: int, log: Logger) -> None:
-    """Defragment before clients are served, if at least this much space can be freed
+    """Defragment before clients are served, if at least `threshold_bytes` can be freed
     (`--bootstrap-defrag-threshold-megabytes`)."""
     sizes = database_sizes(backend) | {"defrag_threshold_bytes": threshold_bytes}
     if backend.size_bytes - backend.size_in_use_bytes < threshold_bytes:
@@ -297,7 +303,7 @@ def _reopen(
     backend: FileBackend,
     log: Logger,
 ) -> Recovered:
-    record = with_ids_of_log(record, point.contents.metadata)
+    record = check_and_adopt_wal_ids(record, point.contents.metadata)
     if record.lost_term:
         known = _resume_repair(point, record, new_cluster, log)
     else:
@@ -310,7 +316,8 @@ def _reopen(
     if not record.peers:
         record = with_members(record, members)
     if not known and record.member_id not in [member.id for member in members]:
-        known = _recorded_members(record)  # it was stopped while it joined
+        # The member was stopped while it was joining, so use the list that it got then.
+        known = _recorded_members(record)
     storage = _raft_storage(point, backend, record.member_id, new_cluster, log)
     log.info("the server is already initialized as member before, starting as etcd member...")
     log.info(
@@ -326,9 +333,10 @@ def _reopen(
     )
 
 
-def with_ids_of_log(record: MemberRecord, wal_metadata: bytes) -> MemberRecord:
-    """Return `record` with the WAL's member ID and cluster ID. Raises `FatalError` if the WAL
-    belongs to another member."""
+def check_and_adopt_wal_ids(record: MemberRecord, wal_metadata: bytes) -> MemberRecord:
+    """Check that the WAL belongs to the member of `record`, and raise `FatalError` otherwise.
+    Return `record` with the WAL's member ID and cluster ID. A record with the member ID 0 accepts
+    any WAL."""
     metadata = decode_metadata(wal_metadata)
     if record.member_id not in (0, metadata.node_id):
         raise FatalError(
@@ -399,8 +407,9 @@ def _raft_storage(
 def _resume_repair(
     point: StartingPoint, record: MemberRecord, new_cluster: NewCluster, log: Logger
 ) -> tuple[Member, ...]:
-    """Prepare the start of a member that has once discarded its log. Return the members that can
-    send the log again, or no members if the repair is complete."""
+    """Continue a repair that has discarded this member's log, and move the member to a term after
+    the lost term. Return the members from which it can get the log again, or no members if the
+    repair is complete."""
     contents = point.contents
     if point.committed_term > record.lost_term:
         return ()
@@ -412,7 +421,7 @@ def _resume_repair(
     if contents.hard_state.term <= record.lost_term:
         contents.hard_state = HardState(record.lost_term + 1, 0, contents.hard_state.commit)
         point.wal.save(contents.hard_state, [])
-    log.warn("this member gets its data from the leader, and serves no clients until then")
+    log.warn("this member is being repaired; it serves no clients until it has the leader's data")
     return _recorded_members(record)
 
 

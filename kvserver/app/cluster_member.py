@@ -38,7 +38,7 @@ FAST_FORWARD_PEERS_MIN = 2
 FAST_FORWARD_SECONDS_MAX = 5.0
 PROPOSE_RETRY_SECONDS = 0.2
 VERSION_GRACE_SECONDS = 2.0
-VERSION_ASK_SECONDS = 0.1
+VERSION_RETRY_SECONDS = 0.1
 V2_CHECK_SECONDS = 5.0
 NO_V2_API_SINCE = (3, 6)
 
@@ -99,8 +99,8 @@ class ClusterMember:
     def start(self) -> None:
         self._network.start()
         self._network.reconcile()
-        self._run(self._publish_and_monitor_versions())
-        self._run(self._fast_forward())
+        self._start_task(self._publish_and_monitor_versions())
+        self._start_task(self._fast_forward())
         self.confirm_members()
 
     def stop(self) -> None:
@@ -108,12 +108,12 @@ class ClusterMember:
         for task in self._tasks:
             task.cancel()
 
-    def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._task_ended)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
             task.result()  # an error stops the member
@@ -130,10 +130,11 @@ class ClusterMember:
     # -- confirming the member list (spec/raft-wire.md §4)
 
     def confirm_members(self) -> None:
-        """Start to compare an unconfirmed member list with that of another member."""
+        """If this member's member list may differ from the cluster's, start a task that fetches and
+        adopts a peer's list. `MembershipTracker.adopt` explains how the lists can differ."""
         if self._membership.is_unconfirmed and not self._is_confirming:
             self._is_confirming = True
-            self._run(self._confirm_members())
+            self._start_task(self._confirm_members())
 
     async def _confirm_members(self) -> None:
         while self._membership.is_unconfirmed:
@@ -181,7 +182,7 @@ class ClusterMember:
 
     async def _publish_and_monitor_versions(self) -> None:
         await self._publish()
-        self._run(self._warn_of_v2_keys())
+        self._start_task(self._warn_of_v2_keys())
         term = 0
         while True:
             term = await self._leadership.term_started(after=term)
@@ -202,7 +203,7 @@ class ClusterMember:
         self._propose(Kind.DOWNGRADE_INFO_SET, request)
 
     def _propose(self, kind: Kind, request: Message) -> None:
-        with suppress(errors.RequestError):  # the monitor repeats it
+        with suppress(errors.RequestError):  # the version monitor proposes the request again
             self._proposals.propose(kind, request, None)
 
     # -- publishing
@@ -213,21 +214,22 @@ class ClusterMember:
         version that determines the request's format."""
         while True:
             await self._leadership.leader_known()
-            # Until a new member has received its data, raft ignores the responses to its reads.
+            # A new member waits until it has received its data, because raft ignores the responses
+            # to its reads until then.
             if not self._node.conf_state.voters:
                 await asyncio.sleep(self._config.heartbeat_seconds)
                 continue
             try:
                 await self._reads.readable()
                 check_repaired(self._node, self._apply_loop, self._record, self._save_record)
-                self._check_v2_keys()
+                self._drop_or_refuse_v2_keys()
                 await self._learn_versions()
                 await self._propose_attributes()
                 break
             except errors.LeaderChanged:
                 continue
             except errors.RequestError:
-                # Wait first: a removed leader rejects every proposal until it stops.
+                # Pause before the retry, because a removed leader rejects every proposal at once.
                 await asyncio.sleep(PROPOSE_RETRY_SECONDS)
         self._log.info(
             "published local member to cluster through raft",
@@ -249,7 +251,7 @@ class ClusterMember:
             and forms.cluster_version == UNDECIDED
             and self._loop.time() < end
         ):
-            await asyncio.sleep(VERSION_ASK_SECONDS)
+            await asyncio.sleep(VERSION_RETRY_SECONDS)
             versions = await self._versions.fetch_versions()
         forms.servers = versions
         if self._leadership.is_leader:
@@ -271,7 +273,7 @@ class ClusterMember:
 
     # -- keys of the v2 API, which arrive from members up to 3.5 with the log or a snapshot
 
-    def _check_v2_keys(self) -> None:
+    def _drop_or_refuse_v2_keys(self) -> None:
         if self._config.drops_v2_keys:
             self._membership.remove_v2_keys("", is_recursive=True)
         else:
@@ -284,6 +286,9 @@ class ClusterMember:
             try:
                 refuse_v2_keys(self._membership)
             except errors.FatalError as error:
-                self._log.error("this member will refuse to start again", error=str(error))
+                self._log.error(
+                    "the cluster has keys of the v2 API, so this member will refuse to start again",
+                    error=str(error),
+                )
                 return
             await asyncio.sleep(V2_CHECK_SECONDS)

@@ -77,7 +77,9 @@ def main() -> None:
 
 def restart_process() -> NoReturn:
     """Replace this process by a new one with the same ID and arguments."""
-    for name in os.listdir(system.OPEN_FILES_DIRECTORY):  # LMDB lets programs inherit its file
+    # Keep the new process from inheriting open files, except stdin, stdout and stderr. LMDB opens
+    # its file as inheritable.
+    for name in os.listdir(system.OPEN_FILES_DIRECTORY):
         if int(name) > 2:
             with suppress(OSError):  # the listing's own descriptor is closed by now
                 os.set_inheritable(int(name), False)
@@ -134,31 +136,32 @@ async def serve(config: Config, log: Logger) -> int | None:
         damage = error
     except (KeydeckError, OSError) as error:
         layout = DataDir.at(config.data_dir, config.wal_dir)
-        # Without a leader that is sending the data, the files might be its only copy.
+        # On a full disk, delete files only while a leader is repairing this member. Otherwise the
+        # files might be the only copy of the data.
         may_delete = server is not None and server.is_being_repaired
         has_room = may_delete and make_room(RealFileSystem(), layout, error, log)
-        code = None if has_room else _failed(log, error)
+        code = None if has_room else _log_failure(log, error)
     if server is not None:
         await server.stop()
     if damage is not None:
         try:
             await _until_stopped(_repair(config, log, damage), stopping)
         except (KeydeckError, OSError) as error:
-            return _failed(log, error)
+            return _log_failure(log, error)
         code = None
     if received_signals and code != EXIT_FAILED:
         return -received_signals[0]
     return code
 
 
-def _guide(error: Exception) -> dict[str, str]:
+def _guide_field(error: Exception) -> dict[str, str]:
     """Return the log field that names the guide for `error`, if there is one."""
     links = [link for kind, link in GUIDES.items() if isinstance(error, kind)]
     return {"guide": guides.command(links[0])} if links else {}
 
 
-def _failed(log: Logger, error: Exception) -> int:
-    fields = _guide(error)
+def _log_failure(log: Logger, error: Exception) -> int:
+    fields = _guide_field(error)
     if DISK_FULL.search(str(error)):
         fields["advice"] = (
             "Enlarge the disk or make room, and start again. If the other members are healthy, "

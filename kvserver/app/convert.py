@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
-from kvserver.app.bootstrap import map_bytes, with_ids_of_log, with_members
+from kvserver.app.bootstrap import check_and_adopt_wal_ids, map_bytes, with_members
 from kvserver.apply.command import Kind, decode_command
 from kvserver.errors import FatalError, RequestError
 from kvserver.limits import QUOTA_BYTES_DEFAULT
@@ -74,6 +74,7 @@ QUOTA_SHARE_MAX = 0.95
 """The largest share of the quota that a converted database may use, so that the first writes
 fit."""
 INDEX_MAX = 2**64
+"""An index beyond all raft entries."""
 
 
 class NotConverted(FatalError):
@@ -106,11 +107,13 @@ def from_etcd(
     with etcd_excluded(fs, layout), _conversion(fs, layout, log) as (point, new_path):
         with _open_image(fs, layout.database) as image:
             index = int.from_bytes(_rows(image, META).get(CONSISTENT_INDEX, b""))
-        with _open_image(fs, _source(fs, layout, point, index)) as image:
-            _refuse_other_log(image, point)
+        with _open_image(fs, _source_database_path(fs, layout, point, index)) as image:
+            _refuse_log_of_other_cluster(image, point)
             if not limits.drops_v2_keys:
-                with closing(LmdbBackend(new_path, map_bytes(0))) as scratch:  # never flushed
-                    refuse_v2_keys(_replay(scratch, point, INDEX_MAX, limits))
+                # Look for keys of the v2 API by replaying the whole log into a scratch database.
+                # That database is never flushed, so it stays empty on disk.
+                with closing(LmdbBackend(new_path, map_bytes(0))) as scratch:
+                    refuse_v2_keys(_replay_membership(scratch, point, INDEX_MAX, limits))
             with closing(LmdbBackend(new_path, map_bytes(image.size_bytes))) as backend:
                 _import(image, backend, point, limits, progress)
                 _check_quota(backend, point, limits.quota_bytes)
@@ -120,20 +123,24 @@ def from_etcd(
 
 
 def reconstruct_record(fs: FileSystem, layout: DataDir) -> MemberRecord | None:
-    """Read the IDs and the peers from the log and the database, without changing them. That is for
-    a directory without a member record: etcd's, or one that was just restored. Returns None if it
-    has no data. Raises `FatalError`, or `ImageError` for a damaged database."""
+    """Build the member record (IDs and peers) from the WAL and the database, without changing them.
+    etcd's data directories and newly restored ones have no stored record.
+
+    Returns None if the directory has no data. Raises `FatalError`, or `ImageError` for a damaged
+    database."""
     if not (has_segments(fs, layout.wal) and fs.exists(layout.database)):
         return None
     log = read_stored_log(fs, layout.wal, Snapshotter(fs, layout.snap), None)
-    record = with_ids_of_log(MemberRecord(0, 0), log.contents.metadata)
+    record = check_and_adopt_wal_ids(MemberRecord(0, 0), log.contents.metadata)
     with open_backup(layout.database, needs_digest=False) as database:
         slices = dict(database.tables()).get(MEMBERS.encode(), ())
         rows = [row for pairs in slices for _, row in pairs]
     try:
         return with_members(record, map(decode_member, rows))
     except ValueError:
-        raise ImageError(f"the table {MEMBERS} holds an unreadable record") from None
+        raise ImageError(
+            f"the database is damaged: the table {MEMBERS} holds an unreadable record"
+        ) from None
 
 
 def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_LOGGER) -> str:
@@ -145,10 +152,10 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
     reject_diverged(fs, layout)  # etcd would let the leader overwrite the data
     with _conversion(fs, layout, log) as (point, new_path):
         if record := read_record(fs, layout.member):
-            with_ids_of_log(record, point.contents.metadata)  # refuses another member's log
+            check_and_adopt_wal_ids(record, point.contents.metadata)
         with _open_backend(fs, layout.database) as backend:
             index = backend.applied_position.consistent_index
-        with _open_backend(fs, _source(fs, layout, point, index)) as backend:
+        with _open_backend(fs, _source_database_path(fs, layout, point, index)) as backend:
             membership = Membership(backend)
             membership.restore()
             if not limits.drops_v2_keys:
@@ -167,7 +174,8 @@ def to_etcd(fs: FileSystem, layout: DataDir, limits: Limits, log: Logger = NULL_
 def _conversion(
     fs: FileSystem, layout: DataDir, log: Logger
 ) -> Iterator[tuple[StartingPoint, str]]:
-    """Lock the WAL during a conversion. Yield its contents and the path for the new database."""
+    """Lock the WAL, and yield its contents and the path for the new database. The new database
+    replaces the old one when the block ends. If the block fails, raise `NotConverted`."""
     if not has_segments(fs, layout.wal):
         raise FatalError(
             f"{layout.wal!r} holds no log. Is --wal-dir right? If it is: {RECOVERY_ADVICE}"
@@ -185,19 +193,22 @@ def _conversion(
                 f"the data directory {layout.root!r} was not converted and works as before: {error}"
                 f"{_space_advice(fs, layout, error)}"
             ) from error
-    snapshotter.release_databases(INDEX_MAX)  # they have the other format
+    # Delete all databases that were received from a leader, because they have the old format.
+    snapshotter.release_databases(INDEX_MAX)
 
 
 def _space_advice(fs: FileSystem, layout: DataDir, error: Exception) -> str:
-    """Return advice about disk space for an error message. LMDB reports a full disk as an I/O
-    error."""
+    """Return advice about disk space if `error` may mean a full disk, and otherwise an empty
+    string. Every I/O error counts, because LMDB reports a full disk that way."""
     if not isinstance(error, OSError) and "disk" not in str(error):
         return ""
     needed = 2 * file_bytes(fs, layout.database)
     return f" (the converted database needs up to {needed} bytes of free space)"
 
 
-def _source(fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int) -> str:
+def _source_database_path(
+    fs: FileSystem, layout: DataDir, point: StartingPoint, applied: int
+) -> str:
     """Return the path of the database to convert. Usually this is the member's own database. It can
     also be a database that was received from the leader but not installed yet."""
     snapshot_index = point.snapshot_index
@@ -248,7 +259,9 @@ class _Progress:
         if self._monotonic() >= self._next:
             self._next += PROGRESS_SECONDS
             self._log.info(
-                "converting", revisions=self.revisions, percent=round(100 * used.fraction_read())
+                "database conversion in progress",
+                revisions=self.revisions,
+                percent=round(100 * used.fraction_read()),
             )
 
 
@@ -256,14 +269,15 @@ def _import(
     image: Image, backend: LmdbBackend, point: StartingPoint, limits: Limits, progress: _Progress
 ) -> None:
     meta = _rows(image, META)
-    has_member_table = STORAGE_VERSION in meta  # since 3.6
-    if not has_member_table and point.snapshot and not point.snapshot.data:
+    # etcd stores a storage version since 3.6, and keeps its member table up to date since then.
+    is_member_table_reliable = STORAGE_VERSION in meta
+    if not is_member_table_reliable and point.snapshot and not point.snapshot.data:
         raise FatalError(
             f"the snapshot file of index {point.snapshot.index}, which holds the members, is "
             "missing or damaged. Let etcd run until it has saved a new snapshot"
         )
     importer = Importer(
-        backend, extra_tables=(MEMBERS, MEMBERS_REMOVED) if has_member_table else ()
+        backend, extra_tables=(MEMBERS, MEMBERS_REMOVED) if is_member_table_reliable else ()
     )
     used = PageMap(image.meta.high_water)
     for name, slices in image.tables(used):
@@ -274,39 +288,48 @@ def _import(
             if importer.is_flush_due:
                 importer.flush()
     index = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
-    membership = Membership(backend) if has_member_table else _replay(backend, point, index, limits)
+    membership = (
+        Membership(backend)
+        if is_member_table_reliable
+        else _replay_membership(backend, point, index, limits)
+    )
     membership.restore()
     membership.remove_v2_keys("", is_recursive=True)
-    term = int.from_bytes(meta.get(TERM, b"")) or _term_at(point, index)  # written since 3.5
-    # Not the recorded confState: after a restore, it names the voters of the saved cluster.
+    # etcd stores the term since 3.5. For an older database, take the term from the log.
+    term = int.from_bytes(meta.get(TERM, b"")) or _term_at(point, index)
+    # Derive the raft configuration from the members. The stored confState can't be used, because
+    # after a restore it names the voters of the cluster that was backed up.
     backend.set_applied_position(index, term, encode_conf_state(_conf_state(membership, point)))
     importer.flush()
 
 
-def _refuse_other_log(image: Image, point: StartingPoint) -> None:
-    """Raise an error if the log names none of the members in the database and the snapshot file.
+def _refuse_log_of_other_cluster(image: Image, point: StartingPoint) -> None:
+    """Raise `FatalError` if the WAL belongs to another cluster than the database.
 
-    Looking only for the log's own member would refuse a new member, which isn't in its database
-    until it has caught up. The snapshot file counts too, because before 3.6 the members in the
-    database may be outdated."""
-    named = {decode_metadata(point.contents.metadata).node_id}
+    The WAL is accepted if any member that it mentions is also in the database or in the snapshot
+    file. Checking only the WAL's owner would refuse a new member, which isn't in its own database
+    until it has caught up. The snapshot file counts because the database's member table may be
+    outdated before etcd 3.6."""
+    ids_in_log = {decode_metadata(point.contents.metadata).node_id}
     for record in point.contents.snapshots:
-        named.update(record.conf_state.voters if record.conf_state else ())
+        ids_in_log.update(record.conf_state.voters if record.conf_state else ())
     for entry in point.contents.entries:
         if entry.type != EntryType.NORMAL:
             change = decode_conf_change(entry)
             if isinstance(change, ConfChange):
-                named.add(change.node_id)
-    if point.snapshot is not None and point.snapshot.data:  # it comes from a file
+                ids_in_log.add(change.node_id)
+    if point.snapshot is not None and point.snapshot.data:  # the snapshot file exists
         conf_state = point.snapshot.conf_state
-        if named.intersection((*conf_state.voters, *conf_state.learners)):
+        if ids_in_log.intersection((*conf_state.voters, *conf_state.learners)):
             return
     stored = _rows(image, MEMBERS)
-    if stored and not any(b"%x" % member_id in stored for member_id in named):
+    if stored and not any(b"%x" % member_id in stored for member_id in ids_in_log):
         raise FatalError("the log belongs to another cluster. Is --wal-dir right?")
 
 
-def _replay(tables: Tables, point: StartingPoint, index: int, limits: Limits) -> Membership:
+def _replay_membership(
+    tables: Tables, point: StartingPoint, index: int, limits: Limits
+) -> Membership:
     """Rebuild the membership as of raft entry `index`, and write it into the empty member
     tables."""
     if point.snapshot is not None and point.snapshot.data:
@@ -315,11 +338,11 @@ def _replay(tables: Tables, point: StartingPoint, index: int, limits: Limits) ->
     membership.restore()
     for entry in point.contents.entries:
         if entry.data and entry.index <= index:
-            _apply(entry, membership)
+            _apply_to_membership(entry, membership)
     return membership
 
 
-def _apply(entry: Entry, membership: Membership) -> None:
+def _apply_to_membership(entry: Entry, membership: Membership) -> None:
     if entry.type != EntryType.NORMAL:
         change = decode_conf_change(entry)
         if isinstance(change, ConfChange):

@@ -1,10 +1,8 @@
-"""Builds a member without its sockets, threads and files: raft, the state machines, storage and the
-event loop that drives them.
+"""Builds the core of a member: raft, the state machines, storage and the main loop.
 
-The server puts listeners, threads and LMDB around it. The simulator (tests/support/sim) uses the
-same code with a simulated network, disk and clock, so everything that differs between the two is in
-`Dependencies`.
-"""
+The server adds listeners, threads and LMDB. The simulator (tests/support/sim) runs the same core
+with a simulated network, disk and clock. Everything that differs between the two is in
+`Dependencies`."""
 
 from __future__ import annotations
 
@@ -145,8 +143,9 @@ class Core:
         self._record_members()
 
     def _record_members(self) -> None:
-        """Store the member list outside the database. Nothing is stored until this member has
-        caught up, because its list may be older than the stored list."""
+        """Store the member list in the member record, where a repair finds it even if the database
+        is damaged. Nothing is stored until this member has caught up, because its list may be older
+        than the stored list."""
         record = with_members(self.recovered.record, self.state.membership.members())
         history = record.history_id or history_id(self.member.node, self.member.apply_loop)
         record = record._replace(history_id=history, lost_index=0)

@@ -1,9 +1,8 @@
 """`--force-new-cluster`: one member continues alone with its data (spec/cluster.md §2.4).
 
-For a cluster that has lost its quorum permanently. Entries that this member doesn't know to be
-committed are dropped, and configuration changes that remove all other members are committed without
-a quorum. The others must never be started again with their old data.
-"""
+The flag recovers a cluster that has lost its quorum permanently. The member drops the entries that
+it doesn't know to be committed. Then it commits the removal of all other members, without a quorum.
+The other members must never be started again with their old data."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from kvserver.membership.codec import encode_conf_context
 from kvserver.raft.codec import decode_conf_change, encode_conf_change
 from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState
 
-OWN_URL = "http://localhost:2380"
+PLACEHOLDER_PEER_URL = "http://localhost:2380"
 """The placeholder peer URL that `--force-new-cluster` gives this member if its raft log doesn't
 list it. The operator corrects the URL with MemberUpdate."""
 
@@ -56,8 +55,9 @@ def rewrite_for_new_cluster(
     committed = [entry for entry in unapplied if entry.index <= commit]
     voters, learners = committed_members(conf_state, committed)
     if voters == {member_id} and unapplied:
-        # An only voter acknowledges an entry once it is written, and stores the commit index later.
-        # Dropping the entries after the stored index would lose acknowledged writes.
+        # Keep all entries. A cluster's only voter acknowledges an entry once it is written, and
+        # stores the commit index later. Dropping the entries after the stored index would lose
+        # acknowledged writes.
         commit = unapplied[-1].index
         voters, learners = committed_members(conf_state, unapplied)
     kept = [entry for entry in entries if entry.index <= commit]
@@ -67,7 +67,7 @@ def rewrite_for_new_cluster(
         if member_id in learners:
             context = encode_conf_context(Member(member_id, ()), is_promote=True, peer_urls=None)
         else:
-            urls = (OWN_URL,)
+            urls = (PLACEHOLDER_PEER_URL,)
             context = encode_conf_context(Member(member_id, urls), is_promote=False, peer_urls=urls)
         changes.append(ConfChange(0, ConfChangeType.ADD_NODE, member_id, context))
     changes += [

@@ -1,4 +1,4 @@
-"""Checks that the other members have the history that a damaged member knows to be committed.
+"""Checks before a repair that the other members have all committed data of the damaged member.
 
 The cluster ID doesn't prove that: members that lost their directories, or were restored from a
 backup, create a cluster with the same IDs. So a peer that has just made a linearizable read must
@@ -43,23 +43,25 @@ from kvserver.storage.mvcc.revision import is_tombstone, main_of
 from kvserver.storage.wal.reader import LogReader
 from kvserver.wire.key_value import key_of
 
-HASH_SECONDS = 600.0
+HASH_TIMEOUT_SECONDS = 600.0
 UNREACHABLE_INDEX = 2**64
 """A `lost_index` that no cluster reaches, so that `check_repaired` keeps failing. With the real
 index, the check could pass once the other members' log has grown long enough."""
 ReadTable = Callable[[str, str], Iterator[Pair | None]]
-"""Works like `storage.backend.intact_rows.scan_table`."""
+"""A function that yields the intact rows of a table, and None where it finds damage. See
+`storage.backend.intact_rows.scan_table`."""
 
 
-class OtherHistory(Exception):
+class HistoryMismatch(Exception):
     """The other members lack a part of this member's history. The message names that part."""
 
 
 def history_id(node: RawNode, apply_loop: ApplyLoop) -> int:
-    """Return a number that identifies the cluster's history, or 0 if it is unknown.
+    """Return a number that tells apart two clusters with the same IDs, or 0 if it is unknown.
 
-    It is the CRC of the cluster's first request, whose ID contains the time. That request must be
-    applied and still in the log. Entries and snapshots of term 1 only bootstrap the cluster."""
+    The number is the CRC of the cluster's first request, whose request ID contains the time. It is
+    known only if that request is applied and still in the log. Term 1 is skipped, because its
+    entries only bootstrap the cluster."""
     log = node.storage
     compacted_term = node.term_at(log.first_index - 1) or 0
     if compacted_term > 1:
@@ -74,10 +76,11 @@ def history_id(node: RawNode, apply_loop: ApplyLoop) -> int:
 def check_repaired(
     node: RawNode, apply_loop: ApplyLoop, record: MemberRecord, save: Callable[[MemberRecord], None]
 ) -> None:
-    """Raise `FatalError` if the history that a repair received isn't the history that it set aside.
+    """Raise `FatalError` if a repaired member has received fewer entries than it had, or the
+    entries of another cluster. That happens if the other members were replaced during the repair.
+    The failure is recorded with `save`, so that later starts fail too.
 
-    The other members may have been replaced since the comparison. Call after a linearizable read.
-    """
+    The caller must first make a linearizable read, so that this member has caught up."""
     if not record.lost_index:
         return
     history = history_id(node, apply_loop)
@@ -94,8 +97,8 @@ def check_repaired(
 
 @dataclass(frozen=True, slots=True)
 class KnownHistory:
-    """The history that the intact parts of a member's files prove. `read` and `hash` scan the whole
-    database, so they run in a thread while the event loop answers health checks."""
+    """The committed data that can still be read from a damaged member's files. `read` and `hash`
+    scan the whole database, so they run in a thread while the event loop answers health checks."""
 
     records: Callable[[], Iterable[Pair | None]]
     commit_index: int
@@ -108,7 +111,8 @@ class KnownHistory:
     @classmethod
     def read(cls, fs: FileSystem, layout: DataDir, read_table: ReadTable) -> KnownHistory:
         """Scan the member's files. Raises `OSError` if a file may be intact, but can't be read."""
-        log = LogReader((2**64, None))  # only the last segment, and none of its entries
+        # Only the commit index is needed. Starting beyond all entries reads just the last segment.
+        log = LogReader((2**64, None))
         with suppress(DamagedLog, FileNotFoundError):
             log.read_files(fs, layout.wal, None)
         meta = dict(filter(None, read_table(layout.database, META)))
@@ -136,15 +140,17 @@ class KnownHistory:
     async def compare(
         self, client: HttpClient, url: str, record: MemberRecord, own: Member
     ) -> tuple[int, int]:
-        """Compare with the peer at `url`, which lists this member as `own`. Return the bytes of its
-        database and of the log that it would send, or zeros for etcd. Raises `OtherHistory` or
-        `PeerUnreachable`."""
+        """Check that the peer at `url` has all of this member's known history. `own` is this
+        member's entry in the peer's member list.
+
+        Returns the sizes in bytes of the peer's database and of the log that it would send. Both
+        are 0 if the peer is etcd. Raises `HistoryMismatch` or `PeerUnreachable`."""
         if not own.client_urls:
-            raise OtherHistory("this member has never run in their cluster")
+            raise HistoryMismatch("this member has never run in their cluster")
         cluster_id = record.cluster_id
         last_key, last_value = self.last_record
         last_crc = extend_crc(0, last_value)
-        # The revision -1 hashes nothing.
+        # Ask for the revision -1, so that the peer reports its state without computing a hash.
         answer = await request_hash(client, url, cluster_id, -1, revision_key=last_key)
         try:
             peer = decode_hash(answer)
@@ -153,33 +159,36 @@ class KnownHistory:
             log_bytes = int(answer.headers.get(LOG_HEADER, 0))
             history = int(answer.headers.get(HISTORY_HEADER, 0))
             if history and record.history_id not in (0, history):
-                raise OtherHistory("their cluster was founded again")
+                raise HistoryMismatch(
+                    "their cluster was founded again, with the same IDs but new data"
+                )
             if peer.current_revision < self.revision:
-                raise OtherHistory(
+                raise HistoryMismatch(
                     f"their revision is {peer.current_revision}, expected at least {self.revision}"
                 )
             if applied < self.commit_index:
-                raise OtherHistory(
+                raise HistoryMismatch(
                     f"their raft index is {applied}, expected at least {self.commit_index}"
                 )
             is_same = int(answer.headers.get(RECORD_HEADER, last_crc)) == last_crc
             if peer.compact_revision < self.revision and not is_same:
-                raise OtherHistory(f"their keys differ at revision {self.revision}")
+                raise HistoryMismatch(f"their keys differ at revision {self.revision}")
             revision = self.intact_revision
             if max(peer.compact_revision, 1) < revision:
                 peer = decode_hash(
-                    await request_hash(client, url, cluster_id, revision, HASH_SECONDS)
+                    await request_hash(client, url, cluster_id, revision, HASH_TIMEOUT_SECONDS)
                 )
                 own_hash = await asyncio.to_thread(self.hash, peer.compact_revision)
                 if own_hash not in (None, peer.hash):
-                    raise OtherHistory(f"their keys differ at revision {revision}")
+                    raise HistoryMismatch(f"their keys differ at revision {revision}")
         except ValueError as error:  # e.g. after a compaction between the two requests
             raise PeerUnreachable(f"{url}: {error}") from None
         return size_bytes, log_bytes
 
     def hash(self, compact_revision: int) -> int | None:
-        """Return HashKV at `intact_revision` as it is after a compaction at `compact_revision`, or
-        None in the cases in which releases of etcd may differ."""
+        """Compute the HashKV at `intact_revision` that a peer must report if it has compacted at
+        `compact_revision`. Return None if the hash can't be predicted, because etcd's releases may
+        compute it differently."""
         newest: dict[bytes, bytes] = {}
         for revision_key, record in self._intact_records():
             if not record:  # left by a restore with --bump-revision

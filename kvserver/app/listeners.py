@@ -43,10 +43,10 @@ class Listeners:
         self._clients = self._server_tls(self._client_settings(), is_peer=False)
         peers = self._peer_settings()
         self._peers = self._server_tls(peers, is_peer=True)
-        # An attacker who answers DNS queries could name their own host, with a certificate that
-        # anyone can get. So members must have a certificate for the domain (spec/cluster.md §8.1).
-        # A private authority only signs certificates for members; then the host name is sufficient,
-        # as in etcd.
+        # With DNS discovery, require peers to have a certificate for the discovery domain
+        # (spec/cluster.md §8.1). Otherwise an attacker who answers DNS queries could name their own
+        # host, and present a public certificate for it. With a private CA, the host name is
+        # sufficient, as in etcd, because that CA signs certificates only for members.
         name = "" if config.peer_trusted_ca_file else config.discovery_srv
         self.peer_client = ClientTls(peers, log.warn, name)
         """The TLS settings for connections to other members."""
@@ -104,7 +104,7 @@ class Listeners:
         serve_http: bool = True,
     ) -> None:
         """Listen on the URLs. An http and an https URL with the same address share one socket."""
-        for socket_address, socket_urls in (await _by_address(urls)).items():
+        for socket_address, socket_urls in (await _group_by_address(urls)).items():
             secure = [url for url in socket_urls if urlsplit(url).scheme in SECURE_SCHEMES]
             accept_plain = len(secure) < len(socket_urls)
             source = tls if secure else None
@@ -156,12 +156,13 @@ class Listeners:
                 )
 
     def admits_clients_as_peers(self) -> bool:
-        """Whether both ports trust the same CA, and the names of peers aren't restricted."""
+        """Whether the peer port would accept a client's certificate. That is the case if the client
+        and peer ports trust the same CA, and the names of peers aren't restricted."""
         config = self._config
         if config.peer_cert_allowed_cn or config.peer_cert_allowed_hostname:
             return False
         return bool(
-            _authorities(config.trusted_ca_file) & _authorities(config.peer_trusted_ca_file)
+            _ca_certificates(config.trusted_ca_file) & _ca_certificates(config.peer_trusted_ca_file)
         )
 
     def _server_tls(self, settings: TlsSettings, *, is_peer: bool) -> ServerTls | None:
@@ -229,7 +230,8 @@ class Listeners:
     def _key_pair(
         self, kind: str, cert: str, key: str, urls: tuple[str, ...], *, is_auto_tls: bool
     ) -> tuple[str, str, bool]:
-        """Return the certificate, the key, and whether this member created them (auto-TLS)."""
+        """Return the paths of the certificate and the key, and whether the certificate is
+        self-signed. With auto-TLS, create both files if necessary."""
         if not is_auto_tls:
             return cert, key, False
         if cert or key:
@@ -250,7 +252,7 @@ class Listeners:
         return *key_pair, True
 
 
-async def _by_address(urls: Iterable[str]) -> dict[str | tuple[str, int], list[str]]:
+async def _group_by_address(urls: Iterable[str]) -> dict[str | tuple[str, int], list[str]]:
     """Group the distinct URLs by their socket file, or by their address and port."""
     groups: dict[str | tuple[str, int], list[str]] = {}
     for url in dict.fromkeys(urls):
@@ -266,7 +268,7 @@ async def _by_address(urls: Iterable[str]) -> dict[str | tuple[str, int], list[s
     return groups
 
 
-def _authorities(path: str) -> set[bytes]:
+def _ca_certificates(path: str) -> set[bytes]:
     """Return the certificates in a PEM file; none if it can't be read."""
     try:
         text = b"".join(Path(path).read_bytes().split())

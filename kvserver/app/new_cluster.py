@@ -55,10 +55,14 @@ def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> No
     if len(set(all_urls)) != len(all_urls):
         flag_value = ",".join(f"{name}={url}" for name in sorted(cluster) for url in cluster[name])
         raise FatalError(f"initial cluster {flag_value} has duplicate url")
-    _match(config.name, cluster[config.name], config.initial_advertise_peer_urls, resolve)
+    _check_urls_match(
+        config.name, cluster[config.name], config.initial_advertise_peer_urls, resolve
+    )
 
 
-def _match(name: str, listed: Iterable[str], advertised: Iterable[str], resolve: Resolve) -> None:
+def _check_urls_match(
+    name: str, listed: Iterable[str], advertised: Iterable[str], resolve: Resolve
+) -> None:
     """Raise an error unless the `listed` and `advertised` URLs are equal, as text or as
     addresses."""
     listed_urls = sorted(listed)
@@ -93,7 +97,7 @@ def _difference(
     for own, listed in zip(resolved_own, resolved, strict=True):
         if own != listed:
             return f'resolved urls: "{own}" != "{listed}"'
-    raise AssertionError("two equal lists have no difference")
+    raise AssertionError("expected the resolved URLs to differ, but they are equal")
 
 
 def _quoted(urls: Iterable[str]) -> str:

@@ -3,7 +3,8 @@
 Every kind of damage has the same remedy. The member checks that the others have a quorum and its
 history, and that its disks are writable and have room. Only then does it set its log and database
 aside, and start with an empty log under its old ID. The leader then sends it everything, as to a
-new member. `raft.Config.lost_term` makes that safe."""
+new member. See `raft.Config.lost_term` for how raft stays safe although the member has lost its
+votes and entries."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from dataclasses import dataclass, replace
 from itertools import count
 
 from kvserver.app.bootstrap import refuse_unmounted, with_members
-from kvserver.app.known_history import KnownHistory, OtherHistory, ReadTable
+from kvserver.app.known_history import HistoryMismatch, KnownHistory, ReadTable
 from kvserver.app.new_cluster import other_peer_urls
 from kvserver.config import Config
 from kvserver.errors import DamagedDatabase, DamagedLog, FatalError
@@ -44,14 +45,14 @@ from kvserver.storage.wal.wal import Wal
 DAMAGE = (DamagedDatabase, DamagedLog)
 """The errors that a repair can remove."""
 REPAIRS_MAX = 3
-REPAIRS_DAYS = 7
+REPAIR_PERIOD_DAYS = 7
 """A member repairs itself at most `REPAIRS_MAX` times in this many days."""
 RETRY_SECONDS = 0.5
 ATTEMPTS_PER_MESSAGE = 60
 DISCARDING = 2**64 - 1
 """The segment number that is recorded as the WAL's end while files are set aside. No WAL reaches
 it, so a start after a crash finds the log damaged, and continues the repair."""
-WITHOUT_MAJORITY = (
+NO_MAJORITY_ADVICE = (
     "Nothing was changed. If another member has intact data, start it with --force-new-cluster. "
     "Otherwise restore a backup, or copy what is intact with `kvutl salvage`"
 )
@@ -79,7 +80,7 @@ class SelfRepair:
         may_repair = self.config.self_repair and not self.config.force_new_cluster
         if not may_repair or record is None or end is None:
             raise damage
-        reason = str(damage).split(". ")[0]  # without the advice for a repair by hand
+        reason = str(damage).split(". ")[0]  # omit the advice for a manual repair
         self._refuse_other_wal_directory(record, reason)
         if end.sequence != DISCARDING:
             self._refuse_repeated_damage(record, reason)
@@ -94,7 +95,7 @@ class SelfRepair:
             repairs = (*record.repairs, Repair(self.clock.wall(), part))[-REPAIRS_MAX:]
             record = with_members(record, members)
             record = record._replace(repairs=repairs, lost_index=history.commit_index)
-            end = self._begin(record, end)
+            end = self._record_repair_start(record, end)
         self._replace_files(record, end)
 
     def _refuse_other_wal_directory(self, record: MemberRecord, reason: str) -> None:
@@ -108,13 +109,13 @@ class SelfRepair:
             )
 
     def _refuse_repeated_damage(self, record: MemberRecord, reason: str) -> None:
-        since = self.clock.wall() - REPAIRS_DAYS * 86_400
+        since = self.clock.wall() - REPAIR_PERIOD_DAYS * 86_400
         recent_repairs = [repair for repair in record.repairs if repair.wall_seconds > since]
         if len(recent_repairs) >= REPAIRS_MAX:
             raise FatalError(
-                f"{reason}. This member was already repaired {REPAIRS_MAX} times in {REPAIRS_DAYS} "
-                "days: replace its disk. Then remove the member from its cluster, and add it again "
-                "with an empty data directory"
+                f"{reason}. This member was already repaired {REPAIRS_MAX} times in "
+                f"{REPAIR_PERIOD_DAYS} days: replace its disk. Then remove the member from its "
+                "cluster, and add it again with an empty data directory"
             )
 
     # -- the other members
@@ -134,7 +135,8 @@ class SelfRepair:
         other_voters = [peer for peer in others if not peer.is_learner]
         attempts = count()
         urls = [url for peer in others for url in peer.peer_urls]
-        # The others may have moved while this member was down.
+        # Also try the URLs in --initial-cluster, because the other members may have moved while
+        # this member was down.
         urls += other_peer_urls(self.config)
         while True:
             for url in dict.fromkeys(urls):
@@ -144,14 +146,14 @@ class SelfRepair:
             if len(other_voters) <= len(voters) // 2:
                 raise FatalError(
                     f"{str(damage).rstrip('.')}. This member can't be repaired from others, "
-                    f"because its cluster has no majority without it. {WITHOUT_MAJORITY}"
+                    f"because its cluster has no majority without it. {NO_MAJORITY_ADVICE}"
                 )
             if next(attempts) % ATTEMPTS_PER_MESSAGE == 0:
                 self.log.error(
                     "this member is damaged, and waits for a healthy majority to repair it",
                     damage=reason,
                     advice="Start the other members if you can. If they have new addresses, list "
-                    f"those in --initial-cluster. {WITHOUT_MAJORITY}",
+                    f"those in --initial-cluster. {NO_MAJORITY_ADVICE}",
                 )
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -171,11 +173,11 @@ class SelfRepair:
                 return ()
             own = next((member for member in members if member.id == record.member_id), None)
             if own is None:
-                raise OtherHistory("this member was removed, or never belonged to their cluster")
+                raise HistoryMismatch("this member was removed, or never belonged to their cluster")
             database_bytes, log_bytes = await history.compare(self.client, url, record, own)
         except PeerUnreachable:
             return ()
-        except OtherHistory as error:
+        except HistoryMismatch as error:
             raise FatalError(
                 f"{reason}. This member isn't repaired, because it may have data that the others "
                 f"lack: {error}. Nothing was changed. If they have started with empty or old data "
@@ -204,17 +206,19 @@ class SelfRepair:
                 f"{reason}. This member can't repair itself: {error}. Nothing was changed"
             ) from error
         if not database_bytes:
-            # etcd reports no sizes. If its log fills the disk, `make_room` frees space later.
+            # etcd reports no sizes, so assume the size of this member's database. If etcd's log
+            # then fills the disk, `make_room` frees space.
             database_bytes = sizes.get(layout.database, 0)
-        # The received image shrinks while it is converted, if the file system supports that. A
-        # replay writes every value to the database, faster than compactions remove them.
+        # The received database is converted into a second file. That needs twice the space, unless
+        # the file system can shrink the first file meanwhile.
         if not can_shrink:
             database_bytes *= 2
+        # Add the log's size, because a replay writes values faster than compactions remove them.
         database_bytes += log_bytes
         needed = Counter({fs.volume(wal): log_bytes + 2 * self.segment_bytes})
         needed[fs.volume(layout.snap)] += database_bytes * 9 // 8 + SNAPSHOT_DISK_RESERVE_BYTES
         for path, size in sizes.items():
-            if path.endswith(DAMAGED_SUFFIX):  # `_begin` deletes it
+            if path.endswith(DAMAGED_SUFFIX):  # `_record_repair_start` deletes it
                 needed[fs.volume(os.path.dirname(path))] -= size
         for directory in (layout.snap, wal):
             need = needed[fs.volume(directory)]
@@ -244,9 +248,10 @@ class SelfRepair:
                 raise
             return 0
 
-    def _begin(self, record: MemberRecord, end: WalEnd) -> WalEnd:
-        """Delete the files that the previous repair has kept, and record this repair durably. Until
-        the marker is written, the member can still start on its files."""
+    def _record_repair_start(self, record: MemberRecord, end: WalEnd) -> WalEnd:
+        """Delete the damaged files of the previous repair, and record on disk that a new repair has
+        begun. The last step writes and returns a marker: a WAL end with the segment `DISCARDING`.
+        Until then, the member can still start on its old files."""
         fs = self.fs
         directory = self.layout.member
         for path in data_files(fs, self.layout):
@@ -260,7 +265,8 @@ class SelfRepair:
         return marker
 
     def _replace_files(self, record: MemberRecord, marker: WalEnd) -> None:
-        """Set the log and the database aside, and create an empty log. Can be repeated."""
+        """Rename the WAL and the database to *.damaged, and create an empty WAL. It is safe to call
+        this again after a crash."""
         fs = self.fs
         write_record(fs, self.layout.member, record._replace(lost_term=marker.lost_term))
         for path in data_files(fs, self.layout):
@@ -275,7 +281,7 @@ class SelfRepair:
         ).close()
         write_end(fs, self.layout.member, marker._replace(sequence=0))
         self.log.warn(
-            "kept the damaged member's files until the next repair",
+            "renamed this member's old log and database; they are kept until the next repair",
             paths=[
                 f"{directory}/*{DAMAGED_SUFFIX}"
                 for directory in data_directories(self.fs, self.layout)

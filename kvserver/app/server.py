@@ -97,7 +97,8 @@ class MemberServer:
     # -- building
 
     def _remove_created(self, created: list[str]) -> None:
-        """Remove the directories that a refused start has created. A restore would reject them."""
+        """Remove the directories that a refused start has created, because a later restore would
+        refuse to write into them."""
         with suppress(OSError):
             if self._layout.member in created:
                 self._fs.remove_tree(self._layout.member)
@@ -124,7 +125,9 @@ class MemberServer:
             config.quota_bytes,
             self._log,
         )
-        if self._fs.exists(self._layout.diverged):  # the log now removes the other members
+        # After --force-new-cluster, no other member can overwrite this member's entries, so remove
+        # the file that has kept it stopped.
+        if self._fs.exists(self._layout.diverged):
             self._fs.unlink(self._layout.diverged)
         threshold = config.bootstrap_defrag_threshold_megabytes * MEGABYTE
         if threshold:
@@ -178,7 +181,8 @@ class MemberServer:
         def write() -> None:
             try:
                 write_record(self._fs, self._layout.member, record)
-            except OSError as error:  # only a repair needs the list; the next start tries again
+            except OSError as error:
+                # Continue, because only a repair needs the list. The next start tries again.
                 self._log.warn("failed to store the member list", error=str(error))
 
         self._wal_thread.submit(write, lambda _: None)
@@ -279,7 +283,8 @@ class MemberServer:
 
     @property
     def is_being_repaired(self) -> bool:
-        """Whether a leader has begun to repair this member since its start, and isn't done."""
+        """Whether this member's repair is unfinished, and it knows a leader that can send the
+        data."""
         node = self._core.member.node
         return node.is_repairing and node.leader != 0
 
@@ -293,7 +298,7 @@ class MemberServer:
         )
 
     def _start_maintenance(self) -> None:
-        """Start the jobs that concern the database's file. They end with the scheduler."""
+        """Start the scrubber and the automatic defragmentation. Both stop with the scheduler."""
         config = self._config
         storage = self._core.storage
         Scrubber(self._scheduler, storage, config.scrub_interval).start()
@@ -346,7 +351,8 @@ class MemberServer:
         await services.monitoring.drain(0)
         services.stop()
         self._core.stop()
-        # No flush runs while a received snapshot waits to be installed. The next start installs it.
+        # Flush the applied changes. Skip that while a received snapshot waits to be installed,
+        # because no flush can run then. The next start installs the snapshot.
         if not (self._fatal.done() or self._core.storage.is_installing):
             durable: asyncio.Future[None] = self._loop.create_future()
             self._core.storage.when_durable(lambda: durable.set_result(None))

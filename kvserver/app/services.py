@@ -85,7 +85,8 @@ from kvserver.transport.turns import Turns
 SLOW_CALLS_KEPT = 50
 SENDING_THREADS_MAX = 4
 TIMED_SECONDS_MIN = 0.1
-"""Calls are timed once they are this old. A higher value would make the times less precise."""
+"""The age at which the transport starts to time a running call, unless the threshold for slow calls
+is lower. A higher value would make the reported durations less precise."""
 
 
 def client_traffic(
@@ -117,7 +118,8 @@ def client_limits(limits: TransportLimits, config: Config) -> TransportLimits:
         limits,
         http_body_bytes_max=4 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES),
         memory_budget_bytes=budget_bytes,
-        # A lower budget only makes more work wait. It must not get connections closed.
+        # Connections are closed above the ceiling. Keep it high even if the configured budget is
+        # low, because a low budget should only make requests wait.
         memory_ceiling_bytes=2 * max(budget_bytes, default_bytes),
         memory_advice="check that client, or raise --memory-budget-bytes",
     )
@@ -149,7 +151,7 @@ class Services:
             deps.log.warn("--enable-pprof has no effect; profile this member with py-spy")
         self.monitoring_app = self._make_monitoring_app()
 
-        self._shares = connections_max(raise_limit())
+        self._connection_limits = connections_max(raise_limit())
         limits = self._shared_limits()
         self._tracing = Tracing(config, deps.log) if config.enable_distributed_tracing else None
         methods = list(self._methods())
@@ -263,7 +265,7 @@ class Services:
             member.state.membership,
             member.leadership,
             self._network,
-            self._shares.forwarded,
+            self._connection_limits.forwarded,
         )
         return LeaseService(
             member.runtime,
@@ -453,7 +455,7 @@ class Services:
 
     def _shared_limits(self) -> TransportLimits:
         return TransportLimits(
-            connections_max=self._shares.clients,
+            connections_max=self._connection_limits.clients,
             concurrent_streams_max=min(self._config.max_concurrent_streams, 2**31 - 1),
             ping_interval_seconds_min=self._config.grpc_keepalive_min_time,
             keepalive_seconds=self._config.grpc_keepalive_interval,
@@ -505,7 +507,7 @@ class Services:
             app,
             replace(
                 limits,
-                connections_max=self._shares.peers,
+                connections_max=self._connection_limits.peers,
                 accepts_per_iteration=PEER_ACCEPTS_PER_ITERATION,
                 memory_ceiling_bytes=PEER_PORT_BYTES_MAX,
                 http_stream_parse_bytes=SNAPSHOT_READ_BYTES,
@@ -522,7 +524,7 @@ class Services:
             self.monitoring_app.serve_metrics_port,
             replace(
                 limits,
-                connections_max=self._shares.metrics,
+                connections_max=self._connection_limits.metrics,
                 memory_ceiling_bytes=METRICS_PORT_BYTES_MAX,
             ),
             self._transport_log,

@@ -8,16 +8,16 @@ from collections.abc import Mapping
 
 from kvserver.observability.logs import Logger
 
-VARIABLE = "NOTIFY_SOCKET"
+SOCKET_VARIABLE = "NOTIFY_SOCKET"
 READY = b"READY=1"
 
 
 def notify_ready(environment: Mapping[str, str], log: Logger) -> None:
     """Send the readiness message that a unit with Type=notify waits for (spec/config.md §7)."""
-    address = environment.get(VARIABLE, "")
+    address = environment.get(SOCKET_VARIABLE, "")
     if not address:
         return
-    if address.startswith("@"):  # Linux's abstract names
+    if address.startswith("@"):  # a socket in Linux's abstract namespace
         address = "\0" + address[1:]
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:

@@ -1,4 +1,5 @@
-"""Alarms: pairs of member and type, replicated and persisted (spec/maintenance.md §2)."""
+"""Stores the cluster's active alarms. An alarm is a pair of a member ID and an alarm type
+(spec/maintenance.md §2)."""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
 """Applies committed commands to the store, leases, alarms and membership.
 
-Checks run in a fixed order (spec/kv.md §4 step 9): CORRUPT alarm, NOSPACE alarm, permission, then
-the request's own rules inside the state machine it belongs to, all before the first change. A
-rejected command raises `RequestError`; the applied index advances all the same. A result is
-`(revision for the header, response body without its header)`.
+A command changes nothing until it has passed all checks. They run in a fixed order (spec/kv.md §4
+step 9): the CORRUPT alarm, the NOSPACE alarm, the user's permission, and the rules of the operation
+itself. A rejected command raises `RequestError`, but the applied index still advances.
+
+A `Result` is a pair: the revision for the response header, and the response body without its
+header.
 
 Used only on the event loop."""
 
@@ -116,8 +118,9 @@ class Applier:
         return handler(request, now)
 
     def _check_allowed(self, kind: Kind, request: Any, identity: Identity) -> None:
-        """Raise an error if the user `identity` isn't permitted to make the request. If an active
-        alarm also forbids the request, raise the alarm's error instead (spec/kv.md §4 step 9)."""
+        """Raise `RequestError` if a CORRUPT alarm forbids the request, or if the user `identity`
+        lacks the permission. An alarm's error takes precedence over a missing permission
+        (spec/kv.md §4 step 9)."""
         if self.alarms.has_corrupt and kind in REJECTED_WHEN_CORRUPT:
             raise errors.Corrupt
         if not self._auth_store.is_enabled:
@@ -131,7 +134,8 @@ class Applier:
     # -- quota
 
     def refresh_quota(self) -> None:
-        """Recompute the free space under the backend quota. Called after each batch of entries."""
+        """Update `is_near_quota`. Called after each batch of entries. While the backend is far from
+        its quota, puts and transactions skip the quota check."""
         quota = self.quota_bytes
         used = self._backend.size_bytes + self._backend.pending_bytes
         self.is_near_quota = 0 <= quota <= used + self.store.limits.near_quota_bytes

@@ -69,8 +69,8 @@ class AuthApplier:
         }
 
     def authorize(self, kind: Kind, request: Any, identity: Identity) -> None:
-        """Raises `RequestError` if the identity doesn't have the permission. Called while
-        authentication is enabled."""
+        """Raise `RequestError` if the user `identity` isn't permitted to make the request. Call
+        this only while authentication is enabled."""
         if kind in KEY_KINDS:
             self.checker.permit(identity, request)
         elif kind in ADMIN_KINDS:
@@ -96,7 +96,7 @@ class AuthApplier:
             self.authorize(kind, request, identity)
         return self._handlers[kind](request)
 
-    # -- on and off
+    # -- enabling and disabling authentication
 
     def _enable(self, request: rpc_pb2.AuthEnableRequest) -> bytes:
         self.store.enable()
@@ -115,7 +115,9 @@ class AuthApplier:
 
     def _user_add(self, request: rpc_pb2.AuthUserAddRequest) -> bytes:
         no_password = request.options.no_password
-        hashed = b"" if no_password else self._hash(request.password, request.hashedPassword)
+        hashed = (
+            b"" if no_password else self._password_hash(request.password, request.hashedPassword)
+        )
         self.store.add_user(request.name, hashed, no_password)
         return b""
 
@@ -130,7 +132,7 @@ class AuthApplier:
         return names_response(self.store.user_names())
 
     def _user_change_password(self, request: rpc_pb2.AuthUserChangePasswordRequest) -> bytes:
-        hashed = self._hash(request.password, request.hashedPassword)
+        hashed = self._password_hash(request.password, request.hashedPassword)
         self.store.change_password(request.name, hashed)
         return b""
 
@@ -142,7 +144,7 @@ class AuthApplier:
         self.store.revoke_role(request.name, request.role)
         return b""
 
-    def _hash(self, password: str, hashed: str) -> bytes | None:
+    def _password_hash(self, password: str, hashed: str) -> bytes | None:
         """Return the password hash to store for a user. If the request has a hash (`hashed`), use
         that, or return None if it is invalid. Requests from etcd 3.4 have only `password`, which is
         then hashed (spec/auth.md §1)."""

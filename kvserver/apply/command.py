@@ -107,7 +107,7 @@ def decode_command(data: bytes, index: int) -> tuple[Kind, Any, Identity]:
         if field.name in ("ID", "header"):
             continue
         if invalid_strings and Kind.AUTH_ENABLE <= field.number < Kind.CLUSTER_VERSION_SET:
-            value = _with_strings(value, invalid_strings)
+            value = _with_invalid_strings(value, invalid_strings)
         try:
             return Kind(field.number), value, identity
         except ValueError:
@@ -131,7 +131,7 @@ def _identity_in(header: internal_pb2.RequestHeader, invalid_strings: dict[str, 
     return Identity(username, header.auth_revision) if username else NOBODY
 
 
-def _with_strings(request: Any, strings: dict[str, str]) -> SimpleNamespace:
+def _with_invalid_strings(request: Any, strings: dict[str, str]) -> SimpleNamespace:
     """Return an object with the same fields as a user or role request. It is used when a name isn't
     valid UTF-8, which a protobuf message can't hold."""
     fields = {

@@ -16,10 +16,12 @@ def txn_cost(request: rpc_pb2.TxnRequest | PlainTxn) -> int:
     if isinstance(request, PlainTxn):
         return 0 if request.put is None else put_cost(request.put)
     txns = [request]
-    # Two branches for each item of `txns`. A branch is the cost of its puts, and the positions of
-    # its nested transactions in `txns`.
+    # `branches` has two items for each transaction in `txns`: success and failure. Each item holds
+    # the cost of the branch's puts, and the positions of its nested transactions in `txns`.
     branches: list[tuple[int, list[int]]] = []
-    for txn in txns:  # the list grows; recursion would overflow on the deepest transactions
+    # Nested transactions are appended to `txns` during this loop. Recursion would overflow the
+    # stack on deeply nested transactions.
+    for txn in txns:
         for ops in (txn.success, txn.failure):
             cost = 0
             nested = []

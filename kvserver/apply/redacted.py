@@ -14,7 +14,7 @@ from kvserver.wire.plain_requests import PlainPut, PlainTxn
 
 TEXT_CHARACTERS_MAX = 2000
 """Maximum length of a request's text in a log message. The rest is cut off."""
-SECRET_TYPES = ("Auth", "InternalAuth", "Authenticate")
+SECRET_TYPE_PREFIXES = ("Auth", "InternalAuth", "Authenticate")
 """Prefixes of the request types whose content isn't logged: it has user names or passwords."""
 
 
@@ -23,17 +23,17 @@ def redacted(request: object) -> str:
     length limit, because a transaction can contain very many operations."""
     if isinstance(request, PlainPut | PlainTxn):
         request = request.message()
-    if not isinstance(request, Message) or type(request).__name__.startswith(SECRET_TYPES):
+    if not isinstance(request, Message) or type(request).__name__.startswith(SECRET_TYPE_PREFIXES):
         return ""
     text = ""
-    for piece in _pieces(request):
+    for piece in _text_pieces(request):
         text += piece
         if len(text) > TEXT_CHARACTERS_MAX:
             return text[:TEXT_CHARACTERS_MAX] + "…"
     return text
 
 
-def _pieces(request: Message) -> Iterator[str]:
+def _text_pieces(request: Message) -> Iterator[str]:
     if isinstance(request, rpc_pb2.PutRequest | rpc_pb2.Compare):
         yield _without_value(request, "value")
     elif isinstance(request, rpc_pb2.TxnRequest):
@@ -41,17 +41,17 @@ def _pieces(request: Message) -> Iterator[str]:
         for name in ("compare", "success", "failure"):
             for part in getattr(request, name):
                 yield f"{separator}{name}:<"
-                yield from _pieces(part)
+                yield from _text_pieces(part)
                 yield ">"
                 separator = " "
     elif isinstance(request, rpc_pb2.RequestOp):
         kind = request.WhichOneof("request")
         if kind is not None:
             yield f"{kind}:<"
-            yield from _pieces(getattr(request, kind))
+            yield from _text_pieces(getattr(request, kind))
             yield ">"
     else:
-        yield _plain(request)
+        yield _one_line_text(request)
 
 
 def _without_value(request: Any, field: str) -> str:
@@ -60,14 +60,14 @@ def _without_value(request: Any, field: str) -> str:
     kept.CopyFrom(request)
     kept.ClearField(field)
     size = f"{field}_size:{len(value)}"
-    return f"{_plain(kept)} {size}".lstrip()
+    return f"{_one_line_text(kept)} {size}".lstrip()
 
 
-def _plain(request: Message) -> str:
+def _one_line_text(request: Message) -> str:
     for field, value in request.ListFields():
         if isinstance(value, bytes | str) and len(value) > TEXT_CHARACTERS_MAX:
             kept = type(request)()
             kept.CopyFrom(request)
             setattr(kept, field.name, value[:TEXT_CHARACTERS_MAX])
-            return _plain(kept)
+            return _one_line_text(kept)
     return str(text_format.MessageToString(request, as_one_line=True)).strip()

@@ -27,7 +27,7 @@ passwords, and member attributes and the cluster version no longer use v2 reques
 SEVERAL_LEARNERS_SINCE = (3, 6)
 UNKNOWN_ALARMS_SINCE = (3, 6)
 """The first etcd version that doesn't crash when an alarm of unknown type is activated."""
-SINCE = {
+OPERATION_SUPPORTED_SINCE = {
     Kind.LEASE_CHECKPOINT: (3, 4),
     Kind.AUTH_STATUS: (3, 5),
     Kind.DOWNGRADE_INFO_SET: (3, 5),
@@ -52,26 +52,33 @@ class EntryForms:
     def fit(self, kind: Kind, request: Any) -> tuple[Kind, Any]:
         """Convert an operation so that the etcd releases of all members apply it identically.
         Raises `NotCapable` if that is impossible, or if the members' versions aren't known yet."""
-        if kind in SINCE and self._guaranteed() < SINCE[kind]:
+        if (
+            kind in OPERATION_SUPPORTED_SINCE
+            and self._guaranteed_version() < OPERATION_SUPPORTED_SINCE[kind]
+        ):
             raise errors.NotCapable
         if (
             kind is Kind.ALARM
             and request.action == rpc_pb2.AlarmRequest.ACTIVATE
             and request.alarm not in rpc_pb2.AlarmType.values()
-            and self._guaranteed() < UNKNOWN_ALARMS_SINCE
+            and self._guaranteed_version() < UNKNOWN_ALARMS_SINCE
         ):
             raise errors.NotCapable
-        if kind is Kind.CLUSTER_VERSION_SET and self._running() < NEW_FORMS_SINCE:
+        if kind is Kind.CLUSTER_VERSION_SET and self._oldest_running_version() < NEW_FORMS_SINCE:
             return Kind.LEGACY, put_version(request.ver)
-        if kind is Kind.CLUSTER_MEMBER_ATTR_SET and self._running() < NEW_FORMS_SINCE:
+        if (
+            kind is Kind.CLUSTER_MEMBER_ATTR_SET
+            and self._oldest_running_version() < NEW_FORMS_SINCE
+        ):
             attributes = request.member_attributes
             return Kind.LEGACY, put_attributes(
                 request.member_ID, attributes.name, attributes.client_urls
             )
         if kind in (Kind.AUTH_USER_ADD, Kind.AUTH_USER_CHANGE_PASSWORD):
-            # 3.4 ignores the hash and hashes `password`, even an empty one. Later releases use the
-            # hash, and an empty hash locks the user out.
-            if self._guaranteed() >= NEW_FORMS_SINCE:
+            # Remove the plain password unless a member may run etcd 3.4, which ignores the hash and
+            # hashes `password` itself. With such a member, refuse to set an empty password: 3.4
+            # would accept logins with it, while later releases would lock the user out.
+            if self._guaranteed_version() >= NEW_FORMS_SINCE:
                 request.password = ""
             elif kind is Kind.AUTH_USER_CHANGE_PASSWORD and not request.password:
                 raise errors.NotCapable
@@ -83,11 +90,11 @@ class EntryForms:
         if (
             kind is ConfChangeType.ADD_LEARNER_NODE
             and any(member.is_learner for member in self._membership.members())
-            and self._guaranteed() < SEVERAL_LEARNERS_SINCE
+            and self._guaranteed_version() < SEVERAL_LEARNERS_SINCE
         ):
             raise errors.TooManyLearners
 
-    def _running(self) -> Version:
+    def _oldest_running_version(self) -> Version:
         """Return the oldest etcd version that any member currently runs. It can be newer than the
         cluster version, which matters because etcd 3.7 fails on v2 requests. The caller must first
         refresh the reported versions in `servers`.
@@ -103,9 +110,9 @@ class EntryForms:
         oldest = min(versions, default=assumed)
         return max(oldest, version)
 
-    def _guaranteed(self) -> Version:
+    def _guaranteed_version(self) -> Version:
         """Return a lower bound for the etcd versions of all members. The bound holds even if their
         last reported versions are outdated."""
-        running = self._running()
+        running = self._oldest_running_version()
         version = self.cluster_version
         return running if version == UNDECIDED else version

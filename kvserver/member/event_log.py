@@ -59,7 +59,7 @@ LOGGED_KINDS = frozenset(
 
 
 class EventLog:
-    """Writes one line for each change. Used only on the event loop."""
+    """Logs one line for each change of the cluster's state. Used only on the event loop."""
 
     def __init__(self, log: Logger, cluster_id: int, member_id: int, state: StateMachines) -> None:
         self._log = log
@@ -103,8 +103,10 @@ class EventLog:
             self._log.info(message, **self._access_fields(kind, request), **_author(user))
 
     def state_changed(self, *, is_history: bool, user: str = "") -> None:
-        """Log what has changed since the last call. With `is_history`, the changes come from a
-        snapshot or from replayed entries: they happened earlier, and are only remembered."""
+        """Log the changes of members, alarms, versions and authentication since the last call.
+
+        `is_history` says that the changes come from a snapshot or from replayed entries. They
+        aren't logged then, because they happened earlier."""
         log = NULL_LOGGER if is_history else self._log
         self._compare_members(log)
         self._compare_alarms(log)

@@ -14,7 +14,7 @@ class FailpointDelay:
     To be used only while the failpoint is armed (`failpoints.is_armed`). Used only on the event
     loop."""
 
-    __slots__ = ("_is_over", "_loop", "_name", "_timer", "_wakeup", "is_active")
+    __slots__ = ("_has_slept", "_loop", "_name", "_timer", "_wakeup", "is_active")
 
     def __init__(self, name: str, runtime: Runtime) -> None:
         self._name = name
@@ -23,13 +23,14 @@ class FailpointDelay:
         self.is_active = False
         """Whether the failpoint's sleep is in progress."""
         self._timer: asyncio.TimerHandle | None = None
-        self._is_over = False
+        self._has_slept = False
 
-    def holds_next_step(self) -> bool:
-        """Whether the caller must postpone its next step because the failpoint is sleeping. The
-        member's loop is woken when the sleep ends."""
-        if self._is_over:
-            self._is_over = False
+    def trigger_and_must_wait(self) -> bool:
+        """Trigger the failpoint, once for each step of the caller. Return whether the caller must
+        postpone that step because the failpoint is sleeping. The member's loop is woken when the
+        sleep ends."""
+        if self._has_slept:
+            self._has_slept = False
             return False
         if not self.is_active:
             seconds = failpoints.pause(self._name)
@@ -46,13 +47,13 @@ class FailpointDelay:
             self._timer.cancel()
             self._timer = None
             self.is_active = False
-        elif self._is_over:
-            self._is_over = False
+        elif self._has_slept:
+            self._has_slept = False
         else:
             failpoints.hit(self._name)
 
     def _end(self) -> None:
         self._timer = None
         self.is_active = False
-        self._is_over = True
+        self._has_slept = True
         self._wakeup.request()

@@ -78,22 +78,38 @@ class MemberLoop:
     ) -> None:
         self._runtime = runtime
         self._node = node
+        """The raft state machine."""
         self._plan = plan
         self._storage = storage
+        """Writes the WAL and the database in threads."""
         self._inbox = inbox
+        """The received raft messages that raft hasn't seen yet."""
         self._messages = messages
+        """Passes received messages to raft, and sends raft's messages."""
         self._proposals = proposals
+        """The writes of this member's clients, until they are applied."""
         self._reads = reads
+        """The linearizable reads that can't run yet."""
         self._apply_loop = apply_loop
+        """Queues and applies committed entries."""
         self._installer = installer
+        """Replaces this member's state with a snapshot from the leader."""
         self._hub = hub
+        """Sends events to watchers."""
         self._watch_catch_up = watch_catch_up
+        """Sends past events to the watchers that are behind."""
         self._clients = clients
+        """The calls on the client port, and their unsent responses."""
         self._leadership = leadership
+        """Tracks which member is the leader."""
         self._membership_tracker = membership_tracker
+        """Updates the connections to peers when the member list changes."""
         self._events = events
+        """Logs changes of the leader, the members and the alarms."""
         self._pauses = pauses
+        """Provides the time of the last tick."""
         self._ready_delay = ready_delay
+        """Lets tests delay raft's output with the failpoint `raftBeforeSave`."""
         self._is_stopped = False
         self._is_conf_change_committed = False
         """Whether this follower must apply a conf change before it responds to the leader."""
@@ -102,7 +118,7 @@ class MemberLoop:
         It is written to the WAL with the next entries."""
         self._is_saving_commit = False
         """Whether all of raft's output waits until the commit index is on disk."""
-        self._applying = Job(runtime.scheduler.applying, self._apply)
+        self._continue_applying = Job(runtime.scheduler.applying, self._apply_and_respond)
         """Continues to apply entries if one time slice wasn't enough."""
         runtime.wakeup.when_requested(self._woken)
 
@@ -120,13 +136,14 @@ class MemberLoop:
         """Give raft all waiting input, then carry out its output."""
         if self._is_stopped or self._ready_delay.is_active:
             return
-        now = self._pauses.ran_at  # the time of the last tick is precise enough for timeouts
+        # Use the time of the last tick instead of the clock. It is precise enough for timeouts.
+        now = self._pauses.last_running_at
         if self._inbox.received:
             self._messages.step_received(
-                leads=self._leadership.is_leader, drops_appends=self._storage.is_disk_behind
+                is_leader=self._leadership.is_leader, drops_appends=self._storage.is_disk_behind
             )
-        if self._messages.forwarded:
-            self._messages.step_forwarded(now, may_append=self._storage.may_append)
+        if self._messages.peer_proposals:
+            self._messages.step_peer_proposals(now, may_append=self._storage.may_append)
         if self._proposals.new:
             self._proposals.give_to_raft(self._storage.may_append)
         if self._reads.waiting and self._leadership.leader:
@@ -141,37 +158,22 @@ class MemberLoop:
     def run_ready(self) -> None:
         """Carry out each `Ready` that raft has, then apply committed entries."""
         while self._node.has_ready() and not self._is_saving_commit:
-            if failpoints.is_armed("raftBeforeSave") and self._ready_delay.holds_next_step():
+            if failpoints.is_armed("raftBeforeSave") and self._ready_delay.trigger_and_must_wait():
                 return
             ready = self._node.ready()
             if ready.soft_state is not None:
                 self._events.raft_changed(ready.soft_state, self._node.term)
                 self._leadership.note_leader(ready.soft_state.leader)
+            # The following case is rare: `ready` removes one of two voters.
             if ready.saves_commit_first:
                 self._save_commit_first(ready)
                 break
             for step in self._plan(ready):
                 self._carry_out(step)
         if self._apply_loop.queue or self._reads.rounds:
-            has_more = self._apply()
+            has_more = self._apply_and_respond()
             if has_more:
-                self._applying.wake()
-
-    def _save_commit_first(self, ready: Ready) -> None:
-        """Sync the commit index before any step of `ready`, which removes one of two voters.
-
-        The removed voter stops when it learns of the commit. If this leader then lost the commit
-        index in a crash, it would count two voters again, and could never win an election
-        (spec/raft.md §10)."""
-        self._is_saving_commit = True
-        self._storage.append(ready.hard_state, [], partial(self._commit_saved, ready))
-
-    def _commit_saved(self, ready: Ready) -> None:
-        self._is_saving_commit = False
-        if not self._is_stopped:
-            for step in self._plan(ready):
-                self._carry_out(step)
-            self.wake()
+                self._continue_applying.wake()
 
     # -- raft's steps
 
@@ -189,17 +191,19 @@ class MemberLoop:
                 self._reads.confirm(state.context, state.index)
         elif isinstance(step, SaveSnapshot):
             self._storage.save_received(step.snapshot)
-        elif self._messages.may_install(step):  # the only remaining kind is InstallSnapshot
+        elif not self._messages.defer_install(step):  # `step` is an InstallSnapshot
             self._install(step.snapshot)
 
     def _append_entries(self, step: AppendEntries) -> None:
-        """Start a WAL write. A new commit index alone is kept for the next write."""
+        """Start a WAL write. If only the commit index has changed, write nothing now; the next
+        write includes that index."""
         if not step.must_sync:
             self._unsynced_hard_state = step.hard_state
             return
         if step.entries and self._apply_loop.applied_index >= self._node.history_index:
-            # This member has caught up, so these entries are new and not history.
-            self._apply_loop.current_at = self._pauses.ran_at
+            # Remember when this member was last up to date. If it falls behind and replays logins
+            # later, the TTL of their auth tokens counts from this time.
+            self._apply_loop.replayed_token_ttl_start = self._pauses.last_running_at
         hard_state = step.hard_state or self._unsynced_hard_state
         self._unsynced_hard_state = None
         self._storage.append(hard_state, step.entries, partial(self._appended, step.number))
@@ -211,9 +215,10 @@ class MemberLoop:
             self._iterate()
 
     def _persisted(self, number: int) -> None:
-        """Report that each `Ready` up to `number` is on disk, and do the steps that waited."""
+        """Report to raft that each `Ready` up to `number` is on disk. Then send the messages and
+        install the snapshots that waited for this write."""
         self._node.persisted(number)
-        for snapshot in self._messages.persisted(number, leads=self._leadership.is_leader):
+        for snapshot in self._messages.persisted(number, is_leader=self._leadership.is_leader):
             self._install(snapshot)
 
     def _queue_entries(self, step: ApplyEntries) -> None:
@@ -224,9 +229,9 @@ class MemberLoop:
             self._is_conf_change_committed = True
         if self._proposals.forwarded:
             # Clients of this follower may wait for these entries, so apply them before other steps.
-            has_more = self._apply()
+            has_more = self._apply_and_respond()
             if has_more:
-                self._applying.wake()
+                self._continue_applying.wake()
 
     def _send_after_persist(self, step: SendAfterPersist) -> None:
         """Queue raft messages until the WAL write that they confirm is done.
@@ -237,7 +242,7 @@ class MemberLoop:
         if self._is_conf_change_committed:
             self._is_conf_change_committed = False
             while self._apply_loop.queue:
-                self._apply_slice(may_wait=False)
+                self._apply_until_boundary(may_wait=False)
         self._messages.send_after_persist(step)
 
     def _install(self, snapshot: Snapshot) -> None:
@@ -260,22 +265,24 @@ class MemberLoop:
 
     # -- applying
 
-    def _apply(self) -> bool:
+    def _apply_and_respond(self) -> bool:
         """Apply committed entries for one time slice, run the reads that waited for them, and send
         all responses. Return whether more entries can be applied."""
         if self._is_stopped:
             return False
         queue = self._apply_loop.queue
-        while queue and self._apply_slice():
+        while queue and self._apply_until_boundary():
             continue
         if self._reads.rounds:
             self._reads.run(self._apply_loop.applied_index)
         self._clients.outbox.flush()  # now, and not after the event loop has polled all sockets
         return bool(queue) and not self._apply_loop.is_waiting
 
-    def _apply_slice(self, *, may_wait: bool = True) -> bool:
-        """Apply committed raft entries for a short time. Return True if a conf change or the
-        start of a term has ended the slice early, so that the caller can continue at once."""
+    def _apply_until_boundary(self, *, may_wait: bool = True) -> bool:
+        """Apply committed entries until the time slice ends, or up to a `Boundary`: a conf change
+        or the start of a term. Return True after a boundary, so that the caller continues at once.
+
+        With `may_wait=False`, entries are applied even if the backend should be flushed first."""
         boundary = self._apply_loop.run(may_wait=may_wait)
         if self._hub.has_work:
             self._watch_catch_up.wake()
@@ -289,6 +296,7 @@ class MemberLoop:
         return True
 
     def _conf_changed(self) -> None:
+        """Update the parts that depend on the member list, and save the commit index."""
         is_history = self._apply_loop.applied_index <= self._node.history_index
         self._events.state_changed(is_history=is_history)
         self._membership_tracker.update()
@@ -298,6 +306,24 @@ class MemberLoop:
             self._storage.append(self._unsynced_hard_state, [], self.wake)
             self._unsynced_hard_state = None
         self.wake()
+
+    # -- a rare case: removing one of two voters
+
+    def _save_commit_first(self, ready: Ready) -> None:
+        """Sync the commit index before any step of `ready`, which removes one of two voters.
+
+        The removed voter stops when it learns of the commit. If this leader then lost the commit
+        index in a crash, it would count two voters again, and could never win an election
+        (spec/raft.md §10)."""
+        self._is_saving_commit = True
+        self._storage.append(ready.hard_state, [], partial(self._commit_saved, ready))
+
+    def _commit_saved(self, ready: Ready) -> None:
+        self._is_saving_commit = False
+        if not self._is_stopped:
+            for step in self._plan(ready):
+                self._carry_out(step)
+            self.wake()
 
     # -- called by app/
 

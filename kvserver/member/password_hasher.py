@@ -35,16 +35,18 @@ class PasswordHasher:
 
 
 class LoginQueue:
-    """Lets as many logins check their passwords at once as there are threads."""
+    """Limits concurrent password checks to the number of threads, and lets clients take turns."""
 
     def __init__(self) -> None:
-        self._free = HASH_THREADS
+        self._free_threads = HASH_THREADS
         self._waiting: OrderedDict[str, Any] = OrderedDict()
         """The waiting logins, as nested ordered dicts: {host: {connection: {future: None}}}."""
 
     @asynccontextmanager
     async def turn(self, host: str, connection: int) -> AsyncIterator[None]:
-        """Wait for the turn of `connection`, which is any number that identifies it."""
+        """Wait until a login may check its password, and reserve a thread for the `with` block.
+        `host` is the client's address, and `connection` is a number that identifies its
+        connection."""
         turn = asyncio.get_running_loop().create_future()
         connections = self._waiting.setdefault(host, OrderedDict())
         turns = connections.setdefault(connection, OrderedDict())
@@ -55,13 +57,13 @@ class LoginQueue:
             yield
         finally:
             if turn.done() and not turn.cancelled():
-                self._free += 1
+                self._free_threads += 1
                 self._grant()
             else:
                 self._remove(host, connection, turn)
 
     def _grant(self) -> None:
-        while self._free and self._waiting:
+        while self._free_threads and self._waiting:
             host, connections = next(iter(self._waiting.items()))
             connection, turns = next(iter(connections.items()))
             turn = next(iter(turns))
@@ -69,7 +71,7 @@ class LoginQueue:
             connections.move_to_end(connection)
             self._remove(host, connection, turn)
             if not turn.cancelled():
-                self._free -= 1
+                self._free_threads -= 1
                 turn.set_result(None)
 
     def _remove(self, host: str, connection: int, turn: asyncio.Future[None]) -> None:

@@ -29,10 +29,10 @@ from kvserver.proto import internal_pb2, rpc_pb2
 from kvserver.storage.mvcc.store import Store
 
 PROBE_SECONDS = 0.01
-IDLE_PROBES = 8
+IDLE_INTERVAL_FACTOR = 8
 """While the event loop is idle, the interval between lag measurements is multiplied by this factor
 to save CPU time."""
-IDLE_SECONDS = 0.0005
+IDLE_LAG_SECONDS = 0.0005
 """The lag below which the event loop counts as idle."""
 WINDOW_SECONDS = 60.0
 
@@ -81,7 +81,7 @@ class LagProbe:
             self._previous_window_max = self._window_max
             self._window_max = 0.0
         self._window_max = max(self._window_max, late)
-        self._arm(self._probe_seconds * (IDLE_PROBES if late < IDLE_SECONDS else 1))
+        self._arm(self._probe_seconds * (IDLE_INTERVAL_FACTOR if late < IDLE_LAG_SECONDS else 1))
 
 
 class PeriodicTasks:
@@ -119,7 +119,7 @@ class PeriodicTasks:
     def start(self) -> None:
         self.lag.start()
         self._every(self._heartbeat_seconds, self._tick)
-        self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._collect_expired)
+        self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._revoke_expired_leases)
         self._every(PURGE_INTERVAL_SECONDS, self._storage.retention.purge)
         self._every(LEASE_EXPIRY_INTERVAL_SECONDS, self._checkpoint_leases)
         if self._compactor is not None:
@@ -140,14 +140,14 @@ class PeriodicTasks:
         self._handles[task] = self._loop.call_later(seconds, run)
 
     def _tick(self) -> None:
-        # An error in a reader ends only that reader, but damage must stop the member.
+        # Stop the member if a read has found damage. The error has so far failed only that read.
         self._storage.backend.raise_damage()
         self._ticker.tick(self._clock.monotonic())
         self._log.summarize_if_due()
 
     # -- leases (spec/lease.md §8)
 
-    def _collect_expired(self) -> None:
+    def _revoke_expired_leases(self) -> None:
         if not self._leadership.is_leader or self._runtime.scheduler.is_stopped:
             return
         # Take only as many leases as can be revoked now. If a lease waited in a queue, a new term
@@ -168,7 +168,7 @@ class PeriodicTasks:
         try:
             self._proposals.propose_as_leader(Kind.LEASE_CHECKPOINT, request, None, NOBODY)
         except errors.RequestError:
-            return  # the next checkpoint replaces it
+            return  # a lost checkpoint is harmless, because the next one replaces it
 
     # -- auto-compaction (spec/kv.md §10)
 

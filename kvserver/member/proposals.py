@@ -22,7 +22,7 @@ from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import ConfChange, ConfChangeType
 from kvserver.wire.internal_request import RequestHeaderEncoder
 
-LAST_UNVERSIONED: Final = int(Kind.LEASE_REVOKE)
+LAST_KIND_IN_ALL_RELEASES: Final = int(Kind.LEASE_REVOKE)
 """Operations whose `Kind` number is at most this value are understood by all etcd releases, so they
 are proposed without a version check."""
 
@@ -120,7 +120,7 @@ class ProposalQueue:
     def __len__(self) -> int:
         return len(self.new) + len(self.appended) + len(self.forwarded)
 
-    # -- in
+    # -- new proposals
 
     def propose(
         self,
@@ -136,7 +136,7 @@ class ProposalQueue:
         if self.refusal is not None:
             raise self.refusal
         request_id = self._request_ids.next()
-        if kind > LAST_UNVERSIONED:
+        if kind > LAST_KIND_IN_ALL_RELEASES:
             kind, request = self.forms.fit(kind, request)
         if kind is Kind.LEGACY:
             request.ID = request_id
@@ -183,7 +183,7 @@ class ProposalQueue:
         self._conf_waiters[request_id] = waiter, self._monotonic()
         self._wakeup.request()
 
-    # -- to raft
+    # -- passing proposals to raft
 
     def give_to_raft(self, may_append: bool) -> None:
         """Pass the new proposals to raft. A leader appends them to its log if `may_append` is true.
@@ -226,7 +226,7 @@ class ProposalQueue:
         self.new = []
         try:
             self._node.propose([proposal.data for proposal in proposals])
-        except ProposalDropped:  # the leader has just been lost: they wait for the next one
+        except ProposalDropped:  # the leader was just lost; keep the proposals for the next leader
             self.new = proposals
             return
         term = self._node.term
@@ -262,34 +262,35 @@ class ProposalQueue:
     def leader_committed(self, term: int, now: float) -> None:
         """Record that the leader of `term` has committed its first entry.
 
-        Proposals that this member appended in earlier terms now have an unknown outcome. Forwarded
-        proposals keep waiting, because the old leader may have passed them to the new one."""
-        self._note_failed(_fail_older(self.appended, term))
+        Proposals that this member appended in earlier terms now fail with a timeout, which means
+        that their outcome is unknown. Forwarded proposals keep waiting, because the old leader may
+        have passed them to the new leader."""
+        self._note_failed(_fail_earlier_terms(self.appended, term))
         self._new_leader = term, now
 
     def expire(
         self,
         before: float,
-        succeeded_before: float,
-        timeout_of: Callable[[float], errors.RequestError],
+        new_leader_before: float,
+        timeout_error: Callable[[float], errors.RequestError],
     ) -> None:
-        """Fail the proposals that have timed out, which are those that started before the time
-        `before`.
+        """Fail the proposals that started before the time `before`. `timeout_error(started_at)`
+        returns the error for a proposal whose outcome is unknown (spec/kv.md E5).
 
-        Proposals that were forwarded to a former leader also fail if the new leader's first commit
-        was before the time `succeeded_before`. `timeout_of(started_at)` returns the error for a
-        proposal whose outcome is unknown (spec/kv.md E5)."""
-        failed = _expire(self.appended, before, timeout_of)
-        failed += _expire(self.forwarded, before, timeout_of)
+        If a new leader committed its first entry before the time `new_leader_before`, also fail the
+        proposals that were forwarded to earlier leaders."""
+        failed = _expire(self.appended, before, timeout_error)
+        failed += _expire(self.forwarded, before, timeout_error)
         if self._new_leader is not None:
             term, first_commit_at = self._new_leader
-            if first_commit_at < succeeded_before:
-                failed += _fail_older(self.forwarded, term)
+            if first_commit_at < new_leader_before:
+                failed += _fail_earlier_terms(self.forwarded, term)
                 self._new_leader = None
         # Drop the proposals of cancelled calls. No memory limit counts them, so clients that retry
         # while there is no leader could fill the memory.
         self.new = [new for new in self.new if not getattr(new.waiter, "cancelled", False)]
-        while self.new and self.new[0].started_at < before:  # no leader in time (spec/kv.md E4)
+        # Fail the proposals that never reached raft, usually for lack of a leader (spec/kv.md E4).
+        while self.new and self.new[0].started_at < before:
             proposal = self.new.pop(0)
             failed.append(proposal)
             proposal.fail(errors.DeadlineExceeded("context deadline exceeded"))
@@ -345,7 +346,7 @@ def _expire(
     return late
 
 
-def _fail_older(waiting: dict[Any, Proposal], term: int) -> list[Proposal]:
+def _fail_earlier_terms(waiting: dict[Any, Proposal], term: int) -> list[Proposal]:
     """Fail proposals of terms before `term`, and return them."""
     keys = [key for key, proposal in waiting.items() if proposal.term < term]
     old = [waiting.pop(key) for key in keys]

@@ -4,9 +4,11 @@ Reads that arrive together share a "round": one raft ReadIndex request. A quorum
 with a log index, and the reads run once this member has applied that index. A cluster's only voter
 needs no confirmation, so it starts no round if it has applied its commit index.
 
-Each retry of a round has a new context. With the same context, a leader of etcd before 3.7 would
-count a late heartbeat response to the first attempt for the second attempt, and for all reads
-queued before it. If that leader had been replaced meanwhile, these reads would return stale data.
+A ReadIndex request carries an ID, its "context". Each retry of a round gets a new context, because
+a leader of etcd before 3.7 can't tell two attempts with the same context apart. A late heartbeat
+response to the first attempt would confirm the second attempt, and all reads queued before it. If
+that leader had been replaced meanwhile, these reads would return stale data.
+
 A response to any attempt confirms the round, so reads finish on a slow network, too."""
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ Reader = Callable[[errors.RequestError | None], None]
 
 
 class ReadRound:
-    """Readers that wait for the same read index, which is None until it is confirmed."""
+    """The reads that share one read index. `index` is None until a quorum has confirmed it."""
 
     __slots__ = ("contexts", "index", "readers", "requested_at", "started_at")
 
@@ -111,7 +113,7 @@ class ReadIndexQueue:
         self._request(read_round, now)
 
     def retry_rounds(self, now: float) -> None:
-        """Send the ReadIndex requests again whose response is late or lost."""
+        """Repeat each ReadIndex request whose response is late or lost."""
         for read_round in self.rounds:
             if read_round.index is None and read_round.requested_at < now - READ_RETRY_SECONDS:
                 self._log.warn(

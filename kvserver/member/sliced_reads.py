@@ -49,7 +49,7 @@ class Caller(Waiter, Protocol):
 
     @property
     def response_copies(self) -> int:
-        """How many times the size of its response the call needs in memory."""
+        """The memory that the call needs, as a multiple of the size of its response."""
 
     def fail_with(self, error: BaseException) -> None:
         """End the call as if its handler had raised `error`."""
@@ -68,7 +68,7 @@ class _Read:
     store_generation: int
     reserved_bytes: int = 0
     """The response size that the read has reserved in the memory budget, or waits to reserve."""
-    is_read_ahead: bool = False
+    is_next_step_loaded: bool = False
     """Whether the records for this read's next step have been loaded into memory."""
 
 
@@ -114,21 +114,22 @@ class SlicedReads:
         Job(self._queue, partial(self._step, read, may_read_ahead=True)).wake()
 
     def _step(self, read: _Read, *, may_read_ahead: bool) -> bool:
-        """Execute one step of `read`, and end its call if need be. Return whether the caller
-        must schedule the next step."""
+        """Execute one step of `read`, and end its call if the read completes or fails. Return
+        whether the caller must schedule the next step."""
         try:
             if read.call.cancelled:
                 read.close()
             elif read.store_generation != self.store_generation:
                 read.close()
-                # Clients retry after LeaderChanged, which would apply a write twice.
+                # A write fails with Timeout, because clients retry after LeaderChanged, and the
+                # write would then be applied twice.
                 raise errors.Timeout if read.is_write else errors.LeaderChanged
-            elif may_read_ahead and self._waits_for_disk(read):
+            elif may_read_ahead and self._start_read_ahead(read):
                 return False
             else:
-                read.is_read_ahead = False
+                read.is_next_step_loaded = False
                 is_complete = read.cursor.step()
-                if self._waits_for_memory(read, is_complete):
+                if self._reserve_memory_or_wait(read, is_complete):
                     return False
                 if not is_complete:
                     return True
@@ -144,8 +145,9 @@ class SlicedReads:
             read.call.remote.responses.release(read)
         return False
 
-    def _waits_for_memory(self, read: _Read, is_complete: bool) -> bool:
-        """Reserve memory for what the read has collected. Return whether it must wait instead."""
+    def _reserve_memory_or_wait(self, read: _Read, is_complete: bool) -> bool:
+        """Reserve memory for the records that the read has collected. If there is no room, suspend
+        the read until there is, and return True."""
         cursor = read.cursor
         call = read.call
         if not isinstance(cursor, range_cursor.Cursor) or cursor.answer.held_bytes <= SMALL_BYTES:
@@ -156,6 +158,7 @@ class SlicedReads:
             return False
         size = max(size, cursor.answer.held_bytes)
         if not is_complete:
+            # Reserve twice the size, but don't let the doubling alone make the read a large one.
             size = 2 * size if size > ORDINARY_BYTES else min(2 * size, ORDINARY_BYTES)
         read.reserved_bytes = size
         copies = call.response_copies
@@ -169,18 +172,18 @@ class SlicedReads:
             account.hold(read, size * copies)
             return False
         cursor.suspend()
-        account.wait(read, size, partial(self._admitted, read), copies)
+        account.wait(read, size, partial(self._memory_granted, read), copies)
         call.on_cancel = partial(account.release, read)
         return True
 
-    def _admitted(self, read: _Read) -> None:
+    def _memory_granted(self, read: _Read) -> None:
         read.call.on_cancel = None
         self._resume(read)
 
-    def _waits_for_disk(self, read: _Read) -> bool:
+    def _start_read_ahead(self, read: _Read) -> bool:
         """Start loading the read's next records from disk if needed. Return whether it must
         wait."""
-        if read.is_read_ahead or not self.read_ahead.is_active:
+        if read.is_next_step_loaded or not self.read_ahead.is_active:
             return False
-        read.is_read_ahead = True
+        read.is_next_step_loaded = True
         return self.read_ahead.begin(read.cursor.upcoming(), partial(self._resume, read))

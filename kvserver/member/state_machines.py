@@ -41,7 +41,9 @@ class StateMachines(NamedTuple):
         index = self.store.index
         # An unfinished long deletion may have deleted keys that the lease still lists.
         deletions = [deletion for deletion in index.deletions if lease_id not in deletion.leases]
-        if keys and deletions:  # filter once per deletion, not once per request
+        # Remove those keys from the lease. `deletion.leases` records that this was done, so that
+        # later requests needn't repeat it.
+        if keys and deletions:
             for deletion in deletions:
                 deletion.leases.add(lease_id)
             if index.pending_count(keys[0], keys[-1] + b"\0"):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.app.force_new_cluster import OWN_URL, rewrite_for_new_cluster
+from kvserver.app.force_new_cluster import PLACEHOLDER_PEER_URL, rewrite_for_new_cluster
 from kvserver.membership import Member
 from kvserver.membership.codec import decode_conf_context, encode_conf_context
 from kvserver.raft.codec import decode_conf_change, encode_conf_change
@@ -78,7 +78,7 @@ def test_force_new_cluster_adds_a_member_that_is_missing_from_its_own_log() -> N
     assert conf_changes(new) == [(ADD, OWN), (REMOVE, SECOND)]
     addition = decode_conf_change(new[0])
     assert isinstance(addition, ConfChange)
-    assert decode_conf_context(addition.context) == (Member(OWN, (OWN_URL,)), False)
+    assert decode_conf_context(addition.context) == (Member(OWN, (PLACEHOLDER_PEER_URL,)), False)
 
 
 def test_force_new_cluster_leaves_a_single_member_cluster_unchanged() -> None:

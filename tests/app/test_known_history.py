@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.app.known_history import KnownHistory, OtherHistory
+from kvserver.app.known_history import HistoryMismatch, KnownHistory
 from kvserver.membership import Member as Listed
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.rafthttp.http_client import HttpClient
@@ -74,18 +74,18 @@ async def test_same_history_is_accepted_after_every_compaction(tmp_path: Path, d
         for revision in range(5, 45):
             await peer.kv.Compact(rpc.CompactionRequest(revision=revision))
             assert min(await compare(history, peer)) > 40 * 500
-        with pytest.raises(OtherHistory, match="has never run"):
+        with pytest.raises(HistoryMismatch, match="has never run"):
             await compare(history, peer, Listed(1, ("http://m:2380",)))
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
 async def test_other_history_is_refused_even_if_it_is_longer(tmp_path: Path, damage: str) -> None:
     async with peer_and_history(tmp_path, DAMAGE[damage]) as (peer, history):
-        with pytest.raises(OtherHistory, match="their revision is 1,"):
+        with pytest.raises(HistoryMismatch, match="their revision is 1,"):
             await compare(history, peer)
         await write(peer, 40, first=b"other")
         for revision in (6, 12):
-            with pytest.raises(OtherHistory, match="their keys differ"):
+            with pytest.raises(HistoryMismatch, match="their keys differ"):
                 await compare(history, peer)
             await peer.kv.Compact(rpc.CompactionRequest(revision=revision))
 
@@ -95,14 +95,14 @@ async def test_history_that_differs_only_after_the_damage_is_refused(tmp_path: P
         await write(peer, 22)
         for _ in range(20):
             await peer.kv.Put(rpc.PutRequest(key=b"other"))
-        with pytest.raises(OtherHistory, match=f"keys differ at revision {history.revision}"):
+        with pytest.raises(HistoryMismatch, match=f"keys differ at revision {history.revision}"):
             await compare(history, peer)
 
 
 async def test_member_without_a_database_knows_the_commit_index_of_its_log(tmp_path: Path) -> None:
     async with peer_and_history(tmp_path, os.unlink) as (peer, history):
         await write(peer, 10)
-        with pytest.raises(OtherHistory, match="their raft index is"):
+        with pytest.raises(HistoryMismatch, match="their raft index is"):
             await compare(history, peer)
 
 
@@ -116,7 +116,7 @@ async def test_cluster_that_was_founded_again_is_refused_even_with_equal_keys(
         )
         assert old and new
         await compare(history, peer, history_id=new.history_id)
-        with pytest.raises(OtherHistory, match="founded again"):
+        with pytest.raises(HistoryMismatch, match="founded again"):
             await compare(history, peer, history_id=old.history_id)
 
 

@@ -252,7 +252,7 @@ async def test_logins_take_turns_by_address_and_then_by_connection() -> None:
     await asyncio.wait(tasks)
     assert order.index(("c", 1)) < 6 and order.index(("a", 2)) < 8
     assert len(order) == len(callers) - 20 + HASH_THREADS
-    assert (queue._free, queue._waiting) == (HASH_THREADS, {})
+    assert (queue._free_threads, queue._waiting) == (HASH_THREADS, {})
 
 
 async def test_request_without_permission_is_not_proposed(served: Served) -> None:

@@ -504,8 +504,8 @@ def test_member_behind_the_compacted_raft_log_receives_a_database_snapshot(tmp_p
         late.process.start()
         assert late.get(b"early") == b"2"
         assert has_logged(late, "applied snapshot")
-        in_one_piece = "rebuilding the key index of a received database in one piece"
-        assert not has_logged(late, in_one_piece), "the event loop was blocked"
+        pause_warning = "pausing requests to rebuild the key index of a received database"
+        assert not has_logged(late, pause_warning), "the event loop was blocked"
         assert len(cluster.wait_equal(revision)) == 1
         late.process.kill()
         late.process.start()

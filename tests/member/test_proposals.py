@@ -30,8 +30,8 @@ class Proposer(Parts):
         self.proposals.propose(Kind.PUT, request, waiter)
         return waiter
 
-    def expire(self, before: float, succeeded_before: float = 0.0) -> None:
-        self.proposals.expire(before, succeeded_before, lambda started_at: errors.Timeout())
+    def expire(self, before: float, new_leader_before: float = 0.0) -> None:
+        self.proposals.expire(before, new_leader_before, lambda started_at: errors.Timeout())
 
     def follow(self, term: int) -> None:
         self.node.step(Message(MessageType.HEARTBEAT, 1, LEADER, term))
@@ -114,12 +114,12 @@ async def test_proposal_forwarded_to_a_former_leader_has_an_unknown_outcome(
     follower.follow(follower.node.term + 1)
     new = follower.propose()
     follower.proposals.give_to_raft(may_append=True)
-    follower.expire(before=0.0, succeeded_before=99.0)
+    follower.expire(before=0.0, new_leader_before=99.0)
     assert old.outcomes == [], "no other leader has committed an entry"
     follower.proposals.leader_committed(follower.node.term, now=0.2)
-    follower.expire(before=0.0, succeeded_before=0.2)
+    follower.expire(before=0.0, new_leader_before=0.2)
     assert old.outcomes == []
-    follower.expire(before=0.0, succeeded_before=0.3)
+    follower.expire(before=0.0, new_leader_before=0.3)
     assert old.outcomes == [UNKNOWN]
     assert new.outcomes == []
 

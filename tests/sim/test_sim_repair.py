@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvserver.app.bootstrap import NewCluster, recover
-from kvserver.app.repair import REPAIRS_DAYS, REPAIRS_MAX, SelfRepair
+from kvserver.app.repair import REPAIR_PERIOD_DAYS, REPAIRS_MAX, SelfRepair
 from kvserver.errors import FatalError
 from kvserver.limits import SNAPSHOT_DISK_RESERVE_BYTES
 from kvserver.member.applying import conf_changes
@@ -471,7 +471,9 @@ def test_repeated_damage_stops_the_member_and_keeps_one_set_of_files(scripted: S
     machine = scripted.followers[0].machine
     for number in range(REPAIRS_MAX + 1):
         if number == 1:
-            machine.clock.wall_offset += REPAIRS_DAYS * 86_400  # the first repair no longer counts
+            machine.clock.wall_offset += (
+                REPAIR_PERIOD_DAYS * 86_400
+            )  # the first repair no longer counts
         crash_and_damage(machine, "/db")
         start_and_expect_data(scripted, machine)
     assert sum(path.endswith(".snap.damaged") for path in contents(machine)) == 1

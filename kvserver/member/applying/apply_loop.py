@@ -1,13 +1,17 @@
 """Applies committed raft entries in log order (spec/kv.md §4).
 
-An entry is applied, answered and sent to watchers before the next one. After a short time slice,
-the event loop runs other work. A deletion of very many keys (a "long deletion") leaves most of its
-work for later (storage/mvcc/long_delete.py), and a long response is read afterwards. Long compares
-take several slices, during which nothing else is applied.
+Each entry is applied, answered and sent to watchers before the next entry. After a short time
+slice, the event loop runs other work.
 
-An entry up to `RawNode.history_index` is history: a member that restarts, joins, repairs itself or
-was cut off applies it long after the others. It changes the replicated state like any entry, but it
-raises no alarm, isn't logged, and a token in it gets no new TTL."""
+Three kinds of work don't fit into a time slice. A deletion of very many keys (a "long deletion") is
+finished in the background (storage/mvcc/long_delete.py). A large response is built in steps after
+its entry is applied. The compares of a large transaction take several slices, during which nothing
+else is applied.
+
+A member that restarts, joins, repairs itself or was cut off replays entries that the other members
+applied long ago. These are the entries up to `RawNode.history_index`. They change the replicated
+state like any entry. But they raise no alarm, they aren't logged, and their auth tokens get no new
+TTL."""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ from kvserver.watch.hub import WatchHub
 from kvserver.wire.plain_requests import PlainPut, PlainTxn
 from kvserver.wire.response_header import ResponseHeaderEncoder
 
-BEFORE_NORMAL: Final = "beforeApplyOneEntryNormal"
+BEFORE_APPLY_FAILPOINT: Final = "beforeApplyOneEntryNormal"
 
 
 class Boundary(Enum):
@@ -62,7 +66,7 @@ class Boundary(Enum):
 
 
 class _PausedTxn(NamedTuple):
-    """The first queued entry, if it is a transaction whose compares are being evaluated."""
+    """A transaction whose compares need more time slices. Its entry stays first in the queue."""
 
     choice: Choice
     proposal: Proposal | None
@@ -88,12 +92,12 @@ class ApplyLoop:
         """The committed entries that are not applied yet, oldest first."""
         self.applied_index = storage.applied_index
         self.applied_term = 0
-        self.delay = FailpointDelay(BEFORE_NORMAL, runtime)
-        self.current_at = -math.inf
-        """When this member last wrote entries to its WAL while it was caught up. The TTL of a
-        token in history counts from this time."""
+        self.delay = FailpointDelay(BEFORE_APPLY_FAILPOINT, runtime)
+        self.replayed_token_ttl_start = -math.inf
+        """The time from which the TTL of an auth token counts if its login is replayed. It is the
+        last time that this member wrote entries to its WAL while it was up to date."""
         self._node = node
-        self._paused: _PausedTxn | None = None
+        self._paused_txn: _PausedTxn | None = None
         self._awaits_flush = False
         self._wakeup = runtime.wakeup
         self._applier = applier
@@ -122,28 +126,28 @@ class ApplyLoop:
         """Resume applying after `index` and `term`, the position of a newly installed snapshot."""
         self.applied_index = index
         self.applied_term = term
-        paused = self._paused
-        self._paused = None
+        paused = self._paused_txn
+        self._paused_txn = None
         if paused is not None and paused.proposal is not None:
             paused.proposal.fail(errors.Timeout())
         self._node.applied(index)
         self._applier.refresh_quota()
-        self._quota.adopt()
+        self._quota.adopt_active_alarm()
 
     # -- slices
 
     @property
     def is_waiting(self) -> bool:
-        """Whether `run` can apply nothing until the member's loop is woken."""
+        """Whether applying is paused until a backend flush or a failpoint's sleep ends."""
         return self._awaits_flush or self.delay.is_active
 
     def run(self, *, may_wait: bool = True) -> Boundary | None:
-        """Apply queued raft entries for a short time. If an entry that needs the member's attention
-        stops this early, return that entry's kind.
+        """Apply queued raft entries for one time slice. Stop early after a conf change or the first
+        entry of a term, and return that `Boundary`.
 
-        If `may_wait` is false, no flush is awaited, and a failpoint's sleep blocks the event
-        loop."""
-        if self._paused is not None and not self._paused.choice.step():
+        With `may_wait=False`, applying doesn't pause for a backend flush, and a failpoint's sleep
+        blocks the event loop."""
+        if self._paused_txn is not None and not self._paused_txn.choice.step():
             return None
         if self._store.copied_bytes > COPIED_BYTES_MAX and may_wait:
             # A small entry can copy large values (puts with `ignore_value`). The limits on the log
@@ -157,12 +161,16 @@ class ApplyLoop:
         boundary: Boundary | None = None
         now = times.begin()
         end = self._scheduler.slice_end(now)
-        is_armed = failpoints.is_armed(BEFORE_NORMAL)
+        is_armed = failpoints.is_armed(BEFORE_APPLY_FAILPOINT)
         history_index = self._node.history_index
         if self.applied_index < history_index:
             self._quota.suspend()
         while queue and boundary is None and times.clock_read_at <= end:
-            if is_armed and self._paused is None and self._is_delayed(queue[0], may_wait=may_wait):
+            if (
+                is_armed
+                and self._paused_txn is None
+                and self._trigger_failpoint(queue[0], may_wait=may_wait)
+            ):
                 break
             long_deletes = max(len(self._store.index.deletions), self._hub.deletion_count)
             if long_deletes >= self._long_deletes_max:
@@ -171,7 +179,7 @@ class ApplyLoop:
                 self._store.index.step_deletions()
                 break
             boundary = self._apply_entry(queue[0], now)
-            if self._paused is not None:
+            if self._paused_txn is not None:
                 break
             queue.popleft()
             if len(times.batch) >= BATCH_SIZE:
@@ -189,7 +197,7 @@ class ApplyLoop:
             self._quota.resume()
         if applier.is_over_quota:
             applier.is_over_quota = False
-            self._quota.exceeded(is_leader=self._node.is_leader)
+            self._quota.handle_write_over_quota(is_leader=self._node.is_leader)
         return boundary
 
     def _flushed(self) -> None:
@@ -197,11 +205,12 @@ class ApplyLoop:
         self._store.copied_bytes = 0
         self._wakeup.request()
 
-    def _is_delayed(self, entry: Entry, *, may_wait: bool) -> bool:
+    def _trigger_failpoint(self, entry: Entry, *, may_wait: bool) -> bool:
+        """Trigger the failpoint before a normal entry. Return whether the entry must wait."""
         if entry.type != EntryType.NORMAL:
             return False
         if may_wait:
-            return self.delay.holds_next_step()
+            return self.delay.trigger_and_must_wait()
         self.delay.block()
         return False
 
@@ -219,7 +228,7 @@ class ApplyLoop:
             boundary = Boundary.TERM_START
         else:
             self._apply_command(index, data, proposal, now)
-            if self._paused is not None:
+            if self._paused_txn is not None:
                 return None
         self.applied_index = index
         self.applied_term = term
@@ -241,10 +250,10 @@ class ApplyLoop:
     ) -> None:
         """Apply one command, respond to its client, send its events, and record its duration."""
         choice: Choice | None = None
-        if self._paused is not None:
-            choice = self._paused.choice
-            proposal = self._paused.proposal
-            self._paused = None
+        if self._paused_txn is not None:
+            choice = self._paused_txn.choice
+            proposal = self._paused_txn.proposal
+            self._paused_txn = None
         if proposal is not None:
             kind = proposal.kind
             request = proposal.request
@@ -255,7 +264,7 @@ class ApplyLoop:
             waiter = None
             if kind is Kind.AUTHENTICATE and index <= self._node.history_index:
                 # With the current time, replaying an old login would revive its expired token.
-                now = self.current_at
+                now = self.replayed_token_ttl_start
 
         # Apply the command. Short commands of the same kind are timed together.
         is_short = kind is Kind.PUT or isinstance(request, PlainTxn)
@@ -270,7 +279,7 @@ class ApplyLoop:
                 kind, request, now, identity, index, waiter is not None, choice
             )
         except errors.ComparesUnfinished:
-            self._paused = _PausedTxn(cast(Choice, choice), proposal)
+            self._paused_txn = _PausedTxn(cast(Choice, choice), proposal)
             return
         except errors.RequestError as error:
             failure = error.with_traceback(None)  # the traceback would form a reference cycle
@@ -279,24 +288,28 @@ class ApplyLoop:
         if waiter is not None and failure is not None:
             waiter.fail(failure.code, failure.message)
         elif waiter is not None:
+            # Responses to internal operations, such as setting the cluster version, have no
+            # revision.
             header = self._header(0 if kind >= Kind.CLUSTER_VERSION_SET else revision)
             if choice is not None:
-                self._respond(cast(Caller, waiter), header, txn_response(self._store, choice))
+                self._respond_in_steps(
+                    cast(Caller, waiter), header, txn_response(self._store, choice)
+                )
             elif (
                 not isinstance(request, PlainPut)
                 and (kind is Kind.PUT or kind is Kind.DELETE_RANGE)
                 and request.prev_kv
             ):
                 previous = write_response(self._store, request, body)
-                self._respond(cast(Caller, waiter), header, previous)
+                self._respond_in_steps(cast(Caller, waiter), header, previous)
             elif isinstance(request, PlainTxn) and not _has_room(waiter, body):
                 current = conflict_response(self._store, request.otherwise_get)
-                self._respond(cast(Caller, waiter), header, current)
+                self._respond_in_steps(cast(Caller, waiter), header, current)
             else:
                 waiter.reply(header + body)
 
         # Send the events to watchers, and record who made the change.
-        has_events = self._notify()
+        has_events = self._notify_watchers()
         if has_events and self._authors.is_enabled:
             remote = None if waiter is None else getattr(waiter, "remote", None)
             is_late = proposal is None or (
@@ -316,7 +329,7 @@ class ApplyLoop:
         if failure is None and kind in LOGGED_KINDS:
             self._events.applied(kind, request, identity.username, is_history=is_history)
 
-    def _notify(self) -> bool:
+    def _notify_watchers(self) -> bool:
         """Send the watch events of the last applied command to the watchers. Return False if the
         command produced no events."""
         events = self._store.take_events()
@@ -331,7 +344,7 @@ class ApplyLoop:
             return False
         return True
 
-    def _respond(self, call: Caller, header: bytes, response: TxnResponse) -> None:
+    def _respond_in_steps(self, call: Caller, header: bytes, response: TxnResponse) -> None:
         self._sliced_reads.start(
             response,
             call,

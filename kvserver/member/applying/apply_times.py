@@ -12,8 +12,8 @@ from kvserver.member.proposals import Proposal
 from kvserver.member.runtime import Runtime
 
 BATCH_SIZE: Final = 8
-"""Number of short commands that are timed together. Timing each one would cost more than applying
-it."""
+"""The number of short commands (puts and simple transactions) that are timed together. Timing each
+command would cost more than applying it."""
 
 
 class ApplyTimes:
@@ -63,8 +63,8 @@ class ApplyTimes:
         error: errors.RequestError | None,
         is_history: bool,
     ) -> None:
-        """Record how long one command took to apply, and log the command if it was slow, or if it
-        failed and isn't replayed."""
+        """Record how long one command took to apply, and log a warning if it was slow. Also log a
+        failure, unless the command is an old entry that is replayed (`is_history`)."""
         began = self.clock_read_at
         now = self.begin()
         took_seconds = now - began

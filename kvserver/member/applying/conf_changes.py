@@ -48,7 +48,7 @@ def is_readable_conf_change(entry: Entry) -> bool:
     try:
         change = decode_conf_change(entry)
         if isinstance(change, ConfChange) and int(change.type) != REMOVE:
-            _decode(change, entry.index)
+            _decode_context(change, entry.index)
     except (FatalError, MalformedMessage, ValueError):
         return False
     return isinstance(change, ConfChange)
@@ -63,14 +63,15 @@ def change_membership(change: ConfChange, index: int, membership: Membership) ->
         is_promote = False
         learners_max = None
     else:
-        member, is_promote, learners_max = _decode(change, index)
+        member, is_promote, learners_max = _decode_context(change, index)
     if member.is_learner and learners_max is None and kind != UPDATE and not is_promote:
         learners_max = membership.assume_learners_max()
     membership.check_change(kind, member, is_promote=is_promote, learners_max=learners_max)
     membership.apply_change(kind, member, is_promote=is_promote)
 
 
-def _decode(change: ConfChange, index: int) -> tuple[Member, bool, int | None]:
+def _decode_context(change: ConfChange, index: int) -> tuple[Member, bool, int | None]:
+    """Return the changed member, whether it is promoted, and the limit on learners, if any."""
     try:
         member, is_promote = decode_conf_context(change.context)
         learners_max = decode_learners_max(change.context)

@@ -14,7 +14,7 @@ from kvserver.platform.scheduler import Job
 from kvserver.raft.types import Snapshot
 from kvserver.storage.mvcc.index import Index
 
-DISCARDED_KEYS = 2000
+KEYS_FREED_PER_STEP = 2000
 """After a snapshot has replaced the key index, the old index is freed this many keys at a time
 (about 1 ms)."""
 
@@ -44,7 +44,7 @@ class SnapshotInstaller:
     def _restore(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
         index = self._storage.received_index.take(snapshot.index)
         if index is None:
-            self._log.warn("rebuilding the key index of a received database in one piece")
+            self._log.warn("pausing requests to rebuild the key index of a received database")
         store = self._state.store
         Job(self._queue, partial(_discard_some, store.index, store.leases)).wake()
         self._sliced_reads.store_generation += 1
@@ -57,7 +57,7 @@ class SnapshotInstaller:
 
 def _discard_some(index: Index, leases: dict[bytes, int]) -> bool:
     """Free some keys of the store that a snapshot has replaced. Return whether any are left."""
-    for _ in range(min(DISCARDED_KEYS, len(leases))):
+    for _ in range(min(KEYS_FREED_PER_STEP, len(leases))):
         leases.popitem()
-    is_index_empty = index.discard_some(DISCARDED_KEYS)
+    is_index_empty = index.discard_some(KEYS_FREED_PER_STEP)
     return not is_index_empty or bool(leases)

@@ -20,7 +20,7 @@ from kvserver.member.runtime import Wakeup
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import Message
 
-_HELD_SECONDS: Final = COMMIT_DELAY_SECONDS * 0.9
+_OVERDUE_SECONDS: Final = COMMIT_DELAY_SECONDS * 0.9
 """Age at which a delayed commit index is sent: a little less than `COMMIT_DELAY_SECONDS`, because
 timers may fire early."""
 
@@ -37,7 +37,7 @@ class CommitBroadcaster:
         self._held: deque[tuple[int, float]] = deque()
         """Commit indexes that a follower may not have received, each with the time of the
         commit."""
-        self._awaited: dict[int, int] = {}
+        self._awaited_indexes: dict[int, int] = {}
         """For each follower with waiting clients, the last index that they wait for."""
         self._early_commit_members: set[int] = set()
         """The followers that have waiting clients, and that can derive the commit index from the
@@ -57,10 +57,10 @@ class CommitBroadcaster:
         now = self._loop.time()
         is_quiet = now - self._committed_at > COMMIT_DELAY_SECONDS
         self._committed_at = now
-        for member, index in list(self._awaited.items()):
+        for member, index in list(self._awaited_indexes.items()):
             node.send_commit(member)
             if index <= committed:
-                del self._awaited[member]
+                del self._awaited_indexes[member]
                 self._early_commit_members.discard(member)
         if is_quiet or node.has_pending_conf_change:
             node.broadcast_commit()
@@ -76,13 +76,14 @@ class CommitBroadcaster:
         return [message for message in hints if message is not None]
 
     def expect(self, member: int, *, supports_early_commit: bool = False) -> None:
-        """Record that clients of the follower `member` wait for the entries that the log has now.
-        Until those are committed, that follower gets new commit indexes without delay."""
+        """Record that clients of the follower `member` wait for the entries that are in the log
+        now. Send that follower the current commit index, and don't delay later commit indexes until
+        these entries are committed."""
         node = self._node
         if not node.is_leader:
             return
         if node.last_index > self._committed:
-            self._awaited[member] = node.last_index
+            self._awaited_indexes[member] = node.last_index
             if supports_early_commit:
                 self._early_commit_members.add(member)
         node.send_commit(member)
@@ -99,7 +100,7 @@ class CommitBroadcaster:
         overdue_index = 0
         while held:
             index, committed_at = held[0]
-            if committed_at > now - _HELD_SECONDS:
+            if committed_at > now - _OVERDUE_SECONDS:
                 break
             overdue_index = index
             held.popleft()

@@ -64,7 +64,7 @@ class Leadership:
             self._runtime.counters.leader_changes += 1
             self._timeouts.leader_since = self._runtime.clock.monotonic()
             self._reads.fail_unconfirmed(errors.LeaderChanged())
-            self._messages.release_held()
+            self._messages.retry_held_proposals()
         self.leader = leader
         was_leader = self.is_leader
         self.is_leader = leader == self._node.id
@@ -77,12 +77,13 @@ class Leadership:
         self._wake_waiters()
 
     def note_term_started(self, term: int) -> None:
-        """Handle the first applied entry of a raft term. If this member is the leader, start the
-        lease deadlines. Before this entry, grants and checkpoints of earlier leaders may still be
-        unapplied, so the deadlines could be wrong (spec/lease.md P1).
+        """Start the lease deadlines if this member is the leader. Called when the first entry of
+        `term` has been applied. Deadlines that started earlier could be wrong, because grants and
+        checkpoints of earlier leaders may still be unapplied (spec/lease.md P1).
 
-        A rejected conf change is an empty entry too, so this can be called again in the same term.
-        Restarting the deadlines then would extend leases that are being revoked."""
+        The first entry of a term is empty, but so is a rejected conf change. This method can
+        therefore be called again in the same term. It then does nothing, because restarting the
+        deadlines would extend leases that are being revoked."""
         is_current_term = term == self._node.term
         if self.is_leader and is_current_term and term > self._started_term:
             self._started_term = term
@@ -126,7 +127,8 @@ class Leadership:
         return not self._pauses.is_leadership_doubtful(now)
 
     def is_blocked(self, now: float) -> bool:
-        """Whether this member's raft has stalled for so long that others may have a new leader."""
+        """Whether the failpoint `raftBeforeSave` has stalled raft for so long that the other
+        members may have elected a new leader."""
         return (
             self._ready_delay.is_active
             and self._pauses.is_tick_overdue(now)

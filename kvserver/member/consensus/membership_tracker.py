@@ -57,7 +57,9 @@ class MembershipTracker:
             self._runtime.loop.call_later(REMOVED_STOP_SECONDS, self._inbox.report_removed)
 
     def note_term_started(self) -> None:
-        """Handle the first applied entry of a term. A repair ends with such an entry."""
+        """Call `update` if this member still uses the temporary member list from joining or from a
+        repair. Called after the first entry of each term, because a repair ends with such an
+        entry."""
         if self._membership.joined_members:
             self.update()
 

@@ -14,8 +14,8 @@ class PauseDetector:
     event loop."""
 
     def __init__(self, now: float, heartbeat_seconds: float, election_seconds: float) -> None:
-        self.ran_at = now
-        """The time of the last tick or check of the leadership."""
+        self.last_running_at = now
+        """When the process was last seen running: at a raft tick or a check of the leadership."""
         self.long_pauses = 0
         """The number of gaps that were longer than an election timeout."""
         self._gap_seconds_max = MISSED_TICKS_MAX * heartbeat_seconds
@@ -23,7 +23,7 @@ class PauseDetector:
         self._was_paused_as_leader = False
 
     def is_tick_overdue(self, now: float) -> bool:
-        return now - self.ran_at > self._gap_seconds_max
+        return now - self.last_running_at > self._gap_seconds_max
 
     def is_leadership_doubtful(self, now: float) -> bool:
         """Whether this leader has been paused since it was elected or last confirmed."""
@@ -33,9 +33,9 @@ class PauseDetector:
         """Record that the process is running now, and whether it was paused since the last call."""
         if is_leader and self.is_tick_overdue(now):
             self._was_paused_as_leader = True
-        if now - self.ran_at > self._election_seconds:
+        if now - self.last_running_at > self._election_seconds:
             self.long_pauses += 1
-        self.ran_at = now
+        self.last_running_at = now
 
     def note_leadership_known(self) -> None:
         """Forget earlier pauses, because the leadership has begun, ended or been confirmed."""

@@ -32,7 +32,7 @@ from kvserver.raft.types import (
 )
 from kvserver.rafthttp.identity import Identity
 
-TEMPORARY: Final = (DropReason.NO_LEADER, DropReason.CANDIDATE, DropReason.TRANSFER)
+TEMPORARY_DROP_REASONS: Final = (DropReason.NO_LEADER, DropReason.CANDIDATE, DropReason.TRANSFER)
 """The reasons for which raft drops a proposal that it may accept a moment later."""
 
 
@@ -70,7 +70,7 @@ class RaftInbox:
         tolerates lost messages."""
         if self.is_stopped or len(self.received) >= PEER_STREAM_MESSAGES_MAX:
             return
-        if failpoints.is_armed("raftDropHeartbeat") and _drops(messages):
+        if failpoints.is_armed("raftDropHeartbeat") and _failpoint_drops(messages):
             return
         self.received.extend(messages)
         self._wakeup.request()
@@ -88,14 +88,14 @@ class RaftInbox:
             self._wakeup.request()
 
     def report_removed(self) -> None:
-        """Signal that this member has been removed, so it stops permanently (spec/cluster.md
-        §3.2)."""
+        """Signal that this member has been removed from the cluster and must stop permanently
+        (spec/cluster.md §3.2)."""
         if not self.removed.done():
             self._log.error("the member has been permanently removed from the cluster")
             self.removed.set_result(None)
 
 
-def _drops(messages: Sequence[Message]) -> bool:
+def _failpoint_drops(messages: Sequence[Message]) -> bool:
     """Whether the failpoint `raftDropHeartbeat` drops these received messages. As in etcd, it drops
     all types except snapshots."""
     has_snapshot = any(message.type is MessageType.SNAPSHOT for message in messages)
@@ -108,8 +108,8 @@ class RaftMessageQueue:
     def __init__(self, runtime: Runtime, node: RawNode, inbox: RaftInbox, network: Network) -> None:
         self.pending_persist: deque[SendAfterPersist | InstallSnapshot] = deque()
         """Message sends and snapshot installations that wait for a WAL write, oldest first."""
-        self.forwarded: list[Message] = []
-        """Proposals of other members that wait for `step_forwarded`."""
+        self.peer_proposals: list[Message] = []
+        """Proposals of other members that wait for `step_peer_proposals`."""
         self._node = node
         self._inbox = inbox
         self._network = network
@@ -125,9 +125,10 @@ class RaftMessageQueue:
 
     # -- in
 
-    def step_received(self, *, leads: bool, drops_appends: bool) -> None:
-        """Pass the queued messages from other members to raft, except proposals. `leads` says
-        whether this member was the leader when its loop last ran.
+    def step_received(self, *, is_leader: bool, drops_appends: bool) -> None:
+        """Pass the queued messages from other members to raft. Their proposals are moved to
+        `peer_proposals` instead. `is_leader` says whether this member was the leader when its loop
+        last ran.
 
         `drops_appends` is set while the disk is behind, because the leader's entries would
         otherwise fill the memory. The leader sends dropped appends again, as if they were lost."""
@@ -138,29 +139,31 @@ class RaftMessageQueue:
         for message in received:
             kind = message.type
             if kind is MessageType.PROPOSE:
-                self.forwarded.append(message)
+                self.peer_proposals.append(message)
             elif not (drops_appends and kind is MessageType.APPEND):
                 if kind is MessageType.READ_INDEX:
                     self._commits.expect(message.from_)
                 step(message)
-        if leads:
+        if is_leader:
             self._commits.check_commit()
 
-    def step_forwarded(self, now: float, *, may_append: bool) -> None:
-        """Pass the proposals of other members to raft. A leader does so only if `may_append`, and
-        as one batch, like its own proposals. It drops entries that it can't decode: once committed,
-        they would stop every member."""
-        messages = self.forwarded
+    def step_peer_proposals(self, now: float, *, may_append: bool) -> None:
+        """Pass the proposals of other members to raft.
+
+        A leader waits until `may_append` is true, and then appends all of them as one batch. It
+        drops entries that it can't decode, because such an entry would stop every member once it is
+        committed."""
+        messages = self.peer_proposals
         if not self._node.is_leader:
-            self.forwarded = []
+            self.peer_proposals = []
             for message in messages:
                 self._propose(message, [message], now)
         elif may_append:
-            self.forwarded = []
+            self.peer_proposals = []
             entries: list[Entry] = []
             for message in messages:
                 for entry in message.entries:
-                    if _is_readable(entry):
+                    if _can_decode(entry):
                         entries.append(entry)
             if entries:
                 self._propose(messages[0]._replace(entries=tuple(entries)), messages, now)
@@ -169,17 +172,22 @@ class RaftMessageQueue:
                 self._commits.expect(message.from_, supports_early_commit=supports_early_commit)
 
     def _propose(self, batch: Message, originals: list[Message], now: float) -> None:
-        """Pass `batch`, which has the entries of `originals`, to raft. While there is no leader, or
-        during a leadership transfer, keep them for the next leader (spec/raft.md §8). Raft hasn't
-        accepted them then, so they can't be applied twice."""
+        """Pass `batch`, which combines the proposals in `originals`, to raft.
+
+        Raft rejects the batch while there is no leader, and during a leadership transfer. The
+        proposals are then held for the next leader (spec/raft.md §8). This retry can't apply them
+        twice, because they haven't reached the log."""
         try:
             self._node.step(batch)
         except ProposalDropped as dropped:
             for message in originals:
-                if dropped.reason in TEMPORARY and len(self._held) < PEER_FOREIGN_PROPOSALS_MAX:
+                if (
+                    dropped.reason in TEMPORARY_DROP_REASONS
+                    and len(self._held) < PEER_FOREIGN_PROPOSALS_MAX
+                ):
                     self._held.append((now, message))
 
-    def release_held(self) -> None:
+    def retry_held_proposals(self) -> None:
         """Pass to raft the proposals of other members that have waited for a leader."""
         if self._held:
             self._inbox.received += [message for _, message in self._held]
@@ -187,8 +195,8 @@ class RaftMessageQueue:
             self._wakeup.request()
 
     def expire(self, before: float) -> None:
-        """Drop forwarded proposals that arrived before the time `before` and still await a
-        leader."""
+        """Drop the proposals of other members that have waited for a leader since before the time
+        `before`."""
         while self._held:
             arrived_at, _ = self._held[0]
             if arrived_at >= before:
@@ -203,24 +211,25 @@ class RaftMessageQueue:
         self._network.send(messages)
 
     def send_after_persist(self, step: SendAfterPersist) -> None:
+        """Send the messages of `step` as soon as the state that they confirm is on disk."""
         if step.after_persist <= self._persisted_number:
             self.send(step.messages)
         else:
             self.pending_persist.append(step)
 
-    def may_install(self, step: InstallSnapshot) -> bool:
-        """Whether a snapshot from the leader can be installed now. If a WAL write must finish
-        first, the snapshot is queued, and the method `persisted` returns it after that write."""
+    def defer_install(self, step: InstallSnapshot) -> bool:
+        """Queue the installation of a snapshot if a WAL write must finish first, and return whether
+        it was queued. The method `persisted` returns a queued snapshot after that write."""
         if step.after_persist > self._persisted_number:
             self.pending_persist.append(step)
-        return step.after_persist <= self._persisted_number
+        return step.after_persist > self._persisted_number
 
-    def persisted(self, number: int, *, leads: bool) -> Sequence[Snapshot]:
+    def persisted(self, number: int, *, is_leader: bool) -> Sequence[Snapshot]:
         """Send the raft messages that were waiting for a WAL write, now that every `Ready` up to
         the sequence number `number` is on disk. Return the received snapshots that can now be
         installed."""
         self._persisted_number = number
-        if leads and not self._node.is_alone:
+        if is_leader and not self._node.is_alone:
             early_commit_hints = self._commits.early_commit_hints()
             if early_commit_hints:
                 self.send(early_commit_hints)
@@ -241,7 +250,7 @@ class RaftMessageQueue:
         return snapshots
 
 
-def _is_readable(entry: Entry) -> bool:
+def _can_decode(entry: Entry) -> bool:
     if entry.type != EntryType.NORMAL:
         return is_readable_conf_change(entry)
     try:

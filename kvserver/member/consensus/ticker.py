@@ -17,7 +17,7 @@ from kvserver.raft.rawnode import RawNode
 
 
 class Ticker:
-    """Does a member's work that depends on time. Used only on the event loop."""
+    """Drives raft's ticks and the request timeouts. Used only on the event loop."""
 
     def __init__(
         self,
@@ -57,7 +57,8 @@ class Ticker:
         self.campaign_if_alone()
         self._slow_disk.tick(now)
         if self._node.is_leader:
-            self._messages.release_held()  # after a leadership transfer that failed
+            # Retry the proposals that were held during a leadership transfer, in case it failed.
+            self._messages.retry_held_proposals()
         if self._leadership.leader:
             self._reads.retry_rounds(now)
         self._runtime.wakeup.request()

@@ -4,5 +4,6 @@
 rewrites the database. A failed sync is never retried.
 
 A database from the leader is complete before raft gets its snapshot message. It replaces the old
-database once the WAL has recorded the snapshot. After a crash, the start finishes the replacement.
+database once the WAL has recorded the snapshot. If the member crashes between these two steps,
+its next start replaces the database.
 """

@@ -42,15 +42,15 @@ class Defragmenter:
         self._runtime = runtime
         self._storage = storage
         self._started_at = 0.0
-        self._served: list[Done] = []
-        """The callers of the running defragmentation."""
-        self._waiting: list[Done] = []
-        """The callers that wait for the next copy to begin."""
+        self._current_callbacks: list[Done] = []
+        """The callbacks to call when the running defragmentation ends."""
+        self._next_callbacks: list[Done] = []
+        """The callbacks of the requests that arrived too late for the running copy."""
 
     def run(self, done: Done) -> None:
-        """Defragment, then call `done`. If the copy has already begun, another one follows, so that
-        the caller's earlier compaction takes effect."""
-        self._waiting.append(done)
+        """Defragment, then call `done`. If a defragmentation is already copying, a second one
+        follows it, because the running copy may contain records that the caller has compacted."""
+        self._next_callbacks.append(done)
         if not self.is_running:
             self._start()
 
@@ -61,8 +61,8 @@ class Defragmenter:
         self._storage.when_durable(self._begin_copy)
 
     def _begin_copy(self) -> None:
-        self._served = self._waiting
-        self._waiting = []
+        self._current_callbacks = self._next_callbacks
+        self._next_callbacks = []
         self._storage.run_between_flushes(self._next_step, self._step_done)
 
     def _next_step(self) -> Job:
@@ -84,9 +84,9 @@ class Defragmenter:
         took_seconds = self._runtime.clock.monotonic() - self._started_at
         self._storage.stats.defragment.observe(took_seconds)
         log_defragment(self._runtime.log, outcome, took=took_seconds)
-        served = self._served
-        self._served = []
-        for done in served:
+        callbacks = self._current_callbacks
+        self._current_callbacks = []
+        for done in callbacks:
             done(outcome.failure)
-        if self._waiting and not self.is_running:
+        if self._next_callbacks and not self.is_running:
             self._start()

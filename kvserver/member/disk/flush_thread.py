@@ -4,10 +4,10 @@ Jobs are immutable values or own what they contain (`storage.backend.api.Job`); 
 the event loop in the order of the jobs. An error of a job is fatal for the member: the loop gets
 the error once, and later jobs are not run.
 
-py-lmdb releases the GIL around every call, and next to a busy event loop a thread gets it back only
-after the switch interval: a flush of 10 000 records would take seconds. So the thread asks the loop
-to pause for each slice of LMDB calls. A record then takes 0.3 us, and the loop decides when each
-pause begins.
+py-lmdb releases the GIL around every call. While the event loop is busy, the thread gets the GIL
+back only after Python's switch interval, so a flush of 10 000 records would take seconds. The
+thread therefore asks the loop to pause for each short series (slice) of LMDB calls. A record then
+takes 0.3 us, and the loop decides when each pause begins.
 
     flush thread                         event loop
     with loop_pause: -- call_soon_threadsafe -->  ... its other callbacks ...
@@ -72,7 +72,8 @@ class LoopPause:
             self._done.release()
 
     def _pause(self) -> None:
-        self._done.acquire(blocking=False)  # left over from an overdue slice
+        # Reset `_done`. It is still released if the previous slice outlasted its pause.
+        self._done.acquire(blocking=False)
         self.slices_total += 1
         self._loop_waits = True
         self._go.release()

@@ -26,9 +26,9 @@ from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import ConfState, HardState, Snapshot
 
 
-def may_hold(log: MemoryStorage, last: int, database_bytes: int, memory_bytes: int) -> bool:
-    """Whether the raft entries up to index `last`, which are due for compaction, are small enough
-    to be kept in memory for a follower that is receiving a snapshot."""
+def may_keep_entries(log: MemoryStorage, last: int, database_bytes: int, memory_bytes: int) -> bool:
+    """Whether the raft entries up to index `last` are small enough to stay in memory. They are due
+    for compaction, but a follower that is receiving a snapshot may need them."""
     if last < log.first_index:
         return True
     held_bytes = 0
@@ -75,8 +75,10 @@ class LogRetention:
         self._snapshot_index = max(self._snapshot_index, index)
 
     def snapshot_if_due(self, durable: int, conf_state: ConfState) -> None:
-        """Take a snapshot at the index `durable`, up to which the database is flushed, if enough
-        has been logged since the last one. `conf_state` is the configuration at that index."""
+        """Take a raft snapshot if enough entries or bytes have been logged since the last snapshot.
+
+        The snapshot's index is `durable`, the index up to which the database is flushed.
+        `conf_state` is the configuration at that index."""
         if self._is_snapshot_under_way:
             return
         log = self._node.storage
@@ -140,7 +142,7 @@ class LogRetention:
             if room_bytes < 0:
                 break
             last -= 1
-        if self._log_holds and may_hold(log, last, database_bytes, self._memory_bytes):
+        if self._log_holds and may_keep_entries(log, last, database_bytes, self._memory_bytes):
             return
         if last > log.offset:
             log.compact(last)

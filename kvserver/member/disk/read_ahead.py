@@ -58,12 +58,12 @@ class ReadAhead:
         new_faults = faults - self._faults
         self._faults = faults
         if new_faults >= FAULTS_MIN:
-            self._set(True)
+            self._set_active(True)
             self._active_until = self._loop.time() + ACTIVE_SECONDS
         elif self.is_active and self._loop.time() > self._active_until:
-            self._set(False)
+            self._set_active(False)
 
-    def _set(self, is_active: bool) -> None:
+    def _set_active(self, is_active: bool) -> None:
         self.is_active = is_active
         self._backend.set_reads_ahead(is_active)
 
@@ -93,7 +93,8 @@ class ReadAhead:
         def finished(job: ReadAheadJob, future: asyncio.Future[None]) -> None:
             nonlocal jobs_left
             self._backend.finish_read_ahead(job)
-            future.exception()  # the reader gets the same error when it reads the records
+            # Discard any error, because the reader gets the same error when it reads the records.
+            future.exception()
             if job.page_faults:
                 self._active_until = self._loop.time() + ACTIVE_SECONDS
             jobs_left -= 1

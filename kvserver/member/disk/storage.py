@@ -36,7 +36,7 @@ from kvserver.storage.mvcc.index_builder import ReceivedIndex
 INSTALL_RETRY_SECONDS: Final = 0.005
 
 
-class _Flusher(Enum):
+class _FlushThreadState(Enum):
     """What the flush thread is doing."""
 
     IDLE = auto()
@@ -80,7 +80,7 @@ class MemberStorage:
         self._append_started = 0.0
         self._is_backlogged = False
         """Whether changes are applied faster than the disk can write them."""
-        self._flusher = _Flusher.IDLE
+        self._flush_state = _FlushThreadState.IDLE
         self._other_job: tuple[Callable[[], Job], Callable[[Job], None]] | None = None
         """The arguments of `run_between_flushes`, until the flush thread is free."""
         self._is_flush_wanted = False
@@ -101,7 +101,8 @@ class MemberStorage:
 
     @property
     def is_disk_behind(self) -> bool:
-        """Whether more entries from the leader would only pile up in memory."""
+        """Whether the disk is so far behind that more entries from the leader would only fill the
+        memory."""
         return self._is_backlogged or self._unwritten_bytes > self._limits.unwritten_bytes_max
 
     @property
@@ -168,19 +169,19 @@ class MemberStorage:
     def flush_now(self) -> None:
         """Flush the backend's buffer to LMDB, as soon as the flush thread is free."""
         self.cancel_flush_timer()
-        if self._flusher is not _Flusher.IDLE or self.is_installing:
+        if self._flush_state is not _FlushThreadState.IDLE or self.is_installing:
             self._is_flush_wanted = True
             return
         self._is_flush_wanted = False
         job = self.backend.begin_flush()
         if job is not None:
-            self._flusher = _Flusher.FLUSHING
+            self._flush_state = _FlushThreadState.FLUSHING
             self._flush_started = self._clock.monotonic()
             self.flushed_bytes += self.backend.pending_bytes
             self._flush_thread.submit(job, self._flushed)
 
     def _flushed(self, job: Job) -> None:
-        self._flusher = _Flusher.IDLE
+        self._flush_state = _FlushThreadState.IDLE
         durable = self.backend.finish_flush(job)
         self.stats.backend_commit.observe(self._clock.monotonic() - self._flush_started)
         self._after_job(durable)
@@ -189,9 +190,11 @@ class MemberStorage:
         if not self.is_installing and durable >= self._conf_state_index:
             self.retention.snapshot_if_due(durable, self._conf_state)
         self._is_backlogged = self.backend.pending_bytes > self._limits.unflushed_bytes_max
-        self._wakeup.request()  # proposals may have waited for this
+        self._wakeup.request()  # proposals may have waited for this flush
 
     def _after_job(self, durable: int) -> None:
+        """Call the callbacks that waited for a flush up to the index `durable`, and give the flush
+        thread its next job."""
         due = [callback for index, callback in self._waiters if index <= durable]
         self._waiters = [(index, callback) for index, callback in self._waiters if index > durable]
         for callback in due:
@@ -208,8 +211,9 @@ class MemberStorage:
         self._loop.call_soon(self._when_durable, callback)
 
     def _when_durable(self, callback: Callable[[], None]) -> None:
-        # Comparing the indexes isn't enough, because a compaction's deletions don't advance them.
-        is_flushing = self._flusher is _Flusher.FLUSHING
+        # Check for unflushed changes too, because a compaction deletes records without advancing
+        # the applied index.
+        is_flushing = self._flush_state is _FlushThreadState.FLUSHING
         has_changes = is_flushing or self.backend.pending_records
         if self.backend.durable_index >= self.applied_index and not has_changes:
             callback()
@@ -220,21 +224,26 @@ class MemberStorage:
     # -- other work for the flush thread
 
     def run_between_flushes(self, make_job: Callable[[], Job], done: Callable[[Job], None]) -> None:
-        """Make a job and run it as soon as the flush thread is free. Flushes then wait until `done`
-        calls `resume_flushes`. There can be only one such job at a time."""
+        """As soon as the flush thread is free, run the result of `make_job()` in it, and then call
+        `done`. `done` must call `resume_flushes`; no flush starts until then. Only one such job may
+        be pending at a time."""
         self._other_job = (make_job, done)
         self._start_other_job()
 
     def _start_other_job(self) -> None:
-        if self._other_job is None or self._flusher is not _Flusher.IDLE or self.is_installing:
+        if (
+            self._other_job is None
+            or self._flush_state is not _FlushThreadState.IDLE
+            or self.is_installing
+        ):
             return
         make_job, done = self._other_job
         self._other_job = None
-        self._flusher = _Flusher.OTHER_JOB
+        self._flush_state = _FlushThreadState.OTHER_JOB
         self._flush_thread.submit(make_job(), done)
 
     def resume_flushes(self) -> None:
-        self._flusher = _Flusher.IDLE
+        self._flush_state = _FlushThreadState.IDLE
         if self._is_flush_wanted:
             self.flush_now()
 
@@ -247,7 +256,7 @@ class MemberStorage:
     def applied_state(self) -> tuple[Snapshot, BackendSnapshot]:
         """Return a raft snapshot at the applied index and a matching snapshot of the backend."""
         term = self._node.term_at(self.applied_index)
-        assert term is not None, "the last applied entry is in the log, or right before it"
+        assert term is not None, "the raft log lacks the term of the last applied entry"
         image = encode_legacy_image(self._membership)
         starts = self._node.storage.term_starts(self.applied_index)
         snapshot = Snapshot(self.applied_index, term, self._node.conf_state, image, starts)
@@ -259,6 +268,7 @@ class MemberStorage:
         return self.backend.size_in_use_bytes + self.backend.pending_bytes
 
     def hold_log(self) -> None:
+        """Postpone raft log compaction until `release_log`; see `LogRetention.hold`."""
         self.retention.hold()
 
     def release_log(self) -> None:
@@ -283,7 +293,7 @@ class MemberStorage:
     def install(self, snapshot: Snapshot, done: Callable[[], None]) -> None:
         """Replace the backend's file with the database that was received with `snapshot`, then call
         `done`. Waits until the flush thread is free."""
-        if self._flusher is not _Flusher.IDLE:
+        if self._flush_state is not _FlushThreadState.IDLE:
             self._loop.call_later(INSTALL_RETRY_SECONDS, self.install, snapshot, done)
             return
         self.cancel_flush_timer()

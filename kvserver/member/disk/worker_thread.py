@@ -33,7 +33,7 @@ class WorkerThread:
         self._on_fatal = on_fatal
         self._queue: SimpleQueue[tuple[Job, Callable[[float], None]] | None] = SimpleQueue()
         self._worker = threading.Thread(target=self._work, name=name, daemon=True)
-        self._under_way = 0
+        self._unfinished_jobs = 0
         self._locked = threading.Lock()
         """A lock that is never released. `yield_gil` waits for it in order to sleep briefly."""
         self._locked.acquire()
@@ -42,14 +42,15 @@ class WorkerThread:
         self._worker.start()
 
     def submit(self, job: Job, done: Callable[[float], None]) -> None:
-        """Run `job`, then `done(seconds it took)` on the loop."""
-        self._under_way += 1
+        """Run `job` in the thread. Then call `done` on the event loop, with the job's duration in
+        seconds."""
+        self._unfinished_jobs += 1
         self._queue.put((job, done))
 
     def yield_gil(self) -> None:
         """Pause briefly so that the worker thread gets the GIL, if it has work. A busy event loop
         otherwise retakes the GIL before the worker has woken up."""
-        if self._under_way:
+        if self._unfinished_jobs:
             self._locked.acquire(timeout=GIL_YIELD_SECONDS)
 
     def stop(self, timeout_seconds: float | None = 5.0) -> None:
@@ -65,17 +66,17 @@ class WorkerThread:
             try:
                 job()
             except BaseException as error:
-                self._post(self._on_fatal, error)
+                self._call_on_loop(self._on_fatal, error)
                 return
-            self._post(self._finished, (done, self._clock.monotonic() - started))
+            self._call_on_loop(self._finished, (done, self._clock.monotonic() - started))
             del item, job, done  # free the job's data before the next one
 
     def _finished(self, finished: tuple[Callable[[float], None], float]) -> None:
-        self._under_way -= 1
+        self._unfinished_jobs -= 1
         done, took_seconds = finished
         done(took_seconds)
 
-    def _post(self, callback: Callable[..., None], argument: object) -> None:
+    def _call_on_loop(self, callback: Callable[..., None], argument: object) -> None:
         try:
             self._loop.call_soon_threadsafe(callback, argument)
         except RuntimeError:

@@ -23,31 +23,33 @@ class PeriodicCompactor:
         interval = min(retention_seconds, HOUR_SECONDS)
         self.step_seconds = interval / 10
         self._interval = interval
-        self._wait = retention_seconds
-        self._samples: deque[int] = deque(maxlen=int(retention_seconds / self.step_seconds) + 1)
-        self._last_success = now
+        self._wait_seconds = retention_seconds
+        self._sampled_revisions: deque[int] = deque(
+            maxlen=int(retention_seconds / self.step_seconds) + 1
+        )
+        self._last_success_at = now
         self._last_revision = 0
-        self._next_sample = now
+        self._next_sample_at = now
 
     def due(self, now: float, revision: int, is_leader: bool) -> int | None:
-        if now < self._next_sample:
+        if now < self._next_sample_at:
             return None
-        scheduled_at = self._next_sample + self.step_seconds
-        self._next_sample = scheduled_at if scheduled_at > now else now + self.step_seconds
+        scheduled_at = self._next_sample_at + self.step_seconds
+        self._next_sample_at = scheduled_at if scheduled_at > now else now + self.step_seconds
         target = self._revision_to_compact(now) if is_leader else None
-        self._samples.append(revision)
+        self._sampled_revisions.append(revision)
         return target
 
     def _revision_to_compact(self, now: float) -> int | None:
-        if not self._samples or now - self._last_success < self._wait:
+        if not self._sampled_revisions or now - self._last_success_at < self._wait_seconds:
             return None
-        oldest = self._samples[0]
+        oldest = self._sampled_revisions[0]
         return oldest if oldest != self._last_revision else None
 
     def done(self, now: float, revision: int) -> None:
-        self._last_success = now
+        self._last_success_at = now
         self._last_revision = revision
-        self._wait = self._interval
+        self._wait_seconds = self._interval
 
 
 class RevisionCompactor:
@@ -58,12 +60,12 @@ class RevisionCompactor:
     def __init__(self, retention: int, now: float) -> None:
         self._retention = retention
         self._last_revision = 0
-        self._next = now + self.step_seconds
+        self._next_check_at = now + self.step_seconds
 
     def due(self, now: float, revision: int, is_leader: bool) -> int | None:
-        if now < self._next:
+        if now < self._next_check_at:
             return None
-        self._next = now + self.step_seconds
+        self._next_check_at = now + self.step_seconds
         target = revision - self._retention
         if not is_leader or target <= 0 or target == self._last_revision:
             return None

@@ -16,14 +16,16 @@ from kvserver.platform.scheduler import Job
 from kvserver.storage.filesystem import RealFileSystem
 
 REPEAT_SECONDS_MIN: Final = 3600.0
-"""The minimum time from any attempt to a defragmentation that isn't urgent. Without it, a failed
-attempt would be repeated at once, and a busy member would copy its file after every compaction."""
+"""How long a defragmentation that isn't urgent waits after the previous attempt. Without this wait,
+a failed attempt would be repeated at once, and a busy member would copy its file after every
+compaction."""
 RETRY_SECONDS: Final = 60.0
 """The delay before a failed attempt is repeated while writes are refused."""
 
 
 class AutoDefrag:
-    """Checks the database's sizes every few seconds. Used only on the event loop."""
+    """Checks the database's sizes every few seconds, and starts a defragmentation when one is due.
+    Used only on the event loop."""
 
     def __init__(
         self,
@@ -34,7 +36,7 @@ class AutoDefrag:
         storage: MemberStorage,
         directory: str,
     ) -> None:
-        """`directory` contains the database."""
+        """`directory` is the directory of the database file. Its disk must have room for a copy."""
         self._checks = Job(runtime.scheduler.maintenance, self._check)
         self._scheduler = runtime.scheduler
         self._limits = runtime.limits
@@ -44,11 +46,11 @@ class AutoDefrag:
         self._defragmenter = defragmenter
         self._storage = storage
         self._directory = directory
-        self._free_since = math.inf
+        self._mostly_free_since = math.inf
         """The time since which most of the file has been free; infinite if it isn't."""
         self._attempted_at = -math.inf
         self._failed_at = -math.inf
-        self._copied_compaction = 0
+        self._defragmented_compact_revision = 0
         """The compact revision at the last defragmentation."""
 
     def start(self) -> None:
@@ -58,9 +60,9 @@ class AutoDefrag:
         now = self._scheduler.loop.time()
         remedy = self._quota.remedy()
         if remedy is Remedy.DEFRAGMENT_IN_TURN:
-            self._free_since = min(self._free_since, now)
+            self._mostly_free_since = min(self._mostly_free_since, now)
         else:
-            self._free_since = math.inf
+            self._mostly_free_since = math.inf
         is_busy = self._defragmenter.is_running or self._storage.is_installing
         if is_busy or self._state.store.compactions.jobs or self._scheduler.is_stopped:
             return False
@@ -71,13 +73,13 @@ class AutoDefrag:
         )
         turn_seconds = max(self._limits.defrag_turn_seconds_min, copy_seconds)
         if remedy is Remedy.DEFRAGMENT_AFTER_COMPACTION:
-            is_compacted = self._state.store.compact_revision > self._copied_compaction
+            is_compacted = self._state.store.compact_revision > self._defragmented_compact_revision
             return is_compacted and now >= self._attempted_at + turn_seconds
         # A compaction frees space on all members at once. They take turns in the order of their
         # IDs, so that the copying doesn't slow down the disks of a whole quorum.
         members = self._state.membership.members()
         earlier_members = [member for member in members if member.id < self._quota.member_id]
-        due_at = self._free_since + (len(earlier_members) + 1) * turn_seconds
+        due_at = self._mostly_free_since + (len(earlier_members) + 1) * turn_seconds
         return now >= max(due_at, self._attempted_at + REPEAT_SECONDS_MIN)
 
     def _check(self) -> bool:
@@ -99,21 +101,22 @@ class AutoDefrag:
             self._log.warn(failure, **database_sizes(backend), needed_disk_bytes=needed)
             self._ended(failure)
         else:
-            self._copied_compaction = self._state.store.compact_revision
+            self._defragmented_compact_revision = self._state.store.compact_revision
             self._defragmenter.run(self._ended)
 
     def _ended(self, failure: str) -> None:
         self._attempted_at = self._scheduler.loop.time()
         if failure:
             self._failed_at = self._attempted_at
-            self._copied_compaction = 0
+            self._defragmented_compact_revision = 0
         else:
             self._failed_at = -math.inf
         self._checks.wake(0.0)
 
 
 def free_disk_bytes(directory: str) -> int:
-    """Return the space that this user may fill, or 0 if it is unknown."""
+    """Return the free disk space in `directory` that this process may use, or 0 if it is
+    unknown."""
     try:
         return RealFileSystem().free_bytes(directory)
     except OSError:

@@ -1,5 +1,6 @@
-"""Removes compacted records in steps, paced by the compaction flags and the disk (spec/kv.md
-§9)."""
+"""Removes compacted records from the database in short steps (spec/kv.md §9).
+
+Between the steps, it pauses for `--compaction-sleep-interval`, or until its changes are flushed."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ from kvserver.observability.histogram import Histogram, exponential
 from kvserver.platform.scheduler import Job
 from kvserver.storage.mvcc.compaction import CompactionJob
 
-DIRTY_BYTES_PER_WRITTEN = 4
+DIRTY_BYTES_PER_WRITTEN_BYTE = 4
 """Lets compaction keep up with writes: for each byte that clients write, a compaction can modify
 this many more bytes of LMDB pages before it waits for a flush."""
 
@@ -44,80 +45,84 @@ class CompactionRunner:
         self._storage = storage
         self._read_ahead = storage.read_ahead
         self._pause_seconds = runtime.config.compaction_sleep_interval
-        self._jobs: deque[CompactionJob] = deque()
+        self._compactions: deque[CompactionJob] = deque()
         self._waiters: list[Callable[[], None]] = []
-        self._started = 0.0
+        self._started_at = 0.0
         self._dirty_bytes = 0
         """The estimated size of the LMDB pages that the compaction has modified since it last
         waited for a flush."""
         self._flushed_bytes = 0
         """`MemberStorage.flushed_bytes` at the time when compaction last waited for a flush."""
-        self._is_read_ahead = False
+        self._is_next_step_loaded = False
         """Whether the records for the next compaction step have been loaded into memory."""
 
-    def add(self, job: CompactionJob) -> None:
-        self._jobs.append(job)
-        if len(self._jobs) == 1:
-            self._started = self._clock.monotonic()
+    def add(self, compaction: CompactionJob) -> None:
+        self._compactions.append(compaction)
+        if len(self._compactions) == 1:
+            self._started_at = self._clock.monotonic()
             self._flushed_bytes = self._storage.flushed_bytes
             self._steps.wake()
 
     def when_finished(self, callback: Callable[[], None]) -> None:
         """Call back when all current compactions are finished and durable (spec/kv.md Z4)."""
-        if self._jobs:
+        if self._compactions:
             self._waiters.append(callback)
         else:
             self._storage.when_durable(callback)
 
     def drop(self) -> None:
         """Abandon all compactions, because a snapshot has replaced the store."""
-        self._jobs.clear()
+        self._compactions.clear()
         self._call_waiters()
 
     def _step(self) -> bool:
-        if not self._jobs:
+        """Run one step of the oldest compaction. Return whether the next step can run at once."""
+        if not self._compactions:
             return False
-        job = self._jobs[0]
-        if self._read_ahead.is_active and not self._is_read_ahead:
-            self._is_read_ahead = True
-            if self._read_ahead.begin(job.upcoming(), self._steps.wake):
+        compaction = self._compactions[0]
+        if self._read_ahead.is_active and not self._is_next_step_loaded:
+            self._is_next_step_loaded = True
+            if self._read_ahead.begin(compaction.upcoming(), self._steps.wake):
                 return False
-        self._is_read_ahead = False
+        self._is_next_step_loaded = False
         began = self._clock.monotonic()
-        is_finished = job.step()
+        is_finished = compaction.step()
         now = self._clock.monotonic()
         self.stats.pause_ms.observe(1000 * (now - began))
         self.stats.index_pause_ms.observe(1000 * (now - began))
         self._storage.flush_soon()
         if is_finished:
             self._finish(now)
-            return bool(self._jobs)
-        # Batches begin at regular intervals. Other work always gets half of the time.
+            return bool(self._compactions)
+        # Start one batch per `--compaction-sleep-interval`. After a slow step, still pause for half
+        # of the interval, and at least as long as the step took, so that other work gets half of
+        # the time or more.
         took = now - began
-        interval = self._pause_seconds * job.last_step.batches
+        interval = self._pause_seconds * compaction.last_step.batches
         next_at = now + max(interval - took, interval / 2, took)
-        self._dirty_bytes += job.last_step.dirty_bytes
-        # Heavy writes make flushes large anyway, and the compaction has to outpace them.
+        self._dirty_bytes += compaction.last_step.dirty_bytes
+        # The more clients write, the more pages the compaction may modify before it waits for a
+        # flush. Otherwise it could not keep up with the writes.
         written = self._storage.flushed_bytes - self._flushed_bytes
-        if self._dirty_bytes < COMPACTION_FLUSH_BYTES + DIRTY_BYTES_PER_WRITTEN * written:
+        if self._dirty_bytes < COMPACTION_FLUSH_BYTES + DIRTY_BYTES_PER_WRITTEN_BYTE * written:
             self._steps.wake(next_at - now)
         else:
-            # Wait for a flush. One large commit at the end would delay the WAL's syncs.
+            # Wait for a flush now, because one large flush at the end would delay the WAL's syncs.
             self._dirty_bytes = 0
             self._flushed_bytes = self._storage.flushed_bytes
             self._storage.when_durable(lambda: self._steps.wake(next_at - self._clock.monotonic()))
         return False
 
     def _finish(self, now: float) -> None:
-        job = self._jobs.popleft()
-        took_seconds = now - self._started
+        compaction = self._compactions.popleft()
+        took_seconds = now - self._started_at
         self.stats.total_ms.observe(1000 * took_seconds)
         self.stats.last_seconds = self._clock.wall()
         self._log.info(
-            "finished scheduled compaction", compact_revision=job.revision, took=took_seconds
+            "finished scheduled compaction", compact_revision=compaction.revision, took=took_seconds
         )
-        self._started = now
-        if not self._jobs:
+        self._started_at = now
+        if not self._compactions:
             self._call_waiters()
 
     def _call_waiters(self) -> None:
@@ -127,23 +132,25 @@ class CompactionRunner:
             self._storage.when_durable(waiter)
 
 
-class PhysicalWaiter:
+class PhysicalCompactionWaiter:
     """Delays the response to a Compact request with `physical=true` until the compacted records are
     removed from the database (spec/kv.md Z4)."""
 
-    __slots__ = ("_compactions", "_waiter")
+    __slots__ = ("_runner", "_waiter")
 
     def __init__(self, compactions: CompactionRunner, waiter: Waiter) -> None:
-        self._compactions = compactions
+        self._runner = compactions
         self._waiter = waiter
 
     def reply(self, body: bytes) -> None:
         waiter = self._waiter
-        self._compactions.when_finished(lambda: waiter.reply(body))
+        self._runner.when_finished(lambda: waiter.reply(body))
 
     def fail(self, code: int, message: str) -> None:
         waiter = self._waiter
         if message != errors.Compacted.message:
             waiter.fail(code, message)
             return
-        self._compactions.when_finished(lambda: waiter.fail(code, message))
+        # An earlier request has compacted this revision, but its records may not be removed yet. So
+        # this error is delayed like a response.
+        self._runner.when_finished(lambda: waiter.fail(code, message))

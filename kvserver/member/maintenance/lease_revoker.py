@@ -11,7 +11,7 @@ from kvserver.proto import rpc_pb2
 
 
 class LeaseRevoker:
-    """Revokes leases for the periodic check, and for renewals that come too late. Used only on the
+    """Revokes the expired leases that the periodic check or a late renewal finds. Used only on the
     event loop."""
 
     def __init__(self, proposals: ProposalQueue, auth: AuthStore, counters: Counters) -> None:
@@ -24,8 +24,8 @@ class LeaseRevoker:
         """Propose to revoke an expired lease. If that fails, the lease becomes due again later."""
         request = rpc_pb2.LeaseRevokeRequest(ID=lease_id)
         waiter = CallbackWaiter(self._revoked)
-        # With authentication enabled, a revoke without a user could be refused, and the lease
-        # would never expire (spec/auth.md §3).
+        # Revoke as root. With authentication enabled, a revoke without a user could be refused, and
+        # the lease would never expire (spec/auth.md §3).
         root = self._auth.internal_root
         self.revokes_in_flight += 1
         try:

@@ -1,9 +1,10 @@
 """Activates the NOSPACE alarm when a write doesn't fit the backend's quota (spec/kv.md L5), and
 clears it when there is room again.
 
-A member that replays history writes faster than it compacts, and misses the defragmentations of the
-others, so its file can outgrow the quota of a healthy cluster. It therefore ignores the quota until
-it has caught up and, if necessary, reclaimed that space. The other members enforce it meanwhile."""
+A member that replays old entries writes faster than it compacts. It has also missed the
+defragmentations of the other members. So its file can exceed the quota although the cluster's data
+fits. Such a member ignores the quota until it has caught up and, if necessary, has defragmented.
+The other members enforce the quota meanwhile."""
 
 from __future__ import annotations
 
@@ -43,14 +44,15 @@ class QuotaAlarm:
         self._defragmenter = defragmenter
         self._storage = storage
         self._compactions = compactions
-        self._is_proposed = False
+        self._is_proposal_pending = False
         self.is_replaying = False
         self._is_reclaiming = False
-        self._is_exceeded = False
-        self._refused_bytes = 0
-        self._is_own = False
-        """Whether this member has raised the alarm since its start, or found it in a loaded state.
-        If not, an active alarm comes from a client, and this member doesn't clear it."""
+        self._has_write_over_quota = False
+        self._largest_refused_bytes = 0
+        self._owns_alarm = False
+        """Whether this member may clear its NOSPACE alarm. That is true if it has raised the alarm
+        itself, or has found it at startup or in a snapshot. Otherwise a client has activated the
+        alarm, and a client must clear it."""
 
     @property
     def _is_active(self) -> bool:
@@ -61,34 +63,35 @@ class QuotaAlarm:
         quota."""
         if not self._applier.has_room_for(cost_bytes):
             self.activate()
-            self._refused_bytes = max(self._refused_bytes, cost_bytes)
+            self._largest_refused_bytes = max(self._largest_refused_bytes, cost_bytes)
             raise errors.NoSpace
 
     def activate(self) -> None:
         """Propose the NOSPACE alarm, unless such a proposal is pending."""
-        if not self._is_proposed:
+        if not self._is_proposal_pending:
             self._log.warn("database space exceeded", quota_bytes=self._applier.quota_bytes)
-            self._is_own = True
+            self._owns_alarm = True
             self._propose(rpc_pb2.AlarmRequest.ACTIVATE)
 
     def _propose(self, action: rpc_pb2.AlarmRequest.AlarmAction) -> None:
         request = rpc_pb2.AlarmRequest(action=action, memberID=self.member_id, alarm="NOSPACE")
         with suppress(errors.RequestError):  # the next write or check tries again
             self._proposals.propose(Kind.ALARM, request, CallbackWaiter(self._proposal_done))
-            self._is_proposed = True
+            self._is_proposal_pending = True
 
     def _proposal_done(self, error: errors.RequestError | None) -> None:
-        self._is_proposed = False
+        self._is_proposal_pending = False
 
-    # -- recovery
+    # -- clearing the alarm
 
-    def adopt(self) -> None:
-        """Treat an alarm in a state that was loaded or received as this member's own."""
-        self._is_own = self._is_own or self._is_active
+    def adopt_active_alarm(self) -> None:
+        """If this member's NOSPACE alarm is active, assume that the member raised it, so that it
+        may clear it later. Called at startup, and after a snapshot or a replay."""
+        self._owns_alarm = self._owns_alarm or self._is_active
 
     def _sizes(self) -> Sizes:
         backend = self._storage.backend
-        coming_bytes = backend.pending_bytes + self._refused_bytes
+        coming_bytes = backend.pending_bytes + self._largest_refused_bytes
         return Sizes(
             backend.size_bytes, backend.size_in_use_bytes, coming_bytes, self._applier.quota_bytes
         )
@@ -102,53 +105,59 @@ class QuotaAlarm:
 
     def clear_if_resolved(self) -> None:
         """Propose to deactivate the alarm that this member has raised, if it has room again."""
-        if self._is_proposed or self.is_replaying:
+        if self._is_proposal_pending or self.is_replaying:
             return
         if not self._is_active:
-            self._refused_bytes = 0
-        elif self._is_own and self.remedy() is Remedy.CLEAR_ALARM:
+            self._largest_refused_bytes = 0
+        elif self._owns_alarm and self.remedy() is Remedy.CLEAR_ALARM:
             sizes = database_sizes(self._storage.backend)
             self._log.info("clearing the NOSPACE alarm, because there is room again", **sizes)
             self._propose(rpc_pb2.AlarmRequest.DEACTIVATE)
 
-    # -- history
+    # -- replaying old entries
 
     def suspend(self) -> None:
-        """Ignore the quota, because the member applies history."""
+        """Ignore the quota while the member replays old entries."""
         self.is_replaying = True
         self._applier.is_quota_suspended = True
 
     def resume(self) -> None:
-        """Enforce the quota again, as soon as the file is no larger than its data needs. Also
-        called at the start, because the member may have been stopped before it got that far."""
+        """Enforce the quota again after a replay. If the replay may have bloated the database file,
+        first reclaim the free space.
+
+        Also called at startup, because the member may have been stopped before it had reclaimed the
+        space."""
         self.is_replaying = False
-        self.adopt()
+        self.adopt_active_alarm()
         if not self._is_reclaiming:
             self._reclaim()
 
-    def exceeded(self, *, is_leader: bool) -> None:
-        """Handle an applied write that didn't fit.
+    def handle_write_over_quota(self, *, is_leader: bool) -> None:
+        """Activate the NOSPACE alarm, because an applied write has exceeded the quota.
 
         A follower first tries to make room. After a pause, it applies many entries at once, and its
-        file grows faster than it is compacted. An alarm for that would block writes in the whole
+        file grows faster than it is compacted. An alarm would then block writes in the whole
         cluster, although the data fits."""
         if is_leader or not self._may_be_bloated():
             self.activate()
         elif not self._is_reclaiming:
-            self._is_exceeded = True
+            self._has_write_over_quota = True
             self._reclaim()
 
     def _may_be_bloated(self) -> bool:
+        """Whether the file is near the quota, and compactions may have left free pages in it."""
         return self._applier.store.compact_revision > 0 and self._sizes().exceeds(NEAR_QUOTA_SHARE)
 
     def _reclaim(self, failure: str = "") -> None:
-        """Finish the compactions and defragment, again and again while that can help."""
+        """Wait for the running compactions, then defragment. Repeat both while that can free enough
+        space. `failure` is the error of the previous defragmentation, if it failed."""
         if failure or not self._may_be_bloated():
             self._reclaimed()
             return
         self._is_reclaiming = True
         self._applier.is_quota_suspended = True
-        # The first wait can end with a flush that began before the last deletions.
+        # Wait for a second flush, because the flush that `when_finished` waits for may have begun
+        # before the compaction's last deletions.
         self._compactions.when_finished(lambda: self._storage.when_durable(self._defragment))
 
     def _defragment(self) -> None:
@@ -158,8 +167,8 @@ class QuotaAlarm:
             self._reclaimed()
 
     def _reclaimed(self) -> None:
-        is_exceeded = self._is_exceeded
-        self._is_exceeded = False
+        is_exceeded = self._has_write_over_quota
+        self._has_write_over_quota = False
         self._is_reclaiming = False
         self._applier.is_quota_suspended = self.is_replaying
         if is_exceeded and not self._applier.has_room_for(1):

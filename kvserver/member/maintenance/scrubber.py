@@ -12,8 +12,8 @@ PAUSE_SECONDS: Final = 0.05
 
 
 class Scrubber:
-    """Paces the backend's scrub. Damage raises `DamagedDatabase` on the event loop, which stops the
-    member. Used only on the event loop."""
+    """Verifies the database in short steps, with pauses between them. A step that finds damage
+    raises `DamagedDatabase`, which stops the member. Used only on the event loop."""
 
     def __init__(
         self, scheduler: Scheduler, storage: MemberStorage, interval_seconds: float
@@ -22,7 +22,7 @@ class Scrubber:
         self._steps = Job(scheduler.maintenance, self._step)
         self._storage = storage
         self._interval_seconds = interval_seconds
-        self._is_read_ahead = False
+        self._is_next_step_loaded = False
 
     def start(self) -> None:
         if self._interval_seconds > 0:
@@ -30,11 +30,11 @@ class Scrubber:
 
     def _step(self) -> bool:
         storage = self._storage
-        if storage.read_ahead.is_active and not self._is_read_ahead:
-            self._is_read_ahead = True
+        if storage.read_ahead.is_active and not self._is_next_step_loaded:
+            self._is_next_step_loaded = True
             if storage.read_ahead.begin(storage.backend.scrub_upcoming(), self._steps.wake):
                 return False
-        self._is_read_ahead = False
+        self._is_next_step_loaded = False
         rows, is_complete = storage.backend.scrub()
         storage.stats.scrubbed_rows += rows
         if is_complete:

@@ -6,6 +6,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 NEAR_QUOTA_SHARE: Final = 0.8
+"""Above this share of the quota, a member that has applied a backlog tries to reclaim space."""
 ROOM_SHARE: Final = 0.9
 """Below this share of the quota, a database has room again."""
 GAIN_SHARE_MIN: Final = 0.1
@@ -19,7 +20,7 @@ class Sizes(NamedTuple):
     file_bytes: int
     in_use_bytes: int
     coming_bytes: int
-    """The changes that aren't flushed yet, and the largest write that was refused."""
+    """The size of the unflushed changes, plus the size of the largest write that was refused."""
     quota_bytes: int
     """Negative if there is no quota."""
 
@@ -36,18 +37,22 @@ class Remedy(Enum):
     """The database is full. Defragment after the next compaction, which can leave pages nearly
     empty although they still count as in use."""
     DEFRAGMENT_IN_TURN = auto()
-    """Most of the file is free, but no write waits for the space."""
+    """Most of the file is free, but no write waits for the space. The members defragment one after
+    the other."""
 
 
 def choose_remedy(
     sizes: Sizes, free_bytes_min: int, *, has_alarm: bool, has_caught_up: bool
 ) -> Remedy:
-    """Return what a member should do about its space.
+    """Decide whether a member should defragment its database, or clear its NOSPACE alarm.
 
-    `free_bytes_min` is the least gain for a defragmentation that isn't urgent. `has_alarm` is also
-    true for another member's alarm, because this member could raise the next alarm. `has_caught_up`
-    means that the member has just applied a backlog, which fills a file faster than it is
-    compacted."""
+    A defragmentation that isn't urgent must free more than `free_bytes_min`.
+
+    `has_alarm` says whether any member has a NOSPACE alarm. Another member's alarm counts, because
+    this member's file is probably just as full.
+
+    `has_caught_up` says that the member has just applied a backlog of entries, which fills the file
+    faster than compactions free it."""
     free_bytes = sizes.file_bytes - sizes.in_use_bytes
     blocks_writes = has_alarm and sizes.exceeds(ROOM_SHARE)
     is_filled_by_backlog = has_caught_up and sizes.exceeds(NEAR_QUOTA_SHARE)

@@ -15,7 +15,7 @@ from kvserver.apply.quota import put_cost, txn_cost
 from kvserver.auth.identity import NOBODY
 from kvserver.limits import REQUEST_BYTES_MAX
 from kvserver.member.consensus.leadership import Leadership
-from kvserver.member.maintenance.compaction_runner import CompactionRunner, PhysicalWaiter
+from kvserver.member.maintenance.compaction_runner import CompactionRunner, PhysicalCompactionWaiter
 from kvserver.member.maintenance.quota_alarm import QuotaAlarm
 from kvserver.member.proposals import ProposalQueue
 from kvserver.member.reads import ReadIndexQueue, answer_late
@@ -132,7 +132,7 @@ class KVService:
 
     def compact(self, call: AnyCall, body: bytes) -> None:
         request = parse(rpc_pb2.CompactionRequest, body)
-        waiter = PhysicalWaiter(self._compactions, call) if request.physical else call
+        waiter = PhysicalCompactionWaiter(self._compactions, call) if request.physical else call
         identity = self._access.identity(call)
         self._proposals.propose(Kind.COMPACTION, request, waiter, identity)
 

@@ -13,9 +13,9 @@ from google.protobuf.message import DecodeError
 
 from kvserver import guides
 from kvserver.app.bootstrap import (
+    check_and_adopt_wal_ids,
     check_indexes,
     refuse_unmounted,
-    with_ids_of_log,
 )
 from kvserver.errors import DamagedDatabase, DamagedLog
 from kvserver.proto import kv_pb2, lease_pb2
@@ -135,7 +135,7 @@ def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
     finally:
         for path, reason in snapshotter.damaged.items():
             print(f"! The snapshot file {path} is damaged, and isn't used: {reason}")
-    with_ids_of_log(record, log.contents.metadata)
+    check_and_adopt_wal_ids(record, log.contents.metadata)
     return log
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple
 
-from kvserver.app.bootstrap import with_ids_of_log
+from kvserver.app.bootstrap import check_and_adopt_wal_ids
 from kvserver.apply.alarms import Alarms
 from kvserver.apply.applier import Applier
 from kvserver.apply.auth import AuthApplier
@@ -69,7 +69,7 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
     contents = reader.contents
     record = read_record(fs, layout.member) if contents.metadata else None
     if record:
-        with_ids_of_log(record, contents.metadata)
+        check_and_adopt_wal_ids(record, contents.metadata)
     snapshot_indexes = [snapshot.index for snapshot in contents.snapshots]
     known_commit = max([contents.hard_state.commit, *snapshot_indexes])
     if not problem and known_commit > after + len(contents.entries):

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from kvserver.limits import LOG_HELD_BYTES_MAX, LOG_HELD_ENTRY_BYTES, WorkLimits
-from kvserver.member.disk.log_retention import may_hold
+from kvserver.member.disk.log_retention import may_keep_entries
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.raft.storage import MemoryStorage
 from kvserver.raft.types import Entry, EntryType
@@ -40,7 +40,7 @@ def log() -> MemoryStorage:
 def test_log_held_during_a_transfer_grows_with_the_database_within_the_memory(
     log: MemoryStorage, database_bytes: int, memory_bytes: int, last_held: int
 ) -> None:
-    held = [last for last in range(21) if may_hold(log, last, database_bytes, memory_bytes)]
+    held = [last for last in range(21) if may_keep_entries(log, last, database_bytes, memory_bytes)]
     assert held == [*range(last_held + 1)]
 
 

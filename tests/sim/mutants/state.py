@@ -23,7 +23,7 @@ from tests.support.storage.memory_backend import MemoryBackend
 
 
 def expires_leases_by_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    collect = PeriodicTasks._collect_expired
+    collect = PeriodicTasks._revoke_expired_leases
 
     class Wall:
         def __init__(self, clock: Any) -> None:
@@ -38,7 +38,7 @@ def expires_leases_by_the_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
             self._clock = Wall(self._clock)  # type: ignore[assignment]
         collect(self)
 
-    monkeypatch.setattr(PeriodicTasks, "_collect_expired", by_the_wall)
+    monkeypatch.setattr(PeriodicTasks, "_revoke_expired_leases", by_the_wall)
 
 
 def forwards_revokes_of_expired_leases(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ from kvserver.config.complete import complete
 from kvserver.errors import FatalError
 from kvserver.http.peer_app import PeerApp
 from kvserver.limits import GRPC_OVERHEAD_BYTES, WORK_LIMITS, WorkLimits
-from kvserver.member.applying.apply_loop import BEFORE_NORMAL
+from kvserver.member.applying.apply_loop import BEFORE_APPLY_FAILPOINT
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.disk.storage import MemberStorage
 from kvserver.membership import Membership
@@ -569,8 +569,8 @@ class Process:
         """Apply no normal entry for `seconds`, as if one took that long. Raft continues."""
         self.world.trace(self.name, f"applies nothing for {seconds} s")
         member = self.core.member
-        if not failpoints.is_armed(BEFORE_NORMAL):  # which is shared by all members
-            failpoints.arm_call(BEFORE_NORMAL, lambda: None)
+        if not failpoints.is_armed(BEFORE_APPLY_FAILPOINT):  # which is shared by all members
+            failpoints.arm_call(BEFORE_APPLY_FAILPOINT, lambda: None)
         member.apply_loop.delay.is_active = True
 
         def resume() -> None:
