@@ -27,7 +27,7 @@ BOOKKEEPING = (
     'metadata.annotations["kubectl.kubernetes.io/last-applied-configuration"]',
 )
 """Fields in which Kubernetes repeats other changes. They are listed only if there are no others."""
-IDENTIFYING_NAMES = ("name", "id", "key", "host", "address", "type", "port", "containerPort")
+IDENTIFYING_NAMES = ("name", "id", "key", "host", "address", "url", "type", "port", "containerPort")
 """Fields that usually identify an item of a list, the most reliable first."""
 HIDDEN_CHANGE = "hidden text changed"
 
@@ -169,8 +169,8 @@ def _identifying_name(old: list[Tree], new: list[Tree]) -> str | None:
     """Choose the field by which the items of two lists are matched. Its values must be unique
     within each list.
 
-    A field in IDENTIFYING_NAMES is preferred, and then the string field that matches the most
-    items. Other numeric fields aren't used, because they are often settings."""
+    A field in IDENTIFYING_NAMES is preferred. Items without one are matched by a string field, if
+    only one matches any items. Other numbers aren't used, because they are often settings."""
     first = next(iter(old + new), None)
     if not isinstance(first, dict):
         return None
@@ -185,8 +185,10 @@ def _identifying_name(old: list[Tree], new: list[Tree]) -> str | None:
             return name
     if len(old) == len(new) == 1:  # every field is unique
         return None
+    if any(name in first for name in IDENTIFYING_NAMES):  # it is only a part of the identity
+        return None
     strings = [name for name in matches if matches[name] and type(first[name]) is str]
-    return max(strings, key=lambda name: matches[name], default=None)
+    return strings[0] if len(strings) == 1 else None
 
 
 def _by_label(items: list[Tree], name: str) -> dict[str, Tree]:
@@ -204,12 +206,13 @@ def _by_label(items: list[Tree], name: str) -> dict[str, Tree]:
 
 def _changed_positions(path: str, old: list[Tree], new: list[Tree]) -> Iterator[Difference]:
     """Compare two lists by position, after aligning equal items, so that an insertion doesn't
-    change all later items. If a changed section has a different length than before, its items can't
-    be paired, and are reported as removed and added."""
+    change all later items. If a changed section has a different length than before, or several
+    objects, its items can't be paired, and are reported as removed and added."""
     for edit in changes(list(map(_sorted_text, old)), list(map(_sorted_text, new))):
         removed = range(edit.old_from, edit.old_to)
         added = range(edit.new_from, edit.new_to)
-        if len(removed) == len(added):
+        objects = [index for index in removed if isinstance(old[index], dict)]
+        if len(removed) == len(added) and len(objects) <= 1:
             for old_index, index in zip(removed, added, strict=True):
                 yield from _changed_fields(f"{path}[{index}]", old[old_index], new[index])
             continue
@@ -243,6 +246,7 @@ def _changed_words(path: str, before: str, after: str) -> Iterator[Difference]:
     for edit in changes(old, new):
         if _is_hidden_change(*texts(edit)):
             has_hidden_change = True
+            edits += _around_masks(edit, old, new)
             can_join = False
         elif can_join and edit.old_from - edits[-1].old_to <= JOINED_WORDS_MAX:
             edits[-1] = edits[-1]._replace(old_to=edit.old_to, new_to=edit.new_to)
@@ -254,6 +258,19 @@ def _changed_words(path: str, before: str, after: str) -> Iterator[Difference]:
     for edit in edits:
         lead, trail = _surroundings(new, edit.new_from, edit.new_to)
         yield Difference(path, *texts(edit), lead, trail, edit.new_from)
+
+
+def _around_masks(edit: Edit, old: list[str], new: list[str]) -> Iterator[Edit]:
+    """Yield the parts of an edit that remain if all masks count as equal."""
+    before = [NUMBERED_MASK.sub("•", word) for word in old[edit.old_from : edit.old_to]]
+    after = [NUMBERED_MASK.sub("•", word) for word in new[edit.new_from : edit.new_to]]
+    for part in changes(before, after):
+        yield Edit(
+            edit.old_from + part.old_from,
+            edit.old_from + part.old_to,
+            edit.new_from + part.new_from,
+            edit.new_from + part.new_to,
+        )
 
 
 def _surroundings(words: list[str], start: int, end: int) -> tuple[str, str]:

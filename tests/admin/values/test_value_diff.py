@@ -32,6 +32,12 @@ LONG = "word " * 20
             "e: [{w: 1, node: b}]",
             ['e[a]: removed {"w": 1, "node": "a"}', "e[b].w: 2 → 1"],
         ),
+        (
+            "e: [{url: a, type: x}, {url: b, type: z}]",
+            "e: [{url: a, type: z}, {url: b, type: x}]",
+            ['e[a].type: "x" → "z"', 'e[b].type: "z" → "x"'],
+        ),
+        ("pw=•••#1", "pw=•••#2\nssl=off", ["hidden text changed", "pw=•••#2[added \nssl=off]"]),
         ("[[1],[2]]", "[[3]]", ["[0]: removed [1]", "[1]: removed [2]", "[0]: added [3]"]),
         ("a: 3", "a: '3'", ['a: 3 → "3"']),
         ('{"a":1,"b":"#"}', '{\n "b": "#",\n "a": 1\n}\n', []),
@@ -47,6 +53,19 @@ LONG = "word " * 20
 )
 def test_change_is_described_by_its_fields_or_words(before, after, expected) -> None:
     assert list(map(str, differences(before, after))) == expected
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("e: [{host: a, w: 1}, {host: a, w: 2}]", "e: [{host: b, w: 5}, {host: c, w: 5}]"),
+        ("e: [{key: a, e: x}, {key: a, e: z}]", "e: [{key: a, e: z}, {key: b, e: x}]"),
+        ("e: [{who: a, role: x}, {who: b, role: z}]", "e: [{who: b, role: x}, {who: c, role: z}]"),
+    ],
+)
+def test_items_that_no_field_identifies_are_removed_and_added(before, after) -> None:
+    sides = {(bool(found.old), bool(found.new)) for found in differences(before, after)}
+    assert sides == {(True, False), (False, True)}
 
 
 def test_kubernetes_metadata_is_listed_last_and_without_managed_fields() -> None:
