@@ -18,7 +18,7 @@ from kvserver.client.key_ranges import KeyRange
 
 KEYS_PER_READ = 50
 SEARCH_SECONDS = 2.0
-"""The time limit for starting to read another window."""
+"""The time limit for starting to read another window. The caller's time doesn't count."""
 
 
 def windows(
@@ -46,9 +46,11 @@ def windows(
         return _newest_entries(start, (event for event in events if shows(event.key)))
 
     for window in replay_backwards(replay, collect, first=first, last=last, size=size):
+        seconds_left = deadline - time.monotonic()
         yield window
-        if time.monotonic() > deadline:
+        if seconds_left < 0:
             return
+        deadline = time.monotonic() + seconds_left
 
 
 def _newest_entries(start: int, events: Iterator[Event]) -> tuple[int, list[TimelineEntry]]:
@@ -72,35 +74,39 @@ def with_previous(reader: Reader, entries: list[TimelineEntry]) -> Iterator[Time
     Most previous versions are found in older entries. The others are read when they are needed."""
     previous = _previous_versions(entries)
     missing = [
-        entry.sample[0]
+        event
         for entry in entries
-        if entry.revision not in previous and _needs_previous(entry)
+        for event in _needing_previous(entry)
+        if (event.revision, event.key) not in previous
     ]
     for entry in entries:
-        if missing and missing[0].revision == entry.revision:
+        while missing and missing[0].revision == entry.revision:
             events = missing[:KEYS_PER_READ]
             del missing[:KEYS_PER_READ]
             with suppress(Compacted):
                 for event, key in zip(events, reader.keys_before(events), strict=True):
-                    previous[event.revision] = key
-        first = replace(entry.sample[0], prev=previous.pop(entry.revision, None))
-        yield replace(entry, sample=[first, *entry.sample[1:]])
+                    previous[event.revision, event.key] = key
+        sample = [
+            replace(event, prev=previous.pop((event.revision, event.key), None))
+            for event in entry.sample
+        ]
+        yield replace(entry, sample=sample)
 
 
-def _previous_versions(entries: list[TimelineEntry]) -> dict[int, Key | None]:
-    """Find the version that each entry's first put replaced, among the other entries. The result
-    is indexed by the revision of the put."""
-    first_events = [entry.sample[0] for entry in entries]
-    written = [event.now for event in first_events if event.now]
+def _previous_versions(entries: list[TimelineEntry]) -> dict[tuple[int, bytes], Key | None]:
+    """Find the version that each put replaced, among the other entries. The result is indexed by
+    the revision and key of the put."""
+    written = [event.now for entry in entries for event in entry.sample if event.now]
     versions = {(key.key, key.create_revision, key.version): key for key in written}
-    previous: dict[int, Key | None] = {}
+    previous: dict[tuple[int, bytes], Key | None] = {}
     for key in written:
         if older := versions.get((key.key, key.create_revision, key.version - 1)):
-            previous[key.mod_revision] = older
+            previous[key.mod_revision, key.key] = older
     return previous
 
 
-def _needs_previous(entry: TimelineEntry) -> bool:
-    if entry.verb == "changed":
-        return entry.is_one_key and entry.sample[0].size_bytes <= COMPARED_BYTES_MAX
-    return entry.verb == "deleted"
+def _needing_previous(entry: TimelineEntry) -> list[Event]:
+    if entry.verb == "deleted":
+        return entry.sample[:1]
+    puts = [event for event in entry.sample if event.kind == "put"]
+    return [event for event in puts if event.size_bytes <= COMPARED_BYTES_MAX]

@@ -31,9 +31,9 @@ class ChangeFilter:
         return cls(keys("hide"), keys("hide_prefix"), query.get("fold") != "off", text)
 
     def shows(self, key: bytes) -> bool:
-        """Whether the key isn't hidden and contains `text`, ignoring ASCII case."""
+        """Whether the key isn't hidden and contains `text`, ignoring case."""
         is_hidden = key in self.hidden_keys or key.startswith(self.hidden_prefixes)
-        return not is_hidden and self.text.lower() in key.lower()
+        return not is_hidden and _case_folded(self.text) in _case_folded(key)
 
     @property
     def hidden_pairs(self) -> Pairs:
@@ -61,3 +61,7 @@ class ChangeFilter:
             "hidden_names": [(*pair, without(pair)) for pair in self.hidden_pairs],
             "fold_url": pairs_url(path, [*address, UNFOLDED]) if self.folds else without(UNFOLDED),
         }
+
+
+def _case_folded(data: bytes) -> bytes:
+    return data.decode(errors="surrogateescape").casefold().encode(errors="surrogateescape")

@@ -35,7 +35,7 @@ class Row:
     def shows_one_revision(self) -> bool:
         """Whether all lines of the row come from its newest revision. Only then does undoing that
         revision undo everything that the row shows."""
-        return all(line.revision == self.entry.revision for line in self.fold.places.values())
+        return all(line.revision == self.entry.revision for line in self.fold.lines)
 
     @property
     def is_long(self) -> bool:

@@ -12,12 +12,12 @@ from console.domain.values.value_summary import Summary, summary_of
 from kvserver.admin.values.change_summary import summarize
 from kvserver.admin.values.value_diff import Difference
 
-COMPARED_BYTES_MAX = 64 * 1024
+COMPARED_BYTES_MAX = 256 * 1024
 """The largest value that is compared for a list."""
 DIFFERENCES_MAX = 100
 KEPT_CHARACTERS_MAX = 200
 """Lists show only the beginning of a changed field, so the rest isn't kept in memory."""
-LIST_INDEX = re.compile(r"\[\d+\]\Z")
+LIST_INDEX = re.compile(r"\[\d+\]")
 HAD_LEASE = "Had a lease, which may have expired"
 """An event doesn't say whether a lease expired or was revoked, or a client deleted the key."""
 
@@ -26,7 +26,8 @@ HAD_LEASE = "Had a lease, which may have expired"
 class Line:
     """One fact about a change: a `difference`, a `remark`, or the `preview` of a whole value.
 
-    Repeated changes to the same `place` share one line, and `times` is their number."""
+    Repeated changes to the same `place` share one line. `times` is their number, and `first_old` is
+    the text that the oldest of them replaced."""
 
     key: bytes
     revision: int
@@ -34,6 +35,7 @@ class Line:
     remark: str = ""
     preview: Summary | None = None
     times: int = 1
+    first_old: str = ""
 
     @property
     def place(self) -> tuple[object, ...]:
@@ -42,11 +44,23 @@ class Line:
         difference = self.difference
         if difference is None:
             return self.key, self.remark
-        is_word = bool(difference.position or difference.trail) or not difference.path
-        is_named = not is_word and not LIST_INDEX.search(difference.path)
-        if is_named or (difference.old and difference.new):
+        if _is_named(difference) or (difference.old and difference.new):
             return self.key, difference.path, difference.position
         return self.key, difference.path, difference.position, difference.old, difference.new
+
+    def continues(self, older: Line) -> bool:
+        """Whether an older line with the same `place` is about the same thing. Words and unnamed
+        items can shift, so this line must have replaced the text that the older one wrote."""
+        difference = older.difference
+        if difference is None or _is_named(difference):
+            return True
+        is_replacement = difference.old and difference.new
+        return not is_replacement or difference.new == self.first_old
+
+
+def _is_named(difference: Difference) -> bool:
+    is_word = bool(difference.position or difference.trail) or not difference.path
+    return not is_word and not LIST_INDEX.search(difference.path)
 
 
 def lines_of(event: Event) -> list[Line]:
@@ -78,7 +92,7 @@ def _difference_lines(line: Line, differences: tuple[Difference, ...]) -> list[L
     for difference in differences[:DIFFERENCES_MAX]:
         old = difference.old[:KEPT_CHARACTERS_MAX]
         new = difference.new[:KEPT_CHARACTERS_MAX]
-        lines.append(replace(line, difference=replace(difference, old=old, new=new)))
+        lines.append(replace(line, difference=replace(difference, old=old, new=new), first_old=old))
     if more := len(differences) - len(lines):
         lines.append(replace(line, remark=f"{more} more in revision {line.revision}"))
     return lines

@@ -10,6 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from console.domain.history.changes import Line, lines_of
 from console.domain.history.timeline import TimelineEntry
@@ -21,49 +22,64 @@ REPORTED_FIELDS = ("status.", "metadata.")
 """Fields that usually report the effects of a change. Only heartbeats are listed after them."""
 FOLDER_ROWS_MAX = 8
 LINES_MAX = 2000
-PROCESSOR_SECONDS_MAX = 2.0
-"""The processor time after which a list ends early. Each folded change costs a comparison."""
+PROCESSOR_SECONDS_MAX = 6.0
+"""The processor time after which a list ends early. Each folded change costs a comparison, and
+five minutes of heartbeats from 100 Kubernetes nodes take about four seconds."""
 
 
 @dataclass(slots=True)
 class Fold:
     """A row that stands for `times` changes. `entry` is the newest change, and `since` is the
-    revision of the oldest change. `places` has the newest line for each `Line.place`."""
+    revision of the oldest change. `places` has the lines of each `Line.place`, newest first."""
 
     entry: TimelineEntry
-    places: dict[object, Line]
+    places: dict[object, list[Line]]
     since: int
     times: int = 1
 
     @classmethod
     def of(cls, entry: TimelineEntry) -> Fold:
-        """Create the row for one entry. An entry with several keys gets no lines, except for a
-        remark if it is a deletion whose first key had a lease."""
+        """Create the row for one entry. If it only created or only deleted several keys, it gets no
+        lines, except for a remark if the first deleted key had a lease."""
         lines = []
-        if entry.is_one_key:
-            lines = lines_of(entry.sample[0])
+        if entry.is_one_key or entry.verb == "changed":
+            lines = [line for event in entry.sample for line in lines_of(event)]
         elif entry.verb == "deleted":
             lines = [line for line in lines_of(entry.sample[0]) if line.remark]
-        return cls(entry, {line.place: line for line in lines}, entry.revision)
+        return cls(entry, {line.place: [line] for line in lines}, entry.revision)
 
     def absorb(self, older: Fold) -> None:
         """Merge an older row into this row. The rows may be about different keys."""
         self.times += older.times
         self.since = min(self.since, older.since)
-        for place, line in older.places.items():
-            if newer := self.places.get(place):
-                self.places[place] = replace(newer, times=newer.times + line.times)
-            else:
-                self.places[place] = line
+        for place, lines in older.places.items():
+            self.places[place] = _joined(self.places.get(place, []), lines)
 
     @property
     def lines(self) -> list[Line]:
         """All lines: the rare changes first, and heartbeats last."""
-        return sorted(self.places.values(), key=_rank)
+        return sorted(chain.from_iterable(self.places.values()), key=_rank)
+
+    @property
+    def line_count(self) -> int:
+        return sum(map(len, self.places.values()))
+
+    @property
+    def has_only_heartbeats(self) -> bool:
+        return bool(self.places) and self.lines[0].times >= HEARTBEAT_TIMES_MIN
 
     @property
     def key_count(self) -> int:
-        return max(self.entry.count, len({line.key for line in self.places.values()}))
+        return max(self.entry.count, len({lines[0].key for lines in self.places.values()}))
+
+
+def _joined(newer: list[Line], older: list[Line]) -> list[Line]:
+    """Join the lines of one place. The two that meet are merged if one continues the other."""
+    if not newer or not newer[-1].continues(older[0]):
+        return newer + older
+    times = newer[-1].times + older[0].times
+    merged = replace(newer[-1], times=times, first_old=older[0].first_old)
+    return [*newer[:-1], merged, *older[1:]]
 
 
 def _rank(line: Line) -> tuple[bool, bool, int, int]:
@@ -103,7 +119,7 @@ class Timeline:
         return 0
 
     def _is_exhausted(self) -> bool:
-        lines = sum(len(row.places) for row in self.rows)
+        lines = sum(row.line_count for row in self.rows)
         return lines >= LINES_MAX or time.thread_time() > self._deadline
 
     def _row_for(self, entry: TimelineEntry) -> Fold | None:

@@ -27,6 +27,8 @@ from kvserver.admin.history.replay_limit import REVISION_LIMITS
 from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
+FOLDED_ROWS_MAX = 200
+"""A page reaches past the heartbeats only if it has a row for each key that sends them."""
 FIRST_WRITE_REVISION = 2
 FILTERS = ("text", "author", "since", "until", "hide", "hide_prefix")
 PERIODS = (
@@ -59,7 +61,8 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
     change_filter = ChangeFilter.of(request.GET)
     search = Search(request, keys, position)
     author = request.GET.get("author", "").strip().casefold()
-    folded = Timeline(ROWS_MAX, folds=change_filter.folds, folds_folders=True)
+    rows_max = FOLDED_ROWS_MAX if change_filter.folds else ROWS_MAX
+    folded = Timeline(rows_max, folds=change_filter.folds, folds_folders=True)
     authors: set[str] = set()
     for entries in search.batches(change_filter.shows):
         if author:
@@ -71,7 +74,7 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
         if left_over := folded.extend(with_previous(request.reader, entries)):
             search.unread = left_over
             break
-    rows = _rows(request.cluster, folded.rows)
+    rows = _rows(request.cluster, sorted(folded.rows, key=lambda row: row.has_only_heartbeats))
     authors.update(row.change.author for row in rows)
     any_time = address_of(request, "since", "until", "at", "older")
     return {

@@ -45,12 +45,15 @@ class SentRows:
     def __init__(self) -> None:
         self._folds: dict[tuple[bytes, str], Fold] = {}
 
+    def forget(self) -> None:
+        self._folds.clear()
+
     def continue_in(self, fold: Fold) -> None:
         """Add the earlier changes of the same row to `fold`, and remember the result."""
         name = (fold.entry.first, fold.entry.verb)
         if earlier := self._folds.pop(name, None):
             fold.absorb(earlier)
-        if len(fold.places) <= CONTINUED_LINES_MAX:
+        if fold.line_count <= CONTINUED_LINES_MAX:
             without_values = replace(fold.entry, sample=[], deletions=[])
             self._folds[name] = replace(fold, entry=without_values)
         if len(self._folds) > ROWS_MAX:
@@ -105,11 +108,15 @@ def rows_html(
 ) -> str:
     """Render a batch of watch events as HTML rows for the top of the event list. Revisions from
     `live_from` on were written during the watch, so their arrival gives their time."""
-    rows = rows_of(cluster, batch.events, folds=scope.folds)
+    # A row that spans missing events would show an outdated change as the last one.
+    folds = scope.folds and not batch.gaps
+    rows = rows_of(cluster, batch.events, folds=folds)
     rows = [_with_arrival(row, batch, live_from) for row in rows]
     event_counts = [row.fold.times for row in rows]
+    if batch.gaps or batch.left_out.events or sum(event_counts) < len(batch.events):
+        sent.forget()
     for row in rows:
-        if scope.folds and not row.is_long:
+        if folds and not row.is_long:
             sent.continue_in(row.fold)
     context = {
         "cluster": cluster,

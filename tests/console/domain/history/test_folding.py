@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter, defaultdict
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from console.domain.history import folding
@@ -58,6 +58,32 @@ def test_folded_rows_have_every_field_of_the_unfolded_list(writes, rows_max, fol
     for row in folded.rows:
         is_frequent = [line.times > RARE_TIMES_MAX for line in row.lines]
         assert is_frequent == sorted(is_frequent)
+
+
+@settings(deadline=None, max_examples=50)
+@given(
+    st.lists(st.none() | st.integers(0, 2), max_size=12), st.sampled_from([json.dumps, "\n".join])
+)
+@example([1, None, 1], json.dumps)
+@example([1, None, 1], "\n".join)
+def test_last_edit_of_every_item_is_shown_when_positions_shift(steps, dump) -> None:
+    """A step edits the item at an index, or removes the first item (None)."""
+    items = list("abcdefghijklmnop")
+    initial = dump(items).encode()
+    writes = []
+    last_edits = {}
+    for revision, index in enumerate(steps, start=2):
+        if index is None:
+            del items[0]
+        else:
+            name = items[index][0]
+            items[index] = f"{name}{revision}"
+            last_edits[name] = revision
+        writes.append((b"k", dump(items)))
+    timeline = Timeline(1, folds=True)
+    timeline.extend(entries_for(writes, initial))
+    shown = {line.revision for row in timeline.rows for line in row.lines}
+    assert shown >= set(last_edits.values())
 
 
 def test_rare_change_is_the_first_line_among_the_heartbeats_of_many_keys() -> None:

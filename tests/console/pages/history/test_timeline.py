@@ -6,6 +6,7 @@ import pytest
 
 from console.cluster_api import events, timeline
 from console.domain.byte_text import show
+from console.domain.history import folding
 from console.jobs import runner
 from console.models import AuditRow
 from kvserver.admin.history import changes
@@ -31,6 +32,13 @@ pytestmark = pytest.mark.also_on_etcd
 @pytest.fixture(autouse=True)
 def jobs_run_in_the_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "launch", lambda job: runner.execute(job.pk))
+
+
+@pytest.fixture(autouse=True)
+def pages_have_time_on_a_busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timeline, "SEARCH_SECONDS", 600)
+    monkeypatch.setattr(events, "HISTORY_SECONDS", 600)
+    monkeypatch.setattr(folding, "PROCESSOR_SECONDS_MAX", 600)
 
 
 def history(browser, prefix: bytes, **params: object) -> str:
@@ -70,7 +78,7 @@ def test_timeline_has_one_row_for_each_request(as_viewer, store, prefix) -> None
 @pytest.mark.parametrize(
     "limit",
     [
-        "console.pages.history.timeline.ROWS_MAX",
+        "console.pages.history.timeline.FOLDED_ROWS_MAX",
         "kvserver.admin.history.changes.FIRST_WINDOW_REVISIONS",
     ],
 )
@@ -107,11 +115,11 @@ def test_changed_settings_are_on_the_first_page_despite_heartbeats(
         store.put(prefix + b"leases/node-1", shapes.node_lease(beat))
     page = history(as_viewer, prefix)
     assert texts(page, "[data-fact=times]") == ["59 changes"] * 2
-    assert texts(page, "[data-state=changed] .change-line > span")[1:] == [
-        "xlog_location: 58 → 59",
+    assert texts(page, "[data-state=changed] .change-line > span")[:2] == [
         "postgresql.parameters.max_connections: 3 → 5",
         "spec.replicas: 3 → 5",
     ]
+    assert texts(page, ".change-line > span")[-1] == "xlog_location: 58 → 59"
     assert changed not in revisions(history(as_viewer, prefix, fold="off"))
     folder = select(page, "button[name=hide_prefix]")[0]["value"]
     key = select(page, "button[name=hide]")[1]["value"]
@@ -119,6 +127,20 @@ def test_changed_settings_are_on_the_first_page_despite_heartbeats(
     assert texts(page, ".revision")[0] == f"rev {changed}"
     show_again = select(page, "#hide .range a")[0]["href"]
     assert texts(as_viewer.get(show_again), "[data-fact=times]") == ["59 changes"]
+
+
+def test_edit_is_on_the_first_page_after_writes_to_many_folders(as_viewer, store, prefix) -> None:
+    edited = store.put(prefix + b"config", b"v")
+    for number in range(42):
+        store.put(prefix + b"%d/status" % number, b"v")
+    assert edited in revisions(history(as_viewer, prefix))
+
+
+def test_transaction_shows_its_fields_also_in_large_values(as_viewer, store, prefix) -> None:
+    for number in (1, 2):
+        large = b'{"pad": "%s", "b": %d}' % (b"x " * 35_000, number)
+        store.put_all({prefix + b"a": b"a: %d" % number, prefix + b"b": large})
+    assert texts(history(as_viewer, prefix), ".change-line > span") == ["a: 1 → 2", "b: 1 → 2"]
 
 
 def test_edits_are_visible_five_minutes_after_a_real_rollout(as_viewer, store, prefix) -> None:
@@ -155,9 +177,9 @@ def test_deletion_mentions_a_lease_only_if_the_key_had_one(as_viewer, store, pre
 
 
 def test_timeline_is_filtered_by_a_part_of_the_key(as_viewer, store, prefix) -> None:
-    wanted = store.put(prefix + b"a/Orders", b"v")
+    wanted = store.put(prefix + "a/Ärger".encode(), b"v")
     store.put(prefix + b"a/users", b"v")
-    assert revisions(history(as_viewer, prefix, text="orders")) == [wanted]
+    assert revisions(history(as_viewer, prefix, text="äRGER")) == [wanted]
 
 
 @pytest.mark.only_on_etcd

@@ -440,6 +440,28 @@ async def test_live_row_keeps_earlier_fields_until_it_is_cleared(server, store, 
     await watch.close()
 
 
+async def test_row_is_not_continued_across_dropped_events(
+    server, store, prefix, monkeypatch
+) -> None:
+    monkeypatch.setattr(consumer, "ROWS_MAX", 1)
+    put = sync_to_async(store.put)
+    await put(prefix, b"role: a\nbeat: 0")
+    session = await viewer(server)
+    watch = await WatchClient(session, prefix, fold="on").open(await start_of(store))
+    await put(prefix, b"role: b\nbeat: 0")
+    await watch.until(lambda w: w.revisions)
+    await watch.send({"pause": True})
+    await watch.until(lambda w: "Paused" in w.text)
+    await put(prefix, b"role: c\nbeat: 0")
+    await put(prefix, b"role: c\nbeat: 1")
+    await watch.until(lambda w: "<b>2</b> waiting" in w.text)
+    await watch.send({"pause": False})
+    while "too-fast" not in states(frame := await watch.frame()):
+        pass
+    assert texts(frame, ".change-line > span") == ["beat: 0 → 1"]
+    await watch.close()
+
+
 async def test_paused_watch_buffers_events(server, store, prefix) -> None:
     session, start = await viewer(server), await start_of(store)
     watch = await WatchClient(session, prefix).open(start, pause=True)
