@@ -89,8 +89,8 @@ class Checker:
         return permissions.allows(READ, key, range_end)
 
     def permit_user(self, identity: Identity) -> None:
-        """Raise `UserEmpty` unless the request was made with credentials. As in etcd, they may be
-        outdated, and their user may not exist."""
+        """Raise `UserEmpty` unless the request was made with credentials. As in etcd, outdated
+        credentials and unknown users pass this check."""
         if self.store.is_enabled and not identity.username:
             raise errors.UserEmpty
 

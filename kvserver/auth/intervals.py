@@ -1,7 +1,7 @@
-"""A set of keys as disjoint intervals, in the range notation of requests (spec/auth.md §1).
+"""A set of keys, built from (key, range_end) pairs as requests contain them (spec/auth.md §1).
 
-Intervals that touch or overlap are merged: a requested range is allowed if the union covers it,
-whichever permissions it came from (spec/auth.md §4).
+Intervals that touch or overlap are merged. So a user may access a range that no single permission
+covers, if several permissions cover it together (spec/auth.md §4).
 """
 
 from __future__ import annotations

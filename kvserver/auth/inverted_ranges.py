@@ -2,8 +2,9 @@
 §4).
 
 Such a range has no keys, but the check decides whether the rest of a transaction is applied. etcd
-searches a red-black tree of the grants for one that contains the first key, and its search stops
-early at some other grants. So the result depends on the shape of the tree, which is rebuilt here.
+stores a user's permissions in a red-black tree, and searches it for a permission that contains the
+range's first key. The search skips some subtrees, so its result depends on the tree's shape. This
+module therefore builds the same tree.
 """
 
 from __future__ import annotations
@@ -80,8 +81,8 @@ class GrantTree:
             child.is_red = sibling.is_red = False
             return node
         if _is_red(child.children[other_side]):
-            node.children[side] = _raise_child(child, other_side)
-        top = _raise_child(node, side)
+            node.children[side] = _rotate_up(child, other_side)
+        top = _rotate_up(node, side)
         top.is_red = False
         return top
 
@@ -90,7 +91,7 @@ def _is_red(node: _Node | None) -> bool:
     return node is not None and node.is_red
 
 
-def _raise_child(node: _Node, side: int) -> _Node:
+def _rotate_up(node: _Node, side: int) -> _Node:
     """Rotate the child on `side` into the node's position and return it."""
     child = node.children[side]
     assert child is not None

@@ -56,6 +56,7 @@ class JwtTokens:
         self._checked: dict[str, tuple[Identity, float]] = {}
 
     def assign(self, username: str, prefix: str, index: int, at: float | None = None) -> str:
+        """Return "", because JWTs aren't stored. `sign` creates the token instead."""
         return ""
 
     def sign(self, username: str, revision: int) -> str | None:
@@ -71,7 +72,7 @@ class JwtTokens:
         expired, and `RevisionAhead` if it was issued after the auth revision `revision`."""
         checked = self._checked.get(token)
         if checked is None:
-            checked = self._check(token)
+            checked = self._verify(token)
             if len(self._checked) >= JWT_CHECKED_MAX:
                 self._checked.clear()
             self._checked[token] = checked  # a signature is checked once, not for every request
@@ -82,7 +83,7 @@ class JwtTokens:
             raise RevisionAhead
         return identity
 
-    def _check(self, token: str) -> tuple[Identity, float]:
+    def _verify(self, token: str) -> tuple[Identity, float]:
         try:
             # Verify the signature first. PyJWT parses a token before it verifies it, so a large
             # forged token would block the event loop.
@@ -95,20 +96,21 @@ class JwtTokens:
         except (jwt.PyJWTError, ValueError, RecursionError):
             raise errors.InvalidAuthToken from None
         username = claims.get("username")
-        revision = _number(claims, "revision")
-        expires = _number(claims, "exp")
+        revision = _numeric_claim(claims, "revision")
+        expires = _numeric_claim(claims, "exp")
         if not isinstance(username, str) or not 0 <= revision < 2**64:
             raise errors.InvalidAuthToken
         username = username.encode(errors="replace").decode()  # JSON allows lone surrogates
         return Identity(username, int(revision)), float(expires)
 
     def drop_user(self, username: str) -> None:
-        """Do nothing: `AuthStore.predates_password` recognises the user's old tokens."""
+        """Do nothing, because JWTs aren't stored. A user's old tokens are rejected by
+        `AuthStore.predates_password` instead."""
 
     def clear(self) -> None: ...
 
 
-def _number(claims: Any, name: str) -> float:
+def _numeric_claim(claims: Any, name: str) -> float:
     value = claims.get(name)
     if not isinstance(value, int | float) or isinstance(value, bool) or not abs(value) < 1e300:
         raise errors.InvalidAuthToken
@@ -132,7 +134,10 @@ def load_keys(method: str, private: bytes, public: bytes) -> tuple[Any, Any]:
         else:  # detect a bad key now, not at the first login
             jwt.encode({}, sign_key, algorithm=method)
     except (ValueError, TypeError, jwt.PyJWTError) as error:
-        raise errors.FatalError(f"auth: the keys cannot be used with {method}: {error}") from None
+        raise errors.FatalError(
+            f"auth: the keys cannot be used with {method}; check that priv-key and pub-key in "
+            f"--auth-token are valid keys for this sign-method: {error}"
+        ) from None
     if sign_key is not None and _pem(sign_key.public_key()) != _pem(verify_key):
         raise errors.FatalError("auth: public and private keys don't match")
     return sign_key, verify_key

@@ -1,7 +1,7 @@
 """Password hashes: bcrypt, in the form etcd stores (spec/auth.md §1).
 
-Slow on purpose (60 to 100 ms at the default cost), so hashing never runs on the event loop, except
-for entries of old releases that contain passwords.
+bcrypt is slow on purpose (60 to 100 ms at the default cost), so hashing runs outside the event
+loop. The only exception is a Raft entry of an old etcd release, which contains a plain password.
 """
 
 from __future__ import annotations

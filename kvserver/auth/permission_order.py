@@ -2,7 +2,7 @@
 
 etcd appends the new permission and sorts by key with Go's pattern-defeating quicksort, which isn't
 stable. A later grant can only change the first permission with its key, so the order of equal keys
-decides what users may do, and must be etcd's.
+decides what users may do. That order must therefore be the same as in etcd.
 """
 
 from __future__ import annotations

@@ -48,7 +48,9 @@ def required_permissions(request: Any, lease_keys: LeaseKeys) -> Iterator[Requir
             leases.add(lease_id)
             return () if is_checked else lease_keys(lease_id)
 
-        for txn in txns:  # the list grows; recursion would overflow on the deepest transactions
+        # Nested transactions are appended to `txns` during this loop, because recursion would
+        # overflow the stack if they are nested deeply.
+        for txn in txns:
             for compare in txn.compare:
                 yield READ, compare.key, compare.range_end
             for op in (*txn.success, *txn.failure):  # both branches, although only one runs

@@ -1,8 +1,9 @@
 """The auth store: users, roles, the enabled flag and the auth revision (spec/auth.md §1, §2, §4).
 
-It only changes through entries of the log and is stored in the backend's tables in etcd's format.
-Every change is checked before its first effect. Derived permissions are dropped whenever the
-revision changes, so they are the same on all members and after a restart.
+The store changes only when a Raft entry is applied. It is saved in the backend's tables, in etcd's
+format. Each method validates its request before it changes anything. The cache of each user's
+permissions is cleared whenever the auth revision changes, so that all members make the same
+decisions, also after a restart.
 
 Used only on the event loop."""
 
@@ -82,9 +83,9 @@ class AuthStore:
     def restore(self) -> None:
         """Reload users, roles and auth settings from the backend.
 
-        All simple tokens are dropped, because a snapshot may skip raft entries that invalidated
-        them, such as a password change (spec/auth.md §7.1)."""
-        before = self.revision
+        If the auth revision has changed, all simple tokens are dropped, because a snapshot may skip
+        raft entries that invalidated them, such as a password change (spec/auth.md §7.1)."""
+        previous_revision = self.revision
         flags = dict(self._tables.items(FLAGS))
         self.is_enabled = flags.get(ENABLED) == b"\x01"
         users = (auth_pb2.User.FromString(value) for _, value in self._tables.items(USERS))
@@ -95,7 +96,7 @@ class AuthStore:
             self.revision = int.from_bytes(flags[REVISION], "big")
         else:
             self._set_revision(FIRST_REVISION)
-        if self.revision != before:
+        if self.revision != previous_revision:
             self.tokens.clear()
             self._password_revisions = dict.fromkeys(self._users, self.revision)
         self._permissions_changed()
@@ -179,8 +180,8 @@ class AuthStore:
     def authenticate(self, name: str, prefix: str, index: int, at: float | None = None) -> str:
         """Issue an auth token for a user whose password is already verified. A "simple" token
         consists of the random `prefix` and the raft index `index - 1`, or `index` in etcd 3.4
-        (spec/auth.md §7.1). For `at`, see `Tokens.assign`. Raises `AuthNotEnabled` or
-        `AuthFailed`."""
+        (spec/auth.md §7.1). The token's TTL counts from the monotonic time `at`, or from now.
+        Raises `AuthNotEnabled` or `AuthFailed`."""
         if not self.is_enabled:
             raise errors.AuthNotEnabled
         user = self._users.get(name)

@@ -10,7 +10,7 @@ from kvserver.platform.durations import parse_duration
 
 JWT_TTL_SECONDS_DEFAULT = 300.0
 JWT_OPTIONS = ("sign-method", "priv-key", "pub-key", "ttl")
-INVALID = "auth: invalid auth options"
+INVALID_OPTIONS = "auth: invalid auth options"
 
 
 def make_tokens(
@@ -22,7 +22,8 @@ def make_tokens(
     wall: Callable[[], float],
     warn: Callable[[str], None],
 ) -> Tokens:
-    """The token provider that the flag selects. Raises `FatalError` for an invalid value."""
+    """Create the token provider for `flag`, the value of `--auth-token`. Raises `FatalError` for an
+    invalid value."""
     kind, _, rest = flag.partition(",")
     if kind == "simple":
         warn("simple token is not cryptographically signed")
@@ -30,26 +31,26 @@ def make_tokens(
     if kind == "":
         return NoTokens()
     if kind != "jwt":
-        raise FatalError(f"{INVALID}: unknown token type {kind!r}; expected simple or jwt")
-    options = _options(rest)
+        raise FatalError(f"{INVALID_OPTIONS}: unknown token type {kind!r}; expected simple or jwt")
+    options = _parse_options(rest)
     for name in options.keys() - set(JWT_OPTIONS):
         warn(f"unknown JWT option {name!r} is ignored")
-    return _jwt(options, read_file, wall)
+    return _make_jwt_tokens(options, read_file, wall)
 
 
-def _options(text: str) -> dict[str, str]:
+def _parse_options(text: str) -> dict[str, str]:
     options: dict[str, str] = {}
     for part in text.split(",") if text else ():
         name, equals, value = part.partition("=")
         if not equals:
-            raise FatalError(f"{INVALID}: {part!r} must have the form name=value")
+            raise FatalError(f"{INVALID_OPTIONS}: {part!r} must have the form name=value")
         if name in options:
-            raise FatalError(f"{INVALID}: {name!r} is given more than once")
+            raise FatalError(f"{INVALID_OPTIONS}: {name!r} is given more than once")
         options[name] = value
     return options
 
 
-def _jwt(
+def _make_jwt_tokens(
     options: dict[str, str], read_file: Callable[[str], bytes], wall: Callable[[], float]
 ) -> Tokens:
     from kvserver.auth import jwt_tokens  # slow to import, and only needed for JWTs
@@ -57,13 +58,15 @@ def _jwt(
     method = options.get("sign-method", "")
     if method not in jwt_tokens.METHODS:
         expected = ", ".join(sorted(jwt_tokens.METHODS))
-        raise FatalError(f"{INVALID}: sign-method must be one of {expected}, not {method!r}")
+        raise FatalError(
+            f"{INVALID_OPTIONS}: sign-method must be one of {expected}, not {method!r}"
+        )
     ttl_seconds = JWT_TTL_SECONDS_DEFAULT
     if "ttl" in options:
         try:
             ttl_seconds = parse_duration(options["ttl"])
         except ValueError as error:
-            raise FatalError(f"{INVALID}: ttl: {error}") from None
+            raise FatalError(f"{INVALID_OPTIONS}: ttl: {error}") from None
     contents = {}
     for name in ("priv-key", "pub-key"):
         path = options.get(name, "")

@@ -80,7 +80,7 @@ class SimpleTokens:
 
     def assign(self, username: str, prefix: str, index: int, at: float | None = None) -> str:
         now = self._monotonic()
-        self._sweep(now)
+        self._remove_expired(now)
         token = f"{prefix}.{index}"
         deadline = (now if at is None else at) + self._ttl_seconds
         if deadline > now:
@@ -106,6 +106,8 @@ class SimpleTokens:
         return identity
 
     def _rejection(self, token: str, applied_index: int) -> errors.InvalidAuthToken:
+        """Return the error for an unknown token. It is `TokenAhead` if the Raft index in the token
+        shows that this member may not have applied the login yet."""
         parts = token.split(".")
         digits = parts[-1]
         is_index = digits.isascii() and digits.isdigit() and len(digits) <= UINT64_DIGITS_MAX
@@ -123,7 +125,7 @@ class SimpleTokens:
     def clear(self) -> None:
         self._tokens.clear()
 
-    def _sweep(self, now: float) -> None:
+    def _remove_expired(self, now: float) -> None:
         expired = []
         for token, (_, deadline) in self._tokens.items():
             if deadline > now:

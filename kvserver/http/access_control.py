@@ -27,8 +27,9 @@ class HttpAccessControl:
         self._origins = None if not origins or ANY in origins else frozenset(origins)
         self._hosts = None if not hosts or ANY in hosts else frozenset(hosts)
 
-    def refuse_host(self, request: HttpRequest) -> HttpResponse | None:
-        """Reject a request without TLS whose host isn't allowed. This prevents DNS rebinding."""
+    def host_refusal(self, request: HttpRequest) -> HttpResponse | None:
+        """Return an error response if the request doesn't use TLS and its host isn't allowed,
+        otherwise None. This prevents DNS rebinding."""
         if self._hosts is None or request.remote.is_tls:
             return None
         host = _hostname(request.headers.get("host", ""))
@@ -45,7 +46,7 @@ class HttpAccessControl:
             return {**_CORS_HEADERS, "Access-Control-Allow-Origin": origin, "Vary": "Origin"}
         return {"Vary": "Origin"}
 
-    def refuse_caller(self, request: HttpRequest) -> HttpResponse | None:
+    def caller_refusal(self, request: HttpRequest) -> HttpResponse | None:
         """Return an error response if a JSON gateway request must be rejected, otherwise None. A
         web page must have an allowed origin and send JSON. While authentication is enabled, a
         client certificate must not contain a user name."""
@@ -57,7 +58,7 @@ class HttpAccessControl:
         if origin is None and headers.get("sec-fetch-site", "none") == "none":
             return None  # not sent by a web page
         if self._origins is not None and origin not in self._origins:
-            text = f"origin {origin or 'unknown'} is not in --cors of this member"
+            text = f"origin {origin or 'unknown'} is not allowed; add it to this member's --cors"
             return responses.refusal(Code.PERMISSION_DENIED, text)
         content_type = headers.get("content-type", "").partition(";")[0].strip().lower()
         if content_type != "application/json":

@@ -25,7 +25,7 @@ def redirect_to_canonical_path(request: HttpRequest) -> HttpResponse | None:
     path = canonical_path(request.path)
     if path == request.path:
         return None
-    # Quoted, because browsers read `/\host` as the address of another host.
+    # Percent-encode the path, because browsers read `/\host` as the address of another host.
     target = quote(path, safe=_UNQUOTED, encoding="latin-1", errors="replace")
     if request.query:
         target += f"?{request.query}"

@@ -36,21 +36,21 @@ class ClientApp:
         gateway = self._gateway
         if gateway is None or method != "POST":
             return False
-        return gateway.wants_body_stream(_path(canonical_path(path)))
+        return gateway.wants_body_stream(_normalized_path(canonical_path(path)))
 
     def websocket_refusal(self, request: HttpRequest) -> HttpResponse | None:
         """Return an error response if a WebSocket handshake must be rejected, otherwise None. Only
         paths of the JSON gateway accept WebSockets, with the same access checks as for a POST."""
-        path = _path(request.path)
+        path = _normalized_path(request.path)
         if self._gateway is None or not path.startswith(PREFIX):
             return HttpResponse(404, body=b"404 page not found\n")
-        refusal = self._access_control.refuse_host(request)
+        refusal = self._access_control.host_refusal(request)
         if refusal is not None:
             return refusal
-        return self._access_control.refuse_caller(request)
+        return self._access_control.caller_refusal(request)
 
     async def __call__(self, request: HttpRequest) -> HttpResponse:
-        refusal = self._access_control.refuse_host(request)
+        refusal = self._access_control.host_refusal(request)
         if refusal is not None:
             return refusal
         response = await self._answer(request)
@@ -63,16 +63,16 @@ class ClientApp:
         redirect = redirect_to_canonical_path(request)
         if redirect is not None:
             return redirect
-        path = _path(request.path)
+        path = _normalized_path(request.path)
         if self._gateway is None or not path.startswith(PREFIX):
             return await self._plain(request)
-        refusal = self._access_control.refuse_caller(request)
+        refusal = self._access_control.caller_refusal(request)
         if refusal is not None:
             return refusal
         return await self._gateway.answer(path, request)
 
 
-def _path(path: str) -> str:
+def _normalized_path(path: str) -> str:
     """Decode the percent escapes in a path, and replace /v3beta/ with /v3/."""
     path = unquote(path)
     if path.startswith(OLD_PREFIX):

@@ -38,8 +38,8 @@ from kvserver.version import KEYDECK_VERSION, SERVER_VERSION
 
 GZIP_LEVEL = 1
 """The gzip level for /metrics: the fastest, because compression blocks the event loop."""
-LIVEZ = ("serializable_read",)
-READYZ = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
+LIVEZ_CHECKS = ("serializable_read",)
+READYZ_CHECKS = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
 
 Check = Callable[[], Awaitable[None]]
 Handler = Callable[[HttpRequest], Awaitable[HttpResponse]]
@@ -52,6 +52,7 @@ class HealthCounters:
         self.success = 0
         self.failures = 0
         self.last: dict[tuple[str, str], int] = {}
+        """The latest result of each (endpoint, check name): 1 if it passed, 0 if it failed."""
         self.checks: Counter[tuple[str, str, str]] = Counter()
 
 
@@ -127,13 +128,13 @@ class MonitoringApp:
         return await self(request) if is_served else NOT_FOUND
 
     def _handler(self, path: str) -> Handler | None:
-        for root, names in (("/livez", LIVEZ), ("/readyz", READYZ)):
-            if path == root or path.startswith(root + "/"):
-                check_name = path[len(root) + 1 :]
+        for endpoint, names in (("/livez", LIVEZ_CHECKS), ("/readyz", READYZ_CHECKS)):
+            if path == endpoint or path.startswith(endpoint + "/"):
+                check_name = path[len(endpoint) + 1 :]
                 if check_name and check_name not in names:
                     return None
                 selected = (check_name,) if check_name else names
-                return functools.partial(self._probe, root=root[1:], names=selected)
+                return functools.partial(self._probe, endpoint=endpoint[1:], names=selected)
         return self._routes.get(path)
 
     async def _version(self, request: HttpRequest) -> HttpResponse:
@@ -237,7 +238,9 @@ class MonitoringApp:
 
     # -- /livez and /readyz
 
-    async def _probe(self, request: HttpRequest, root: str, names: tuple[str, ...]) -> HttpResponse:
+    async def _probe(
+        self, request: HttpRequest, endpoint: str, names: tuple[str, ...]
+    ) -> HttpResponse:
         query = request.parameters()
         excluded = set(query.get("exclude", ()))
         unknown = excluded.difference(names)
@@ -250,7 +253,7 @@ class MonitoringApp:
         for name in names:
             if name in excluded:
                 continue
-            reason = await self._run_check(root, name)
+            reason = await self._run_check(endpoint, name)
             if reason:
                 failed = True
                 lines.append(f"[-]{name} failed: {reason}\n")
@@ -261,14 +264,14 @@ class MonitoringApp:
         verbose = "".join(lines) if "verbose" in query else ""
         return text_response(200, verbose + "ok")
 
-    async def _run_check(self, root: str, name: str) -> str:
+    async def _run_check(self, endpoint: str, name: str) -> str:
         reason = ""
         try:
             await self._checks[name]()
         except errors.RequestError as error:
             reason = error.message
-        self.health.last[root, name] = 0 if reason else 1
-        self.health.checks[root, name, "error" if reason else "success"] += 1
+        self.health.last[endpoint, name] = 0 if reason else 1
+        self.health.checks[endpoint, name, "error" if reason else "success"] += 1
         return reason
 
     async def _check_corruption(self) -> None:
@@ -280,7 +283,7 @@ class MonitoringApp:
 
     async def _check_linearizable(self) -> None:
         if not self.are_client_ports_open:
-            raise errors.RequestError("the member is waiting for a quorum to start")
+            raise errors.RequestError("the member is still starting: it is waiting for a quorum")
         # As in etcd, the check also fails while the disk is stalled.
         await self._reads.readable()
         written = asyncio.Event()

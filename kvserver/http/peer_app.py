@@ -45,7 +45,7 @@ from kvserver.transport.http_message import JSON_HEADERS, NOT_FOUND, text_respon
 PROTOBUF = {"Content-Type": "application/protobuf"}
 ID_DIGITS_MAX = 20
 NOT_CAUGHT_UP = "waiting for node to catch up its applied index has timed out"
-PRECONDITIONS = (
+PRECONDITION_ERRORS = (
     errors.MemberNotLearner,
     errors.LearnerNotReady,
     errors.MemberNotEnoughStarted,
@@ -132,7 +132,7 @@ class PeerApp:
         except errors.MemberNotFound:
             return text_response(404, "membership: ID not found")
         except errors.RequestError as error:
-            if isinstance(error, PRECONDITIONS):
+            if isinstance(error, PRECONDITION_ERRORS):
                 return text_response(412, error.message)
             return HttpResponse(500, JSON_HEADERS, b'{"message":"Internal Server Error"}\n')
         return self._member_list(self._membership.members())

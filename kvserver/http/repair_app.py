@@ -31,7 +31,7 @@ def register_repair(registry: Registry, read: Callable[[], RepairProgress]) -> N
     )
     registry.gauge(
         "keydeck_repair_waiting",
-        "1 while this member is damaged and waits for the others before it begins its repair.",
+        "1 while this member is damaged and waits for other members before it repairs itself.",
         lambda: read().is_waiting,
     )
     registry.gauge(

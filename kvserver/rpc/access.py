@@ -29,7 +29,7 @@ from kvserver.rpc.local_call import AnyCall, AnyStream
 from kvserver.transport import Method
 
 BEARER: Final = "Bearer "
-UNKNOWN_CALLER_BYTES_MAX: Final = 64 * 1024
+ANONYMOUS_REQUEST_BYTES_MAX: Final = 64 * 1024
 """The maximum size of a request from an anonymous caller while authentication is enabled."""
 CHECKED_BY_HANDLER: Final = frozenset(
     {MethodAccess.REQUEST, MethodAccess.APPLY, MethodAccess.INNER}
@@ -67,7 +67,7 @@ class Access:
         self._client_cert_auth = client_cert_auth
         self._log = log
         self._tasks = CallTasks()
-        self._watching: dict[asyncio.Task[Any], tuple[AnyStream, str, Restrict]] = {}
+        self._restricted_streams: dict[asyncio.Task[Any], tuple[AnyStream, str, Restrict]] = {}
         self.store.listeners.append(self._end_revoked_streams)
 
     # -- identity
@@ -93,7 +93,8 @@ class Access:
         return NOBODY
 
     def user_name(self, metadata: Mapping[str, str | bytes], certificate_name: str) -> str:
-        """Return the user name that call metadata or a certificate identifies; "" if unknown."""
+        """Return the user of the auth token in `metadata`, or "" if the token is invalid. Return
+        `certificate_name` if there is no token or authentication is disabled."""
         token = metadata.get("token") or metadata.get("authorization")
         if not self.store.is_enabled or token is None:
             return certificate_name
@@ -153,23 +154,23 @@ class Access:
             return self._run_now(handler, call, body)
         except TokenAhead:
             if call.method is not None and call.method.is_task:  # the task awaits the result
-                return self._run_later(handler, call, body)
-            self._tasks.start(call, self._run_later, handler, call, body)
+                return self._run_after_catch_up(handler, call, body)
+            self._tasks.start(call, self._run_after_catch_up, handler, call, body)
             return None
 
     def _run_now(self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes) -> Any:
         self.admit(call)
-        if len(body) > UNKNOWN_CALLER_BYTES_MAX and self.identity(call) is NOBODY:
+        if len(body) > ANONYMOUS_REQUEST_BYTES_MAX and self.identity(call) is NOBODY:
             raise errors.UserEmpty
         return handler(call, body)
 
-    async def _run_later(
+    async def _run_after_catch_up(
         self, handler: Callable[[AnyCall, bytes], Any], call: AnyCall, body: bytes
     ) -> Any:
         try:
             await self._reads.readable()
         except errors.Timeout:
-            # Other errors stay unchanged, because `InvalidAuthToken` makes clients retry.
+            # Convert only a timeout, because `InvalidAuthToken` makes clients retry.
             raise errors.InvalidAuthToken from None
         call.on_cancel = None
         reply = self._run_now(handler, call, body)
@@ -192,7 +193,7 @@ class Access:
     async def admit_size(self, call: AnyCall | AnyStream, size: int) -> None:
         """Raise `UserEmpty` if an anonymous caller sends a large message while authentication is
         enabled. Call this before the message is parsed."""
-        if size > UNKNOWN_CALLER_BYTES_MAX and self.store.is_enabled:
+        if size > ANONYMOUS_REQUEST_BYTES_MAX and self.store.is_enabled:
             await self.wait_for_token(call)
             if self.store.is_enabled and self.identity(call) is NOBODY:
                 raise errors.UserEmpty
@@ -200,19 +201,20 @@ class Access:
     # -- open watches (spec/watch.md A3)
 
     def end_when_revoked(self, stream: AnyStream, restrict: Restrict) -> None:
-        """Record the stream's user, and call `restrict` whenever permissions change. The current
-        task ends with the stream. Raises `InvalidAuthToken`."""
+        """Call `restrict` with the permissions of the stream's user whenever permissions change. If
+        `restrict` returns False, end the stream and cancel the task that called this method. Raises
+        `InvalidAuthToken`."""
         username = self.identity(stream).username
         task = asyncio.current_task()
         assert task is not None
-        if task not in self._watching:
-            task.add_done_callback(self._watching.pop)
-        self._watching[task] = stream, username, restrict
+        if task not in self._restricted_streams:
+            task.add_done_callback(self._restricted_streams.pop)
+        self._restricted_streams[task] = stream, username, restrict
 
     def _end_revoked_streams(self) -> None:
         """End the streams whose user has lost a required permission. The status UNAVAILABLE makes
         clients create their watches again, so the permitted watches continue."""
-        for task, (stream, username, restrict) in self._watching.items():
+        for task, (stream, username, restrict) in self._restricted_streams.items():
             if not restrict(partial(self.checker.may_read, username)):
                 stream.fail(errors.Code.UNAVAILABLE, WATCH_REVOKED)
                 task.cancel()

@@ -63,7 +63,7 @@ class Interceptor:
         access = self._access
 
         def intercepted(call: AnyCall, body: bytes) -> Any:
-            # Hot: the metadata is parsed once for each distinct list of header fields.
+            # For speed, parse the metadata only once for each distinct list of header fields.
             metadata = call.head.parsed_metadata if isinstance(call, UnaryCall) else None
             if metadata is None:
                 metadata = self._parse_metadata("unary", call.metadata)
@@ -132,7 +132,8 @@ class Interceptor:
         return NOBODY if self._access is None else self._access.identity(call)
 
     def end_when_revoked(self, stream: AnyStream, restrict: Restrict) -> None:
-        """Call `restrict` whenever permissions change. Raises `InvalidAuthToken`."""
+        """Call `restrict` whenever permissions change, and end the stream if it returns False.
+        Raises `InvalidAuthToken`."""
         if self._access is not None:
             self._access.end_when_revoked(stream, restrict)
 

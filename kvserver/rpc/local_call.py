@@ -79,7 +79,8 @@ class LocalCall(FutureWaiter):
         return self.future.done()
 
     def reply(self, body: bytes) -> None:
-        if not self.done:  # the response counts until the caller's task has taken it
+        # Count the response in the memory budget until the caller's task has taken it.
+        if not self.done:
             self.remote.responses.hold(self, len(body) * RESPONSE_COPIES)
         super().reply(body)
 
@@ -137,7 +138,7 @@ class LocalCall(FutureWaiter):
 
 class LocalStream:
     """An in-process streaming RPC. Requests come from an iterator; `take` returns the responses.
-    They count in the memory budget until they are taken or `close` is called."""
+    Responses count in the memory budget until they are taken or `close` is called."""
 
     response_copies = RESPONSE_COPIES
 
@@ -212,7 +213,8 @@ class LocalStream:
         size = sum(map(len, parts))
         if self.method is not None:
             self.method.counters.sent(1, size)
-        self._replies.append(parts)  # not joined: many streams may share them
+        # Don't join the parts, because many streams may share them.
+        self._replies.append(parts)
         self.queued_bytes += size
         self.remote.streams.hold(self, self.queued_bytes * RESPONSE_COPIES)
         if not self._is_full and self.queued_bytes >= self._high_water_bytes():
@@ -234,12 +236,14 @@ class LocalStream:
     def fail(self, code: int, message: str) -> None:
         self._end(RequestError(message, Code(code)))
         if self._task is not None:
-            self._task.cancel()  # it may be waiting for a request
+            # Cancel the handler, because it may be waiting for a request.
+            self._task.cancel()
 
     # -- for the caller
 
     def start(self, work: Coroutine[Any, Any, None], seconds: float | None = None) -> None:
-        """Run the handler in its own task, with a time limit."""
+        """Run the handler's coroutine `work` in a new task. If `seconds` is given, the stream fails
+        with DEADLINE_EXCEEDED after that time."""
         if self.method is not None:
             self.method.counters.started += 1
         if seconds is not None:
@@ -261,7 +265,8 @@ class LocalStream:
         while not self._replies:
             if self.done:
                 if self._failures:
-                    raise self._failures.pop()  # keeping the error would form a reference cycle
+                    # Remove the error, because keeping it would form a reference cycle.
+                    raise self._failures.pop()
                 return None
             self._changed.clear()
             await self._changed.wait()

@@ -2,7 +2,7 @@
 §5.5).
 
 etcd's Go client retries any call that the server ends with DEADLINE_EXCEEDED, CANCELLED or one of
-`REPEATED_TEXTS`. So the server may send these errors only for a request that can never take
+`RETRIED_ERROR_TEXTS`. So the server may send these errors only for a request that can never take
 effect."""
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 from kvserver import errors
 from kvserver.transport import Method
 
-REPEATED_TEXTS: Final = frozenset(
+RETRIED_ERROR_TEXTS: Final = frozenset(
     {errors.InvalidAuthToken.message, errors.AuthOldRevision.message, errors.UserEmpty.message}
 )
 """Error texts after which the client logs in again and retries, whatever the status code."""

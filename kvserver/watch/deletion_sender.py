@@ -14,7 +14,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.watch.delivery import CachedResponse, send_large
 from kvserver.watch.encoded_events import History
 from kvserver.watch.long_revision import LongRevision
-from kvserver.watch.unsynced_watchers import READ_WORK
+from kvserver.watch.unsynced_watchers import READ_EVENT_MICROSECONDS
 from kvserver.watch.watcher import Sink, StreamState, Watcher
 
 
@@ -154,17 +154,18 @@ class DeletionSender:
             count = deletion.read()
             if not deletion.is_complete:
                 self.encoding.append(deletion)  # deletions take turns, so small ones finish early
-                return READ_WORK * count
+                return READ_EVENT_MICROSECONDS * count
         except Exception as error:
             for watcher in deletion.watchers:
                 if watcher.stream in self.queues:
                     self.queues[watcher.stream].drop_events(watcher)
             self._fail(deletion.watchers, error)
         self.ready.extend(self.queues)
-        return READ_WORK * count
+        return READ_EVENT_MICROSECONDS * count
 
     def send_next(self, stream: StreamState) -> int | None:
-        """Send a stream's oldest queued watch response. Return None if that isn't possible yet."""
+        """Send a stream's oldest queued watch response. Return the number of deletion events sent,
+        or None if no response can be sent now."""
         queue = self.queues.get(stream)
         if queue is None:
             return None

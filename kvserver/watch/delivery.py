@@ -13,10 +13,11 @@ GROUP_BYTES_MAX: Final = 8 * 1024
 """Maximum total size of the responses that are sent to a stream together, in one HTTP/2 frame.
 The events of a larger response aren't copied for each stream."""
 _SHORT_EVENT_BYTES: Final = 2048
-_JOINED: Final = 2**63
-"""The key of the concatenated events in a cache of responses by watch ID."""
+_JOINED_KEY: Final = 2**63
+"""A special key in `bodies`, the cache of responses by watch ID. Its value is the concatenated
+events. No watch ID is this large."""
 _ID_BYTES_MAX: Final = 11
-BODIES_MAX: Final = 16
+CACHED_BODIES_MAX: Final = 16
 """The maximum number of encoded watch responses that are cached for reuse on other streams."""
 
 
@@ -45,7 +46,8 @@ def deliver(
             else:
                 blocked.append(watcher)
         return blocked
-    # Watchers of one stream are often created one after the other; their responses form a group.
+    # Send the responses for consecutive watchers of one stream as a group. Such watchers are
+    # common, because a client often creates several watchers at once.
     group: list[bytes] = []
     group_sink: Sink | None = None
     group_max = 1 + GROUP_BYTES_MAX // response_bytes
@@ -88,14 +90,14 @@ def send_large(
     split the response at `limit_bytes`. `bodies` is the cache of `deliver`."""
     watcher.had_events = True
     prefix = header + watcher.id_field
-    size = len(bodies[_JOINED]) if _JOINED in bodies else sum(map(len, entries))
+    size = len(bodies[_JOINED_KEY]) if _JOINED_KEY in bodies else sum(map(len, entries))
     if watcher.wants_fragments and len(prefix) + size >= limit_bytes:
         for parts in fragments(prefix, entries, limit_bytes):
             sink.send_parts(parts)
     elif size < _SHORT_EVENT_BYTES * len(entries):  # join short events once for all streams
-        if _JOINED not in bodies:
-            bodies[_JOINED] = b"".join(entries)
-        sink.send_parts([prefix, bodies[_JOINED]])
+        if _JOINED_KEY not in bodies:
+            bodies[_JOINED_KEY] = b"".join(entries)
+        sink.send_parts([prefix, bodies[_JOINED_KEY]])
     else:
         sink.send_parts([prefix, *entries])
 
@@ -127,7 +129,9 @@ class CachedResponse:
 
     def send(self, watcher: Watcher, header: bytes, limit_bytes: int) -> bool:
         """Send the response to a watcher, and return whether its stream accepted it."""
-        if _JOINED not in self.bodies and (header != self.header or len(self.bodies) >= BODIES_MAX):
+        if _JOINED_KEY not in self.bodies and (
+            header != self.header or len(self.bodies) >= CACHED_BODIES_MAX
+        ):
             self.header = header
             self.bodies = {}
         blocked = deliver((watcher,), self.entries, header, limit_bytes, self.bodies)

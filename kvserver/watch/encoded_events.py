@@ -30,19 +30,19 @@ class EncodedEvents:
     """A list of watch events with a cache of their protobuf encodings. Each event has two
     encodings: with and without prev_kv."""
 
-    __slots__ = ("_history", "_plain", "_with_prev", "events", "previous_bytes")
+    __slots__ = ("_history", "_plain", "_with_prev", "events", "with_prev_bytes")
 
     def __init__(self, events: Sequence[Event], history: History) -> None:
         self.events = events
-        self.previous_bytes = 0
+        self.with_prev_bytes = 0
         """The size of the cached encodings with prev_kv."""
         self._history = history
         self._plain: dict[int, bytes] = {}
         self._with_prev: dict[int, bytes] = {}
 
     def select(self, positions: Iterable[int], options: int) -> list[bytes]:
-        """Return the encoded events at `positions`, except those that a watcher's `options`
-        filter."""
+        """Return the encoded events at `positions`, without the events that a watcher's `options`
+        filter out."""
         encode = self._entry_with_prev if options & PREV_KV else self._entry
         if not options & (NO_PUT | NO_DELETE):
             return [encode(position) for position in positions]
@@ -54,7 +54,7 @@ class EncodedEvents:
     def _entry(self, position: int) -> bytes:
         entry = self._plain.get(position)
         if entry is None:
-            entry = self._plain[position] = entry_of(self.events[position], None)
+            entry = self._plain[position] = encode_event(self.events[position], None)
         return entry
 
     def _entry_with_prev(self, position: int) -> bytes:
@@ -62,13 +62,13 @@ class EncodedEvents:
         if entry is None:
             event = self.events[position]
             prev_kv = prev_kv_of(event, self._history)
-            entry = self._entry(position) if prev_kv is None else entry_of(event, prev_kv)
+            entry = self._entry(position) if prev_kv is None else encode_event(event, prev_kv)
             self._with_prev[position] = entry
-            self.previous_bytes += len(entry)
+            self.with_prev_bytes += len(entry)
         return entry
 
 
-def entry_of(event: Event, prev_kv: bytes | None) -> bytes:
+def encode_event(event: Event, prev_kv: bytes | None) -> bytes:
     return event_entry(event.is_delete, event.kv, prev_kv)
 
 

@@ -31,12 +31,12 @@ class HistoryBatch:
         self.first = first
         self.last = last
         self.compact_revision = history.compact_revision
-        """The store's compact revision when this batch was created. A later compaction makes the
-        batch unable to read more events."""
+        """The store's compact revision when this batch was created. After a later compaction, the
+        batch must not read more events."""
         self.is_complete = False
         self._history = history
         self._bytes = 0
-        self._next_read = limits.first_read_events
+        self._next_read_events = limits.first_read_events
         self._limits = limits
         self._events: list[Event] = []
         self._revisions: list[int] = []
@@ -52,20 +52,21 @@ class HistoryBatch:
         if self._events:
             main = self._events[-1].main
             sub = self._events[-1].sub + 1
-        events = self._history.events_from(main, sub, self.last, self._next_read)
+        events = self._history.events_from(main, sub, self.last, self._next_read_events)
         bytes_before = self._bytes
         self._add(events)
-        if len(events) < self._next_read and self._bytes - bytes_before < EVENTS_BYTES_MAX:
+        if len(events) < self._next_read_events and self._bytes - bytes_before < EVENTS_BYTES_MAX:
             self._complete(self.last)  # nothing more up to `last`
         elif (
             self._bytes >= self._limits.batch_bytes_max
             or len(self._events) >= self._limits.batch_events_max
             or events[-1].sub >= self._limits.revision_events_max
         ):
-            self._complete(events[-1].main - 1)  # the newest revision may have more events
+            # Leave out the newest revision, because some of its events may be unread.
+            self._complete(events[-1].main - 1)
         else:
             bytes_each = (self._bytes - bytes_before) // len(events)
-            self._next_read = max(
+            self._next_read_events = max(
                 1, min(self._limits.read_events_max, READ_BYTES // (bytes_each + 1))
             )
         return len(events)
@@ -111,7 +112,7 @@ class HistoryBatch:
                         break
         bytes_max = min(watcher.stream.sink.batch_bytes_max, RESPONSE_BYTES_MAX)
         if watcher.options & PREV_KV or self._bytes > bytes_max // 2:
-            response = self._limited(
+            response = self._size_limited_response(
                 positions[begin:stop], watcher.options, next_revision, bytes_max
             )
         else:
@@ -120,11 +121,13 @@ class HistoryBatch:
         response.is_full = is_full and response.next_revision == next_revision
         return response
 
-    def _limited(
+    def _size_limited_response(
         self, positions: list[int], options: int, end: int, bytes_max: int
     ) -> CachedResponse:
-        """Like `response`, but end before the revision that would make the response too large."""
-        if self._encoded.previous_bytes > 2 * self._limits.batch_bytes_max:
+        """Build a response from the events at `positions`. Stop before the revision that would make
+        it larger than `bytes_max`, but always include one revision. `end` is the watcher's next
+        revision if all events fit."""
+        if self._encoded.with_prev_bytes > 2 * self._limits.batch_bytes_max:
             self._encoded = EncodedEvents(self._events, self._history)
         entries: list[bytes] = []
         size = 0

@@ -22,15 +22,20 @@ from kvserver.proto import rpc_pb2
 from kvserver.storage.mvcc.event import Event
 from kvserver.watch.deletion_sender import DeletionSender
 from kvserver.watch.delivery import deliver
-from kvserver.watch.encoded_events import EncodedEvents, History, entry_of, is_filtered, prev_kv_of
+from kvserver.watch.encoded_events import (
+    EncodedEvents,
+    History,
+    encode_event,
+    is_filtered,
+    prev_kv_of,
+)
 from kvserver.watch.synced_watchers import SyncedWatchers
-from kvserver.watch.unsynced_watchers import SERVE_WORK, UnsyncedWatchers
+from kvserver.watch.unsynced_watchers import SEND_RESPONSE_MICROSECONDS, UnsyncedWatchers
 from kvserver.watch.watcher import NO_DELETE, NO_PUT, PREV_KV, Phase, StreamState, Watcher
 
-FAILED: Final = "keydeck: the events of this watch can't be read; see the member's log"
+READ_FAILED_REASON: Final = "keydeck: the events of this watch can't be read; see the member's log"
 EXTRA_STEPS_MAX: Final = 10
-"""Under heavy writes, the work limit for one step of sending past events is raised by up to this
-multiple of the normal limit."""
+"""Under heavy writes, one call of `step` may do the work of up to this many additional steps."""
 _BEHIND: Final = frozenset({Phase.UNSYNCED, Phase.FUTURE})
 # Indexes into an entry of `WatchHub._future`
 _START_REVISION: Final = 0
@@ -56,7 +61,7 @@ class WatchHub:
         self._report = report
         self._sent_bytes_max = limits.sent_bytes_max
         self._matches_max = limits.matches_max
-        self._step_work_max = limits.watch_step_microseconds
+        self._step_cost_max = limits.watch_step_microseconds
         self.timer = timer
         self.revision = history.revision
         """The latest revision whose events have been passed to the synced watchers."""
@@ -78,7 +83,8 @@ class WatchHub:
         self._revision_bytes = 0
         """The size of the responses that have been sent for the current revision."""
         self._postponed: list[Watcher] = []
-        """The watchers that exceeded `sent_bytes_max` in the current revision."""
+        """Watchers that get the current revision later, because the responses for that revision
+        have already reached `sent_bytes_max`."""
         self._deletions = DeletionSender(fragment_bytes, limits, self._fail)
         self._failed: list[tuple[list[Watcher], Exception]] = []
         """Synced watchers whose events couldn't be read. They are cancelled once the other watchers
@@ -94,7 +100,7 @@ class WatchHub:
         if self._unsynced_count or self._deletions.encoding:
             self._events_since_step += len(events)
         if self._future:
-            for _, watcher in self._take_due():
+            for _, watcher in self._pop_due_watchers():
                 self._mark_synced(watcher)
         if self._synced.size:
             self._revision_bytes = 0
@@ -113,9 +119,11 @@ class WatchHub:
         self, deleted: list[list[bytes]], deletion: History, events: Sequence[Event] = ()
     ) -> None:
         """Start sending a revision that deletes very many keys to the synced watchers. Call this
-        instead of `notify`. `deleted` has sorted lists of these keys, and `events` the revision's
-        other events. Later calls of `step` read all events from `deletion`, even after a
-        compaction. Newer responses are queued behind them."""
+        instead of `notify`.
+
+        `deleted` contains the deleted keys as sorted lists. `events` contains the revision's other
+        events. Later calls of `step` read all events from `deletion`, which stays readable after a
+        compaction. Until then, the affected streams queue their newer responses."""
         revision = deletion.revision
         self.notify(revision, ())
         put_keys = sorted([event.key for event in events if not event.is_delete])
@@ -134,24 +142,26 @@ class WatchHub:
 
     def step(self) -> bool:
         """Send a limited amount of past events to watchers that are behind. Return whether more can
-        be sent at once. The limit grows with the work that new events cause, so that watchers catch
-        up."""
-        added = self._unsynced.work_per_event * self._events_since_step
-        extra = min(2 * added, EXTRA_STEPS_MAX * self._step_work_max)
-        work_max = self._step_work_max + extra
+        be sent at once.
+
+        Costs are estimated microseconds. The limit on the cost grows with the number of events
+        since the previous step. Otherwise watchers would never catch up with heavy writes."""
+        new_events_cost = self._unsynced.microseconds_per_event * self._events_since_step
+        extra = min(2 * new_events_cost, EXTRA_STEPS_MAX * self._step_cost_max)
+        cost_max = self._step_cost_max + extra
         self._events_since_step = 0
-        work = 0
+        cost = 0
         deletions = self._deletions
-        while (deletions.ready or deletions.encoding) and work < work_max / 2:
-            work += self._send_queued() if deletions.ready else deletions.encode()
-        while work < work_max:
-            watcher = self._unsynced.next_served()
+        while (deletions.ready or deletions.encoding) and cost < cost_max / 2:
+            cost += self._send_queued() if deletions.ready else deletions.encode()
+        while cost < cost_max:
+            watcher = self._unsynced.pop_servable_watcher()
             if watcher is not None:
-                work += self._serve(watcher)
-            elif self._finish_oldest():
-                work += 1
+                cost += self._serve(watcher)
+            elif self._dequeue_first_if_done():
+                cost += 1
             elif self._unsynced.ready:
-                work += self._read_history()
+                cost += self._read_history()
             else:
                 if not self._unsynced_count:
                     self._unsynced.drop_batch()
@@ -176,8 +186,9 @@ class WatchHub:
         if self._history.revision < self.revision:
             raise FatalError(
                 f"the leader's snapshot takes the revision back from {self.revision} to "
-                f"{self._history.revision}, so the data of the members differed. Compare their "
-                "hashes; after a restart, this member continues with the leader's data"
+                f"{self._history.revision}, so this member's data differed from the leader's. "
+                "Compare the members' KV hashes. After a restart, this member continues with "
+                "the leader's data"
             )
         self.revision = self._history.revision
         self._unsynced.drop_batch()
@@ -186,7 +197,7 @@ class WatchHub:
                 if watcher.phase is Phase.SYNCED:
                     self._synced.remove(watcher)
                     self._mark_unsynced(watcher, next_revision)
-        for start, watcher in self._take_due():
+        for start, watcher in self._pop_due_watchers():
             self._mark_unsynced(watcher, start)
 
     @property
@@ -215,7 +226,7 @@ class WatchHub:
         if start_revision == 0:
             self._mark_synced(watcher)
         elif start_revision > self.revision:
-            self._enter(watcher, Phase.FUTURE)
+            self._set_phase(watcher, Phase.FUTURE)
             self._sequence += 1  # breaks ties, so that watchers are never compared
             heappush(self._future, (start_revision, self._sequence, watcher))
             if len(self._future) > self._future_max:
@@ -258,9 +269,10 @@ class WatchHub:
         elif watcher.phase is Phase.UNSYNCED:
             self._unsynced.ready.pop(watcher, None)
             watcher.stream.blocked.pop(watcher, None)
-        self._enter(watcher, Phase.CANCELED)  # the heap of future watchers skips cancelled ones
+        # A future watcher stays in the heap, because `_pop_due_watchers` skips cancelled watchers.
+        self._set_phase(watcher, Phase.CANCELED)
 
-    def _enter(self, watcher: Watcher, phase: Phase) -> None:
+    def _set_phase(self, watcher: Watcher, phase: Phase) -> None:
         """Set a watcher's phase, and update the counts of watchers that aren't synced. No other
         code may set the phase."""
         stream = watcher.stream
@@ -281,11 +293,11 @@ class WatchHub:
             self._unsynced_count += 1
 
     def _mark_synced(self, watcher: Watcher) -> None:
-        self._enter(watcher, Phase.SYNCED)
+        self._set_phase(watcher, Phase.SYNCED)
         self._synced.add(watcher)
 
     def _mark_unsynced(self, watcher: Watcher, next_revision: int) -> None:
-        self._enter(watcher, Phase.UNSYNCED)
+        self._set_phase(watcher, Phase.UNSYNCED)
         watcher.next_revision = next_revision
         self._unsynced.ready[watcher] = None
 
@@ -293,11 +305,11 @@ class WatchHub:
         """Mark a synced watcher as unsynced, because its stream is full (spec/watch.md D1). The
         watcher later catches up from the store, starting at `revision`."""
         self._synced.remove(watcher)
-        self._enter(watcher, Phase.UNSYNCED)
+        self._set_phase(watcher, Phase.UNSYNCED)
         watcher.next_revision = revision
         watcher.stream.blocked[watcher] = None
 
-    def _take_due(self) -> Iterator[tuple[int, Watcher]]:
+    def _pop_due_watchers(self) -> Iterator[tuple[int, Watcher]]:
         """Remove and yield the waiting watchers whose start revision has now been reached."""
         while self._future and self._future[0][_START_REVISION] <= self.revision:
             start, _, watcher = heappop(self._future)
@@ -315,7 +327,7 @@ class WatchHub:
     def _cancel_compacted(self, watcher: Watcher) -> None:
         """Cancel a watcher whose next revision is compacted (spec/watch.md D3). Its ID stays taken
         until the client cancels it (spec/watch.md W10)."""
-        self._enter(watcher, Phase.CANCELED)
+        self._set_phase(watcher, Phase.CANCELED)
         response = rpc_pb2.WatchResponse(
             watch_id=watcher.id, canceled=True, compact_revision=self._history.compact_revision
         )
@@ -333,7 +345,7 @@ class WatchHub:
             elif watcher.phase is not Phase.CANCELED:
                 self._stop(watcher)
                 response = rpc_pb2.WatchResponse(
-                    watch_id=watcher.id, canceled=True, cancel_reason=FAILED
+                    watch_id=watcher.id, canceled=True, cancel_reason=READ_FAILED_REASON
                 )
                 watcher.stream.sink.send(self.header(0) + response.SerializeToString())
 
@@ -360,12 +372,12 @@ class WatchHub:
                     continue
                 if not options & PREV_KV:
                     if plain is None:
-                        plain = entry_of(event, None)
+                        plain = encode_event(event, None)
                     entry = plain
                 else:
                     if with_prev is None:
                         try:
-                            with_prev = entry_of(event, prev_kv_of(event, self._history))
+                            with_prev = encode_event(event, prev_kv_of(event, self._history))
                         except Exception as error:
                             self._failed.append((list(watchers), error))
                             continue
@@ -406,7 +418,8 @@ class WatchHub:
     def _deliver(
         self, watchers: dict[Watcher, None], entries: Sequence[bytes], size: int, header: bytes
     ) -> list[Watcher]:
-        """Send encoded events of `size` bytes. Return the watchers whose stream is full."""
+        """Send encoded events of `size` bytes. Return the watchers whose stream is full. Once the
+        revision's responses exceed `sent_bytes_max`, the remaining watchers are postponed."""
         before = self._revision_bytes
         self._revision_bytes += size * len(watchers)
         if self._revision_bytes > self._sent_bytes_max:
@@ -423,11 +436,11 @@ class WatchHub:
         stream = self._deletions.ready.popleft()
         events = self._deletions.send_next(stream)
         if events is None:
-            return SERVE_WORK
+            return SEND_RESPONSE_MICROSECONDS
         self.events_sent += events
         if stream.sink is stream.output:
             self.resume(stream)
-        return SERVE_WORK + events
+        return SEND_RESPONSE_MICROSECONDS + events
 
     def _read_history(self) -> int:
         """Read past events for the unsynced watcher that has waited longest. Return the estimated
@@ -437,9 +450,9 @@ class WatchHub:
         except Exception as error:
             self._unsynced.drop_batch()
             self._fail([next(iter(self._unsynced.ready))], error)
-            return self._step_work_max
+            return self._step_cost_max
 
-    def _finish_oldest(self) -> bool:
+    def _dequeue_first_if_done(self) -> bool:
         """Remove the first watcher from the queue of unsynced watchers if it has caught up or its
         next revision is compacted. Return whether it was removed."""
         ready = self._unsynced.ready
@@ -450,9 +463,11 @@ class WatchHub:
             del ready[watcher]
             self._mark_synced(watcher)
             return True
-        return self._ended_by_compaction(watcher)
+        return self._cancel_if_compacted(watcher)
 
-    def _ended_by_compaction(self, watcher: Watcher) -> bool:
+    def _cancel_if_compacted(self, watcher: Watcher) -> bool:
+        """Cancel an unsynced watcher if its next revision is compacted. Return whether it was
+        cancelled."""
         if watcher.next_revision >= self._history.compact_revision:
             return False
         del self._unsynced.ready[watcher]
@@ -460,18 +475,19 @@ class WatchHub:
         return True
 
     def _serve(self, watcher: Watcher) -> int:
-        if self._ended_by_compaction(watcher):
+        """Send one response to an unsynced watcher. Return the estimated cost in microseconds."""
+        if self._cancel_if_compacted(watcher):
             return 1
         began = self.timer.now()
         try:
-            work, is_sent, events = self._unsynced.serve(watcher, self.header, self.revision)
+            cost, is_sent, events = self._unsynced.serve(watcher, self.header, self.revision)
         except Exception as error:
             self._fail([watcher], error)
-            return self._step_work_max
+            return self._step_cost_max
         if events:
             self.events_sent += events
             self.timer.sent(began, 1, events)
         if not is_sent:
             del self._unsynced.ready[watcher]
             watcher.stream.blocked[watcher] = None
-        return work
+        return cost

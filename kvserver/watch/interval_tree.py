@@ -1,9 +1,12 @@
 """An interval tree of half-open key ranges that finds all ranges containing a key.
 
-A treap ordered by (start, end), in which each node knows the greatest end below it. Priorities are
-Python's keyed hashes of the ranges: with a plain checksum, a client could choose ranges that turn
-the tree into a list. The shape doesn't influence the results or their order. Ends are bytes, or
-None for a range without end. Expected cost: insert and remove O(log n), look-up O(log n + found).
+The tree is a treap (a search tree that is balanced by random priorities), ordered by (start, end).
+Each node stores the greatest end in its subtree. A node's priority is Python's hash of its range,
+which clients can't predict. With a plain checksum, a client could choose ranges that turn the tree
+into a list. The tree's shape doesn't influence the results or their order.
+
+An end is a key, or None for a range without end. Expected cost: insert and remove O(log n), look-up
+O(log n + found).
 """
 
 from __future__ import annotations
@@ -50,17 +53,17 @@ class IntervalTree(Generic[Value]):
         self.size = 0
 
     def insert(self, start: bytes, end: bytes | None, value: Value) -> None:
-        """Add a range that is not in the tree."""
+        """Add a range. The range must not be in the tree yet."""
         self._root = _insert(self._root, _Node(start, end, value))
         self.size += 1
 
     def remove(self, start: bytes, end: bytes | None) -> None:
-        """Remove a range that is in the tree."""
+        """Remove a range. The range must be in the tree."""
         self._root = _remove(self._root, _order(start, end))
         self.size -= 1
 
     def containing(self, key: bytes) -> Iterator[Value]:
-        """Values of all ranges with start <= key < end, by ascending (start, end)."""
+        """Yield the values of all ranges with start <= key < end, by ascending (start, end)."""
         pending: list[_Node[Value]] = []
         node = self._root
         while True:

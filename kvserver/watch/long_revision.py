@@ -10,9 +10,9 @@ from kvserver.watch.encoded_events import EncodedEvents, History
 from kvserver.watch.synced_watchers import SyncedWatchers
 from kvserver.watch.watcher import Watcher
 
-STEP_MATCHES = 20_000
-"""The limit on events times watched ranges in one step. With many ranges, a step reads fewer
-events."""
+MATCHES_PER_STEP_MAX = 20_000
+"""The limit for one step on the number of events multiplied by the number of watched ranges. With
+many ranges, a step reads fewer events."""
 
 
 class LongRevision:
@@ -49,7 +49,7 @@ class LongRevision:
         """Read and encode the next events of the revision. Return the amount of work done: the
         number of events read plus the number encoded."""
         revision = self._revision
-        limit = min(self._step_events, 1 + STEP_MATCHES // (1 + len(self._responses)))
+        limit = min(self._step_events, 1 + MATCHES_PER_STEP_MAX // (1 + len(self._responses)))
         events = self._history.events_from(revision, self._next_sub, revision, limit)
         encoded = EncodedEvents(events, self._history)
         count = len(events)

@@ -61,7 +61,7 @@ class WatchStream:
         elif kind == "cancel_request":
             self._hub.cancel(self.state, request.cancel_request.watch_id)
         elif kind == "progress_request":
-            self._progress()
+            self._answer_progress_request()
 
     def restrict(self, may_read: Callable[[bytes, bytes], bool]) -> bool:
         """Cancel the watchers whose range the user may not read, and return True.
@@ -103,7 +103,7 @@ class WatchStream:
     def _create(self, request: rpc_pb2.WatchCreateRequest) -> None:
         key = request.key or NUL
         end = request.range_end
-        reason = self._rejection(request, key, end)
+        reason = self._rejection_reason(request, key, end)
         if reason is not None:
             self._respond(
                 rpc_pb2.WatchResponse(
@@ -122,7 +122,9 @@ class WatchStream:
         self._respond(rpc_pb2.WatchResponse(watch_id=watcher.id, created=True))
         self._hub.start(watcher, request.start_revision)
 
-    def _rejection(self, request: rpc_pb2.WatchCreateRequest, key: bytes, end: bytes) -> str | None:
+    def _rejection_reason(
+        self, request: rpc_pb2.WatchCreateRequest, key: bytes, end: bytes
+    ) -> str | None:
         """Return the reason for rejecting a request to create a watch, or None (spec/watch.md
         W2)."""
         if request.start_revision < 0:
@@ -145,7 +147,7 @@ class WatchStream:
         self._next_id += 1
         return watch_id
 
-    def _progress(self) -> None:
+    def _answer_progress_request(self) -> None:
         """Answer a progress request, if all watchers of the stream are synced (spec/watch.md
         W11)."""
         if self.state.active and not self.state.behind and self.state.sink.writable:

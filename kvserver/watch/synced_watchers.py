@@ -1,9 +1,9 @@
 """An index that finds the synced watchers of a key. A watcher is synced if it has received all past
 events.
 
-Watchers of the same interval form a group. Single keys are found with a dict; prefixes, which
-nearly all range watches use, with a dict and the few prefix lengths in use; other intervals with an
-interval tree.
+Watchers of the same key range form a group. Groups for single keys are stored in a dict. Nearly all
+other groups watch a prefix. They are stored in a second dict, which is searched once for each
+prefix length in use. The remaining groups are stored in an interval tree.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class WatcherGroup:
 class SyncedWatchers:
     """An index of the synced (up-to-date) watchers by key range. Used only by `WatchHub`."""
 
-    __slots__ = ("_keys", "_length_counts", "_lengths", "_prefixes", "_ranges", "_trees", "size")
+    __slots__ = ("_keys", "_length_counts", "_lengths", "_prefixes", "_ranges", "_tree", "size")
 
     def __init__(self) -> None:
         self.size = 0
@@ -44,7 +44,7 @@ class SyncedWatchers:
         self._prefixes: dict[bytes, WatcherGroup] = {}
         self._length_counts: dict[int, int] = {}
         self._lengths: tuple[int, ...] = ()
-        self._trees: IntervalTree[WatcherGroup] = IntervalTree()
+        self._tree: IntervalTree[WatcherGroup] = IntervalTree()
 
     def add(self, watcher: Watcher) -> None:
         key = watcher.key
@@ -76,9 +76,9 @@ class SyncedWatchers:
         else:
             del self._keys[key]
 
-    def watching_any(self, keys: list[bytes], filter_: int) -> list[Watcher]:
-        """Return the watchers that watch at least one of `keys`, which must be sorted, and don't
-        have the option `filter_`."""
+    def watching_any(self, keys: list[bytes], excluded_option: int) -> list[Watcher]:
+        """Return the watchers that watch at least one of `keys`, except those that have
+        `excluded_option`, such as `NO_PUT`. `keys` must be sorted."""
         matching: list[Watcher] = []
         if not keys:
             return matching
@@ -89,7 +89,7 @@ class SyncedWatchers:
             end = group.end or group.key + NUL  # an empty end means a single key
             if group.end == NUL or keys[first] < end:
                 for options, watchers in group.by_options.items():
-                    if not options & filter_:
+                    if not options & excluded_option:
                         matching += watchers
         return matching
 
@@ -97,8 +97,10 @@ class SyncedWatchers:
         self, events: Sequence[Event], matches_max: int = 0
     ) -> dict[WatcherGroup, list[int]] | None:
         """Find the watchers of `events`. Return a dict from each group of watchers with the same
-        key range to the indexes of the events in that range, or None if that would be more than
-        `matches_max` indexes. 0 is no limit."""
+        key range to the indexes of the events in that range.
+
+        Return None if there are more than `matches_max` indexes in total. If `matches_max` is 0,
+        there is no limit."""
         matched: dict[WatcherGroup, list[int]] = {}
         count = 0
         for position, event in enumerate(events):
@@ -119,8 +121,8 @@ class SyncedWatchers:
             # If the key is shorter than `length`, the lookup can find a shorter prefix again.
             if group is not None and len(group.key) == length:
                 groups.append(group)
-        if self._trees.size:
-            groups.extend(self._trees.containing(key))
+        if self._tree.size:
+            groups.extend(self._tree.containing(key))
         return groups
 
     def _add_range(self, group: WatcherGroup) -> None:
@@ -128,7 +130,7 @@ class SyncedWatchers:
         length = len(group.key)
         has_room = length in self._length_counts or len(self._length_counts) < PREFIX_LENGTHS_MAX
         if not is_prefix_range(group.key, group.end) or not has_room:
-            self._trees.insert(group.key, None if group.end == NUL else group.end, group)
+            self._tree.insert(group.key, None if group.end == NUL else group.end, group)
             return
         self._prefixes[group.key] = group
         self._length_counts[length] = self._length_counts.get(length, 0) + 1
@@ -137,7 +139,7 @@ class SyncedWatchers:
     def _remove_range(self, group: WatcherGroup) -> None:
         del self._ranges[group.key, group.end]
         if self._prefixes.get(group.key) is not group:
-            self._trees.remove(group.key, None if group.end == NUL else group.end)
+            self._tree.remove(group.key, None if group.end == NUL else group.end)
             return
         del self._prefixes[group.key]
         length = len(group.key)

@@ -1,9 +1,15 @@
 """Sends past events to unsynced watchers: those that start in the past or whose stream was full.
 
-One batch of past events serves all watchers whose next revision is in it. Every other batch is for
-the watcher that has waited longest, so none starves. The rest sweep the history in ascending order,
-so that watchers with different start revisions don't each read it again. Work is limited by its
-estimated cost, because this package has no clock."""
+Past events are read in batches. A batch serves all watchers whose next revision it contains. Three
+kinds of batch take turns:
+
+- A batch for the watcher that has waited longest, so that no watcher starves.
+- A batch of the sweep. The sweep reads the history in ascending order, so that watchers with
+  different start revisions don't each read the history again.
+- A batch of recent revisions, so that watchers that are only slightly behind catch up quickly.
+  While there are such watchers, every second batch is of this kind.
+
+This package has no clock, so it limits work by its cost: an estimated time in microseconds."""
 
 from __future__ import annotations
 
@@ -19,14 +25,16 @@ from kvserver.watch.history_batch import SHARED_RANGES_MAX, HistoryBatch
 from kvserver.watch.long_revision import LongRevision
 from kvserver.watch.watcher import Watcher
 
-READ_WORK: Final = 4
+READ_EVENT_MICROSECONDS: Final = 4
 """Estimated microseconds for reading one past event from the store."""
-SERVE_WORK: Final = 3
+SEND_RESPONSE_MICROSECONDS: Final = 3
 """Estimated microseconds for sending one response to a watcher. Each event adds one more."""
-CACHED_EVENTS_PER_WORK: Final = 16
-"""Sending an event is this many times cheaper if its response was already sent to another
+CACHED_EVENTS_PER_MICROSECOND: Final = 16
+"""How many events can be sent per microsecond if their response was already sent to another
 watcher."""
-BYTES_PER_WORK: Final = 4000
+SENT_BYTES_PER_MICROSECOND: Final = 4000
+CHECKED_WATCHERS_PER_RESPONSE: Final = 128
+"""Checking whether a batch serves this many watchers costs as much as sending one response."""
 
 
 class UnsyncedWatchers:
@@ -48,29 +56,31 @@ class UnsyncedWatchers:
         self._limits = limits
         self._advance = advance
         self._batch: HistoryBatch | LongRevision | None = None
-        self._pending: deque[Watcher] = deque()
+        self._candidates: deque[Watcher] = deque()
+        """The watchers that the current batch may be able to serve."""
         self._responses: dict[tuple[bytes, bytes, int, int, int], CachedResponse] = {}
         self._served_bytes = 0
         """An upper bound for the size of `_responses`."""
         self._is_sweep_turn = True
-        self._is_extra_turn = False
-        """Whether the current batch is an extra one, for a watcher that is at most
+        self._is_recent_turn = False
+        """Whether the current batch is for watchers that are at most
         `recent_revisions_max` revisions behind."""
         self._sweep_first = self._sweep_last = 0
-        """The revisions that the current sweep has yet to pass."""
-        self._recent_work = self._recent_events = 0
-        """The cost of responses, and the number of events read. Each new batch halves both."""
+        """The first and the last revision that the current sweep still has to read."""
+        self._recent_cost = self._recent_events = 0
+        """The cost of the responses sent, and the number of events read. Each new batch halves both
+        numbers, so that recent batches count most."""
 
     @property
-    def work_per_event(self) -> int:
+    def microseconds_per_event(self) -> int:
         """The estimated microseconds for reading an event and sending it to all its watchers."""
-        return READ_WORK + self._recent_work // max(1, self._recent_events)
+        return READ_EVENT_MICROSECONDS + self._recent_cost // max(1, self._recent_events)
 
     def drop_batch(self) -> None:
         """Drop the cached past events, because the store was replaced or no watcher needs them."""
         self._batch = None
-        self._recent_work = self._recent_events = 0
-        self._pending.clear()
+        self._recent_cost = self._recent_events = 0
+        self._candidates.clear()
         self._responses.clear()
 
     def read(self, revision: int) -> int:
@@ -79,43 +89,50 @@ class UnsyncedWatchers:
 
         Call this only if the first watcher in `ready` needs such events and they aren't
         compacted."""
-        head = next(iter(self.ready))
+        first_watcher = next(iter(self.ready))
         batch = self._batch
         if batch is None or batch.compact_revision != self._history.compact_revision:
             batch = None  # a compaction may have removed the unread events
-        elif batch.is_complete and not batch.can_serve(head):
+        elif batch.is_complete and not batch.can_serve(first_watcher):
             batch = None
         if batch is None:
-            self._recent_work //= 2
+            self._recent_cost //= 2
             self._recent_events //= 2
-            head = self._take_turn(revision)
-            self.ready.move_to_end(head, last=False)  # a failed read cancels the first watcher
+            first_watcher = self._choose_next_batch(revision)
+            # Move this watcher to the front, because the hub cancels the first watcher if the read
+            # fails.
+            self.ready.move_to_end(first_watcher, last=False)
             batch = self._batch = HistoryBatch(
-                self._history, head.next_revision, revision, self._limits
+                self._history, first_watcher.next_revision, revision, self._limits
             )
         count = 0
         if not batch.is_complete:
             failpoints.hit("beforeSyncWatchers")
             count = batch.read()
             self._recent_events += count
-            is_sweep = self._is_sweep_turn and not self._is_extra_turn
+            is_sweep = self._is_sweep_turn and not self._is_recent_turn
             if is_sweep and isinstance(batch, HistoryBatch):
                 self._sweep_first = batch.last + 1
+        # An empty batch means that its first revision has too many events for one batch.
         if isinstance(batch, HistoryBatch) and batch.last < batch.first:
             waiting = [other for other in self.ready if other.next_revision == batch.first]
             self._batch = LongRevision(
                 self._history, batch.first, waiting, self._fragment_bytes, self._limits
             )
         elif batch.is_complete:
-            self._pending.extend(self.ready)
-        return READ_WORK * count + SERVE_WORK * (1 + len(self._pending) // 128)
+            self._candidates.extend(self.ready)
+        check_cost = SEND_RESPONSE_MICROSECONDS * (
+            1 + len(self._candidates) // CHECKED_WATCHERS_PER_RESPONSE
+        )
+        return READ_EVENT_MICROSECONDS * count + check_cost
 
-    def _take_turn(self, revision: int) -> Watcher:
-        """Return the watcher at whose next revision a new batch begins."""
+    def _choose_next_batch(self, revision: int) -> Watcher:
+        """Switch to the next kind of batch, and return the watcher that the batch is for. The batch
+        begins at that watcher's next revision."""
         first = max(revision - self._limits.recent_revisions_max, self._history.compact_revision)
         recent = [watcher for watcher in self.ready if first <= watcher.next_revision <= revision]
-        self._is_extra_turn = bool(recent) and not self._is_extra_turn
-        if self._is_extra_turn:
+        self._is_recent_turn = bool(recent) and not self._is_recent_turn
+        if self._is_recent_turn:
             return min(recent, key=lambda watcher: watcher.next_revision)
         self._is_sweep_turn = not self._is_sweep_turn
         return self._next_in_sweep(revision) if self._is_sweep_turn else next(iter(self.ready))
@@ -132,11 +149,12 @@ class UnsyncedWatchers:
             ahead = [watcher for watcher in self.ready if oldest <= watcher.next_revision]
         return min(ahead, key=lambda watcher: watcher.next_revision)
 
-    def next_served(self) -> Watcher | None:
-        """Return a watcher whose next events have already been read from the store, or None."""
+    def pop_servable_watcher(self) -> Watcher | None:
+        """Remove and return the next candidate whose events are in the current batch. If no
+        candidate is left, clear the cached responses and return None."""
         batch = self._batch
-        while self._pending:
-            watcher = self._pending.popleft()
+        while self._candidates:
+            watcher = self._candidates.popleft()
             if batch is not None and watcher in self.ready and batch.can_serve(watcher):
                 return watcher
         self._responses.clear()
@@ -152,30 +170,35 @@ class UnsyncedWatchers:
         assert batch is not None and batch.can_serve(watcher)
         response = self._response(watcher, batch)
         size = sum(map(len, response.entries))
-        events_per_work = CACHED_EVENTS_PER_WORK if response.header else 1
-        work = SERVE_WORK + response.event_count // events_per_work + size // BYTES_PER_WORK
-        self._recent_work += work
+        events_per_microsecond = CACHED_EVENTS_PER_MICROSECOND if response.header else 1
+        cost = (
+            SEND_RESPONSE_MICROSECONDS
+            + response.event_count // events_per_microsecond
+            + size // SENT_BYTES_PER_MICROSECOND
+        )
+        self._recent_cost += cost
         self._served_bytes += size
-        # etcd's gRPC proxy takes the header to mean that no earlier event is missing.
+        # Put the last revision that the response covers in its header, because etcd's gRPC proxy
+        # assumes that it has all events up to the header's revision.
         if not response.is_full:
             revision = response.next_revision - 1
         if response.entries and not response.send(watcher, header(revision), self._fragment_bytes):
-            return work, False, 0
+            return cost, False, 0
         del self.ready[watcher]
         self._advance(watcher, response.next_revision)
         if watcher in self.ready and batch.can_serve(watcher):
-            self._pending.append(watcher)
-        return work, True, response.event_count
+            self._candidates.append(watcher)
+        return cost, True, response.event_count
 
     def _response(self, watcher: Watcher, batch: HistoryBatch | LongRevision) -> CachedResponse:
         bytes_max = watcher.stream.sink.batch_bytes_max
-        shared_by = watcher.key, watcher.end, watcher.options, watcher.next_revision, bytes_max
-        if shared_by not in self._responses:
+        cache_key = watcher.key, watcher.end, watcher.options, watcher.next_revision, bytes_max
+        if cache_key not in self._responses:
             if (
                 len(self._responses) >= SHARED_RANGES_MAX
                 or self._served_bytes > self._limits.batch_bytes_max
             ):
                 self._responses.clear()
                 self._served_bytes = 0
-            self._responses[shared_by] = batch.response(watcher)
-        return self._responses[shared_by]
+            self._responses[cache_key] = batch.response(watcher)
+        return self._responses[cache_key]

@@ -45,9 +45,9 @@ class Phase(IntEnum):
     """The state of a watcher, such as synced or unsynced. Only `WatchHub` changes it."""
 
     SYNCED = 0  # has everything up to the hub's revision; gets each revision when it is applied
-    UNSYNCED = 1  # reads the store from `next_revision`, or waits for its sink to take more
+    UNSYNCED = 1  # reads the store from `next_revision`, or waits for room in its stream
     FUTURE = 2  # its start_revision lies ahead (spec/watch.md W5)
-    CANCELED = 3  # over; after a compaction the id stays taken until the client cancels it (W10)
+    CANCELED = 3  # has ended; after a compaction, its ID is taken until the client cancels (W10)
 
 
 class Watcher:
@@ -109,7 +109,8 @@ class StreamState:
         self._is_delayed = self._is_past_delay = False
 
     def must_delay(self) -> bool:
-        """Whether a test's failpoint delays the next watch response on this stream."""
+        """Trigger the failpoint that tests use to delay watch responses. Return whether this
+        stream's next response must wait."""
         if self._is_past_delay:
             self._is_past_delay = False
             return False

@@ -151,7 +151,7 @@ async def test_member_with_an_unreachable_trace_collector_serves_and_logs_the_fa
         await member.kv.Put(rpc_pb2.PutRequest(key=b"k"), metadata=SAMPLED)
         provider = member.server._services._tracing._provider  # type: ignore[union-attr]
         await asyncio.to_thread(provider.force_flush, 20_000)
-        assert member.log.find("tracing")
+        assert member.log.find("the tracing library reported a problem")
 
 
 async def test_tracing_flag_is_rejected_if_the_tracing_packages_are_not_installed(

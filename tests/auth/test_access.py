@@ -11,7 +11,7 @@ import pytest
 from kvserver import errors
 from kvserver.auth.identity import NOBODY, Identity
 from kvserver.auth.jwt_tokens import JwtTokens
-from kvserver.rpc.access import GATEWAY_REFUSAL, UNKNOWN_CALLER_BYTES_MAX
+from kvserver.rpc.access import ANONYMOUS_REQUEST_BYTES_MAX, GATEWAY_REFUSAL
 from tests.auth.fakes import AuthSetup, FakeMember, call_of, make_access, make_store
 
 SECRET = b"0123456789abcdef" * 4
@@ -80,7 +80,7 @@ def test_access_rules_that_depend_only_on_the_caller_are_checked_before_the_rpc_
 def test_large_request_from_an_unauthenticated_caller_does_not_reach_the_rpc_handler() -> None:
     access = make_access()
     call = call_of(path="/etcdserverpb.KV/Txn")
-    body = bytes(UNKNOWN_CALLER_BYTES_MAX + 1)
+    body = bytes(ANONYMOUS_REQUEST_BYTES_MAX + 1)
     with pytest.raises(errors.UserEmpty):
         access.run(lambda call, body: body, call, body)
     assert access.run(lambda call, body: body, call, body[1:]) == body[1:]

@@ -276,7 +276,7 @@ def test_json_with_too_many_values_is_rejected() -> None:
     "text", ["A", "A===", "====", "AA=A", "AA=", "AAA=A", "+-AA", "A A=", "AA==AA==", "\u00e4AAA"]
 )
 def test_text_that_is_not_base64_is_rejected(text: str) -> None:
-    assert "not base64" in refused(rpc_pb2.PutRequest, json.dumps({"key": text}))
+    assert "not valid base64" in refused(rpc_pb2.PutRequest, json.dumps({"key": text}))
 
 
 def test_limit_on_json_values_follows_the_limit_on_operations() -> None:

@@ -79,7 +79,10 @@ async def test_disconnected_client_loses_its_streams_and_can_reconnect(tmp_path:
         found = await rpc_pb2_grpc.KVStub(channel).Range(request, wait_for_ready=True)
         assert found.count == 1
         assert (await other_client(stub)).address != address
-        assert member.log.find("disconnecting a client on request")[0]["remote"] == address
+        assert (
+            member.log.find("disconnecting a client at an administrator's request")[0]["remote"]
+            == address
+        )
         await channel.close()
 
 

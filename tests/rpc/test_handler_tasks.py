@@ -10,7 +10,7 @@ from kvserver.auth.identity import Identity
 from kvserver.auth.tokens import SimpleTokens, TokenAhead
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.proto.election_pb2 import CampaignRequest
-from kvserver.rpc.access import UNKNOWN_CALLER_BYTES_MAX
+from kvserver.rpc.access import ANONYMOUS_REQUEST_BYTES_MAX
 from kvserver.rpc.peers.member_changes import MemberChanges
 from kvserver.rpc.services.auth import AuthService
 from kvserver.rpc.services.downgrade import DowngradeService
@@ -46,7 +46,7 @@ async def test_unexpected_exception_in_a_handler_fails_only_that_call(
 async def test_large_request_waits_until_the_login_that_issued_its_auth_token_is_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    campaign = CampaignRequest(name=b"e", value=bytes(UNKNOWN_CALLER_BYTES_MAX))
+    campaign = CampaignRequest(name=b"e", value=bytes(ANONYMOUS_REQUEST_BYTES_MAX))
     async with running(tmp_path, bcrypt_cost=4) as member:
         auth, election = AuthStub(member.channel), ElectionStub(member.channel)
         await auth.UserAdd(rpc.AuthUserAddRequest(name="root", password="p"))
@@ -54,7 +54,7 @@ async def test_large_request_waits_until_the_login_that_issued_its_auth_token_is
         await auth.AuthEnable(rpc.AuthEnableRequest())
         token = (await auth.Authenticate(rpc.AuthenticateRequest(name="root", password="p"))).token
 
-        undecodable = b"\xff" * (UNKNOWN_CALLER_BYTES_MAX + 1)
+        undecodable = b"\xff" * (ANONYMOUS_REQUEST_BYTES_MAX + 1)
         for path in ("/etcdserverpb.KV/Txn", "/v3electionpb.Election/Campaign"):
             with pytest.raises(grpc.aio.AioRpcError, match="invalid auth token"):
                 await member.channel.unary_unary(path)(undecodable, metadata=[("token", "x.999")])
@@ -74,7 +74,7 @@ async def test_large_request_waits_until_the_login_that_issued_its_auth_token_is
 
 
 async def test_large_anonymous_message_on_a_stream_or_as_json_is_not_parsed(tmp_path: Path) -> None:
-    undecodable = b"\xff" * (UNKNOWN_CALLER_BYTES_MAX + 1)
+    undecodable = b"\xff" * (ANONYMOUS_REQUEST_BYTES_MAX + 1)
     async with running(tmp_path, bcrypt_cost=4) as member:
         auth = AuthStub(member.channel)
         await auth.UserAdd(rpc.AuthUserAddRequest(name="root", password="p"))

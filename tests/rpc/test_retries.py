@@ -14,7 +14,7 @@ from kvserver.proto.election_pb2 import CampaignRequest
 from kvserver.proto.lock_pb2 import LockRequest, UnlockRequest
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import LocalCall
-from kvserver.rpc.retries import REPEATED_TEXTS
+from kvserver.rpc.retries import RETRIED_ERROR_TEXTS
 from kvserver.transport.remote import Remote
 from tests.rpc.member import SECONDS_MAX, RpcClient, refusal
 from tests.support.members.servers import keydeck_server, running, wait_until
@@ -32,7 +32,7 @@ async def test_write_timeout_after_waiting_for_a_token_is_not_reported_as_invali
     checker: Any = SimpleNamespace(store=SimpleNamespace(listeners=[]))
     call = LocalCall({}, Remote("test"))
     with pytest.raises(errors.Timeout):
-        await Access(checker, reads, None, False, None)._run_later(write, call, b"")
+        await Access(checker, reads, None, False, None)._run_after_catch_up(write, call, b"")
 
 
 async def test_server_ends_a_waiting_lock_call_with_unavailable_at_its_deadline(
@@ -77,13 +77,13 @@ def signed_in(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SignedIn]:
         rpc_client.channel.close()
 
 
-@pytest.mark.parametrize("has_own_lease", [True, False])
+@pytest.mark.parametrize("has_client_lease", [True, False])
 @pytest.mark.parametrize("is_election", [True, False])
 def test_lock_waiter_whose_token_is_revoked_gets_a_retryable_error_only_with_its_own_lease(
-    signed_in: SignedIn, has_own_lease: bool, is_election: bool
+    signed_in: SignedIn, has_client_lease: bool, is_election: bool
 ) -> None:
     rpc_client, root = signed_in.rpc_client, signed_in.root
-    name = b"queue%d%d" % (has_own_lease, is_election)
+    name = b"queue%d%d" % (has_client_lease, is_election)
     held = rpc_client.lock.Lock(LockRequest(name=name), metadata=root)
     lease = rpc_client.lease.LeaseGrant(rpc.LeaseGrantRequest(TTL=600), metadata=root).ID
     method, kind = (
@@ -91,14 +91,14 @@ def test_lock_waiter_whose_token_is_revoked_gets_a_retryable_error_only_with_its
         if is_election
         else (rpc_client.lock.Lock, LockRequest)
     )
-    request = kind(name=name, lease=lease if has_own_lease else 0)
+    request = kind(name=name, lease=lease if has_client_lease else 0)
     waiting = method.future(request, metadata=signed_in.token("waiter"), timeout=SECONDS_MAX)
     wait_until(lambda: signed_in.count(name) == 2, SECONDS_MAX, "the waiter is in the queue")
     change = rpc.AuthUserChangePasswordRequest(name="waiter", password="p")
     signed_in.auth.UserChangePassword(change, metadata=root)
     rpc_client.lock.Unlock(UnlockRequest(key=held.key), metadata=root)
     _, text = refusal(waiting.result)
-    assert (text in REPEATED_TEXTS) == has_own_lease, text
-    if has_own_lease:
+    assert (text in RETRIED_ERROR_TEXTS) == has_client_lease, text
+    if has_client_lease:
         method(request, metadata=signed_in.token("waiter"), timeout=SECONDS_MAX)
     assert signed_in.count(name) == 1

@@ -69,9 +69,11 @@ PATHS: dict[str, str] = {
     "election/observe": "v3electionpb.Election/Observe",
     "election/resign": "v3electionpb.Election/Resign",
 }
-STREAMS_OF_REQUESTS = frozenset({"etcdserverpb.Watch/Watch", "etcdserverpb.Lease/LeaseKeepAlive"})
+CLIENT_STREAMING_METHODS = frozenset(
+    {"etcdserverpb.Watch/Watch", "etcdserverpb.Lease/LeaseKeepAlive"}
+)
 """The client-streaming RPC methods, whose HTTP body may contain several JSON requests."""
-STREAMS = STREAMS_OF_REQUESTS | {
+STREAMING_METHODS = CLIENT_STREAMING_METHODS | {
     "etcdserverpb.Maintenance/Snapshot",
     "v3electionpb.Election/Observe",
 }
@@ -88,11 +90,11 @@ class Binding(NamedTuple):
 
     @property
     def is_stream(self) -> bool:
-        return self.name in STREAMS
+        return self.name in STREAMING_METHODS
 
     @property
     def is_client_streaming(self) -> bool:
-        return self.name in STREAMS_OF_REQUESTS
+        return self.name in CLIENT_STREAMING_METHODS
 
 
 def bindings(methods: Iterable[Method]) -> Mapping[str, Binding]:

@@ -76,11 +76,12 @@ class Gateway:
         call = LocalCall(metadata_of(request), request.remote, binding.method)
         try:
             if len(request.body) > SMALL_BYTES:
-                await _reserve(call, len(request.body))
+                await _reserve_memory(call, len(request.body))
             if binding.method.is_task:
-                # The call may wait for a later request that needs this memory, as in an election.
+                # Release the memory now, because the call may wait for a later request that needs
+                # it. For example, a Campaign waits for the leader's Resign.
                 request.remote.requests.release(call)
-            body = await self._request(binding, call, request.body)
+            body = await self._to_protobuf(binding, call, request.body)
             if seconds is not None:
                 call.deadline = asyncio.get_running_loop().time() + seconds
             reply = await call.run(body)
@@ -132,7 +133,7 @@ class Gateway:
                     part = piece[start : start + BYTES_PER_TURN]
                     cost += len(part)
                     for json in splitter.feed(part):
-                        yield await self._request(binding, caller, json)
+                        yield await self._to_protobuf(binding, caller, json)
                         is_first = False
                         cost += REQUEST_COST_BYTES
                         if cost >= BYTES_PER_TURN:
@@ -154,7 +155,7 @@ class Gateway:
         finally:
             set_held_bytes(0)
 
-    async def _request(self, binding: Binding, caller: LocalCall, json: bytes) -> bytes:
+    async def _to_protobuf(self, binding: Binding, caller: LocalCall, json: bytes) -> bytes:
         """Convert a JSON request to protobuf bytes. Raises `RequestError` or `RpcError`."""
         size_max = binding.method.request_bytes_max
         if len(json) > size_max * JSON_BYTES_PER_BYTE:
@@ -167,7 +168,7 @@ class Gateway:
         return body
 
 
-async def _reserve(call: LocalCall, size: int) -> None:
+async def _reserve_memory(call: LocalCall, size: int) -> None:
     """Wait until the memory budget has room to handle a request of `size` bytes. During the wait,
     the budget counts the request as an upload."""
     call.remote.uploads.hold(call, size)
@@ -178,7 +179,8 @@ async def _reserve(call: LocalCall, size: int) -> None:
 
 
 def _timer_seconds(request: HttpRequest) -> float | None:
-    """Return the delay of a timer that fires no earlier than the request's timeout."""
+    """Return the request's timeout plus a small margin, because timers can fire slightly early.
+    Return None if the request has no timeout."""
     seconds = timeout_of(request)
     return None if seconds is None else seconds + 2 * TIMER_SECONDS
 
@@ -186,7 +188,8 @@ def _timer_seconds(request: HttpRequest) -> float | None:
 async def _chain(first: bytes | None, rest: AsyncIterator[bytes] | None) -> AsyncIterator[bytes]:
     if first is not None:
         yield first
-        del first  # an idle stream must not keep this memory
+        # Free each body at once, because the stream may then be idle for a long time.
+        del first
     if rest is not None:
         async for body in rest:
             yield body

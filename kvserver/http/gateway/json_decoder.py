@@ -94,11 +94,11 @@ def _fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
 def _fill(message: Any, value: Any) -> None:
     descriptor = message.DESCRIPTOR
     if not isinstance(value, dict):
-        raise ValueError(f"{descriptor.name} must be an object, not {_kind(value)}")
+        raise ValueError(f"{descriptor.name} must be an object, not {_json_type_name(value)}")
     fields = _fields(descriptor)
     for name, inner in value.items():
         field = fields.get(name)
-        if field is None or inner is None or _is_unknown_name(field, inner):
+        if field is None or inner is None or _is_unknown_enum_name(field, inner):
             continue
         union = field.containing_oneof
         if union is not None and message.WhichOneof(union.name) is not None:
@@ -110,12 +110,12 @@ def _set(message: Any, field: FieldDescriptor, value: Any) -> None:
     is_message = field.cpp_type == FieldDescriptor.CPPTYPE_MESSAGE
     if is_repeated(field):
         if not isinstance(value, list):
-            raise ValueError(f"{field.name} must be a list, not {_kind(value)}")
+            raise ValueError(f"{field.name} must be a list, not {_json_type_name(value)}")
         target = getattr(message, field.name)
         for item in value:
             if is_message:
                 _fill(target.add(), item)
-            elif not _is_unknown_name(field, item):
+            elif not _is_unknown_enum_name(field, item):
                 target.append(_scalar(field, item))
     elif is_message:
         inner = getattr(message, field.name)
@@ -137,7 +137,7 @@ def _scalar(field: FieldDescriptor, value: Any) -> Any:
     if field.cpp_type == FieldDescriptor.CPPTYPE_ENUM:
         return _enum(field, value)
     expected = _EXPECTED_JSON.get(field.type, "of another type")
-    raise ValueError(f"{field.name} must be {expected}, not {_kind(value)}")
+    raise ValueError(f"{field.name} must be {expected}, not {_json_type_name(value)}")
 
 
 def _bytes(name: str, text: str) -> bytes:
@@ -152,7 +152,7 @@ def _bytes(name: str, text: str) -> bytes:
             return binascii.a2b_base64(text + "=" * (-len(text) % 4), strict_mode=True)
     except ValueError:
         pass
-    raise ValueError(f"{name} is not base64")
+    raise ValueError(f"{name} is not valid base64")
 
 
 def _integer(name: str, value: Any) -> int:
@@ -162,10 +162,10 @@ def _integer(name: str, value: Any) -> int:
         return int(value)
     if isinstance(value, int) and not isinstance(value, bool):
         return value
-    raise ValueError(f"{name} must be an integer, not {_kind(value)}")
+    raise ValueError(f"{name} must be an integer, not {_json_type_name(value)}")
 
 
-def _is_unknown_name(field: FieldDescriptor, value: Any) -> bool:
+def _is_unknown_enum_name(field: FieldDescriptor, value: Any) -> bool:
     """Whether `value` is a name that the field's enum lacks. etcd ignores such values."""
     enum = field.enum_type
     if enum is None or not isinstance(value, str):
@@ -181,7 +181,7 @@ def _enum(field: FieldDescriptor, value: Any) -> int:
     return _integer(field.name, value)
 
 
-def _kind(value: Any) -> str:
+def _json_type_name(value: Any) -> str:
     kinds = {dict: "an object", list: "a list", str: "a string", bool: "a boolean"}
     return "null" if value is None else kinds.get(type(value), "a number")
 
@@ -214,7 +214,7 @@ class JsonSplitter:
             del self._buffer[:end]
             self._scanned = 0
         if len(self._buffer) > self._bytes_max:
-            raise BadJson(f"a request is longer than {self._bytes_max} bytes")
+            raise BadJson(f"a JSON request is longer than the limit of {self._bytes_max} bytes")
         return objects
 
     def end(self) -> None:

@@ -12,7 +12,7 @@ METADATA_PREFIX = "grpc-metadata-"
 GATEWAY_PREFIX = "grpcgateway-"
 TIMEOUT_SECONDS_MAX = 1e9
 
-PERMANENT = frozenset(
+STANDARD_HEADERS = frozenset(
     {
         "accept",
         "accept-charset",
@@ -51,7 +51,7 @@ def metadata_of(request: HttpRequest) -> Mapping[str, str | bytes]:
     recognises gateway calls and ignores their client certificate."""
     metadata: dict[str, str | bytes] = {GATEWAY_PREFIX + "accept": ""}
     for name, value in request.headers.items():
-        if name in PERMANENT:
+        if name in STANDARD_HEADERS:
             metadata[GATEWAY_PREFIX + name] = value
         elif name.startswith(METADATA_PREFIX):
             metadata[name.removeprefix(METADATA_PREFIX)] = value

@@ -75,7 +75,9 @@ async def to_json(
     owner = object()
     account.hold(owner, size * RESPONSE_COPIES)
     try:
-        if size > IMMEDIATE_BYTES_MAX:  # one event can wake thousands of streams
+        # Let other work run before a large conversion, because one watch event can cause a
+        # conversion on thousands of streams.
+        if size > IMMEDIATE_BYTES_MAX:
             await queue.next_turn()
         message, _ = decode_trusted(kind, b"".join(parts))
         return await encode_in_slices(message, queue)

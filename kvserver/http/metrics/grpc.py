@@ -24,7 +24,7 @@ STREAM_TYPES = {
 """The `grpc_type` label of streaming RPC methods. The default is "bidi_stream"."""
 
 
-FAILING_STREAMS = {
+STREAM_FAILURE_LABELS = {
     "/etcdserverpb.Watch/Watch": "watch",
     "/etcdserverpb.Lease/LeaseKeepAlive": "lease-keepalive",
 }
@@ -42,7 +42,7 @@ def register_handling_times(registry: Registry, methods: Sequence[Method]) -> No
             method.on_handled = histogram.observe
             timed.append((_labels(method), histogram))
     registry.labelled(
-        "grpc_server_handling_seconds", "histogram", "Time of unary calls.", lambda: timed
+        "grpc_server_handling_seconds", "histogram", "Duration of unary calls.", lambda: timed
     )
 
 
@@ -89,7 +89,7 @@ def register_grpc(registry: Registry, methods: Sequence[Method]) -> None:
 def _stream_failures(methods: Sequence[Method]) -> Samples:
     """Return metric samples that count failed gRPC streams, except those that clients cancelled."""
     for method in methods:
-        name = FAILING_STREAMS.get(method.path)
+        name = STREAM_FAILURE_LABELS.get(method.path)
         if name is not None:
             codes = method.counters.failed.items()
             count = sum(count for code, count in codes if code != Code.CANCELLED)

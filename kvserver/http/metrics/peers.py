@@ -29,28 +29,28 @@ def register_peers(registry: Registry, network: PeerNetwork, membership: Members
         add(
             f"{name}_success",
             "counter",
-            "Finished transfers.",
+            "Finished snapshot transfers.",
             label,
             lambda peer: stats_of(peer).successes,
         )
         add(
             f"{name}_failures",
             "counter",
-            "Failed transfers.",
+            "Failed snapshot transfers.",
             label,
             lambda peer: stats_of(peer).failures,
         )
         add(
             f"{name}_inflights_total",
             "gauge",
-            "Running transfers.",
+            "Running snapshot transfers.",
             label,
             lambda peer: stats_of(peer).inflights,
         )
         add(
             f"{name}_total_duration_seconds",
             "histogram",
-            "Time of a transfer.",
+            "Duration of a snapshot transfer.",
             label,
             lambda peer: stats_of(peer).seconds,
         )
@@ -63,14 +63,14 @@ def register_peers(registry: Registry, network: PeerNetwork, membership: Members
     add(
         "peer_sent_failures_total",
         "counter",
-        "Failed sends.",
+        "Failures to send to a peer.",
         "To",
         lambda peer: peer.sent_failures,
     )
     add(
         "peer_round_trip_time_seconds",
         "histogram",
-        "Round trips.",
+        "Round-trip time to a peer.",
         "To",
         lambda peer: peer.round_trip,
     )
@@ -84,7 +84,7 @@ def register_peers(registry: Registry, network: PeerNetwork, membership: Members
     add(
         "peer_received_failures_total",
         "counter",
-        "Failed receives.",
+        "Failures to receive from a peer.",
         "From",
         lambda peer: peer.received_failures,
     )

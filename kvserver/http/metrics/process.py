@@ -50,7 +50,7 @@ def register_process(registry: Registry) -> None:
     registry.counter("process_cpu_seconds_total", "User and system CPU time.", cpu)
     registry.gauge(
         "process_start_time_seconds",
-        "Unix time of the start.",
+        "Unix time at which the process started.",
         lambda: psutil.Process().create_time(),
     )
     registry.gauge("process_open_fds", "Open file descriptors.", open_files)
@@ -111,7 +111,8 @@ def register_memory_budget(registry: Registry, budget: MemoryBudget) -> None:
     registry.labelled(
         "keydeck_memory_budget_shortage_seconds",
         "gauge",
-        "For how long calls have been waiting, if 3 s or more. `client` holds the most memory.",
+        "How long calls have been waiting for memory, if 3 s or more. "
+        "The label `client` names the client that holds the most memory.",
         lambda: [
             ({"share": share.name, "client": shortage.address}, shortage.seconds)
             for share, shortage in budget.shortages.items()

@@ -32,9 +32,9 @@ def register_disk(
     for name, help_text, histogram in (
         ("etcd_disk_wal_fsync", "Time to write and sync the WAL.", stats.wal_fsync),
         ("etcd_disk_wal_write", "Time to write and sync the WAL.", stats.wal_fsync),
-        ("etcd_disk_backend_commit", "Time of a flush.", stats.backend_commit),
-        ("etcd_disk_backend_defrag", "Time of a defragmentation.", stats.defragment),
-        (f"{commit}_write", "Time of a flush.", stats.backend_commit),
+        ("etcd_disk_backend_commit", "Duration of a database commit.", stats.backend_commit),
+        ("etcd_disk_backend_defrag", "Duration of a defragmentation.", stats.defragment),
+        (f"{commit}_write", "Duration of a database commit.", stats.backend_commit),
         (f"{commit}_rebalance", "Empty: LMDB's commits have no such phase.", empty),
         (f"{commit}_spill", "Empty: LMDB's commits have no such phase.", empty),
         (f"{save}_marshalling", "Time to encode a raft snapshot.", stats.snapshot_marshalling),
@@ -84,7 +84,7 @@ def register_store(
         registry.gauge(
             f"{prefix}_db_total_size_in_bytes", "Size of the database.", lambda: backend.size_bytes
         )
-        registry.counter(f"{prefix}_range_total", "Ranges.", lambda: store.counters.ranges)
+        registry.counter(f"{prefix}_range_total", "Range reads.", lambda: store.counters.ranges)
         registry.counter(f"{prefix}_put_total", "Puts.", lambda: store.counters.puts)
         registry.counter(f"{prefix}_delete_total", "Deletions.", lambda: store.counters.deletes)
         registry.counter(f"{prefix}_txn_total", "Transactions.", lambda: store.counters.txns)
@@ -94,11 +94,17 @@ def register_store(
         lambda: backend.size_in_use_bytes,
     )
     registry.gauge(
-        "etcd_server_quota_backend_bytes", "The quota.", lambda: max(applier.quota_bytes, 0)
+        "etcd_server_quota_backend_bytes",
+        "The size limit of the database.",
+        lambda: max(applier.quota_bytes, 0),
     )
     registry.gauge("etcd_mvcc_db_open_read_transactions", "Always 1.", lambda: 1)
     registry.gauge("etcd_debugging_mvcc_keys_total", "Keys.", lambda: store.live_keys)
-    registry.gauge("etcd_debugging_mvcc_current_revision", "The revision.", lambda: store.revision)
+    registry.gauge(
+        "etcd_debugging_mvcc_current_revision",
+        "The store's current revision.",
+        lambda: store.revision,
+    )
     registry.gauge(
         "etcd_debugging_mvcc_compact_revision",
         "The revision of the last compaction.",
@@ -116,9 +122,9 @@ def register_maintenance(
 ) -> None:
     stats = compactions.stats
     for name, help_text, histogram in (
-        ("db_compaction_pause", "Time of a compaction's slice.", stats.pause_ms),
-        ("index_compaction_pause", "Time of a compaction's slice.", stats.index_pause_ms),
-        ("db_compaction_total", "Time of a compaction.", stats.total_ms),
+        ("db_compaction_pause", "Duration of one step of a compaction.", stats.pause_ms),
+        ("index_compaction_pause", "Duration of one step of a compaction.", stats.index_pause_ms),
+        ("db_compaction_total", "Duration of a compaction.", stats.total_ms),
     ):
         name = f"etcd_debugging_mvcc_{name}_duration_milliseconds"
         registry.histogram(name, help_text, histogram)
@@ -133,14 +139,16 @@ def register_maintenance(
         lambda: store.compactions.removed_records,
     )
     registry.histogram(
-        "etcd_mvcc_hash_duration_seconds", "Time of a Hash.", sliced_reads.hash_seconds
+        "etcd_mvcc_hash_duration_seconds", "Duration of a Hash call.", sliced_reads.hash_seconds
     )
     registry.histogram(
-        "etcd_mvcc_hash_rev_duration_seconds", "Time of a HashKV.", sliced_reads.hash_rev_seconds
+        "etcd_mvcc_hash_rev_duration_seconds",
+        "Duration of a HashKV call.",
+        sliced_reads.hash_rev_seconds,
     )
     registry.histogram(
         "etcd_disk_backend_snapshot_duration_seconds",
-        "Time of a backup.",
+        "Duration of a backup.",
         sliced_reads.backup_seconds,
     )
 
@@ -157,7 +165,7 @@ def register_watches(registry: Registry, hub: WatchHub, watch_times: WatchTimes)
     )
     registry.gauge(
         "etcd_debugging_mvcc_pending_events_total",
-        "Revisions that wait for watchers with a full stream.",
+        "Revisions not yet sent to watchers because their streams are full.",
         lambda: hub.pending_revisions,
     )
     registry.counter("etcd_debugging_mvcc_events_total", "Sent events.", lambda: hub.events_sent)

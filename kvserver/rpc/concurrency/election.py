@@ -15,16 +15,16 @@ from kvserver.rpc.concurrency.lock_queue import (
     LockQueue,
     Participant,
     Work,
-    as_unknown,
-    awaited_key,
     created_at,
     deletion,
+    length_checked_key,
     oldest_participant,
     participant_key,
     put,
     queue_prefix,
     read,
     task_method,
+    with_unknown_code,
 )
 from kvserver.rpc.interceptor import Interceptor
 from kvserver.rpc.leader_guard import LeaderGuard
@@ -63,10 +63,10 @@ class ElectionService:
         """Join the election and wait until the caller is its leader (spec/concurrency.md E1).
 
         Raises `RequestError`, for example if the lease has expired during the wait."""
-        lease_id = await self._queues.session(call, request.lease)
+        lease_id = await self._queues.renew_or_grant_lease(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
-        participant = Participant(prefix, key, revision=0, has_own_lease=bool(request.lease))
+        participant = Participant(prefix, key, revision=0, has_client_lease=bool(request.lease))
         txn_response = await self._queues.enter(
             call,
             participant,
@@ -84,12 +84,13 @@ class ElectionService:
             revision = existing.create_revision
             has_new_value = existing.value != request.value
             del existing
-        del txn_response  # free this memory before the wait: no limit counts it
+        # Free the response before the wait, because the memory budget doesn't count it.
+        del txn_response
         leader = election_pb2.LeaderKey(name=request.name, key=key, rev=revision, lease=lease_id)
         if has_new_value:
             await self._proclaim(call, leader, request.value)
         participant = participant._replace(revision=revision)
-        async with self._queues.queued(call, participant):
+        async with self._queues.leave_on_error(call, participant):
             header = await self._queues.wait(call, participant)
         if header is None:
             raise errors.RequestError(NOT_LEADER)
@@ -99,7 +100,7 @@ class ElectionService:
         self, call: AnyCall, request: election_pb2.ProclaimRequest
     ) -> election_pb2.ProclaimResponse:
         """Change a participant's value. Raises `RequestError` if it has left the election."""
-        leader = await self._leader_of(call, request)
+        leader = await self._renew_leader_key(call, request)
         header = await self._proclaim(call, leader, request.value)
         return election_pb2.ProclaimResponse(header=header)
 
@@ -131,11 +132,11 @@ class ElectionService:
     ) -> election_pb2.ResignResponse:
         """Leave the election: delete the key that the request names, if it still has the given
         create revision (spec/concurrency.md E4)."""
-        leader = await self._leader_of(call, request)
+        leader = await self._renew_leader_key(call, request)
         response = await self._client.txn(call, deletion(leader.key, leader.rev))
         return election_pb2.ResignResponse(header=response.header)
 
-    async def _leader_of(
+    async def _renew_leader_key(
         self, call: AnyCall, request: election_pb2.ProclaimRequest | election_pb2.ResignRequest
     ) -> election_pb2.LeaderKey:
         """Return the leader key that `request` contains. First renew the key's lease, or grant a
@@ -143,7 +144,7 @@ class ElectionService:
         if not request.HasField("leader"):
             raise errors.RequestError(MISSING_LEADER)
         leader = request.leader
-        leader.lease = await self._queues.session(call, leader.lease)
+        leader.lease = await self._queues.renew_or_grant_lease(call, leader.lease)
         return leader
 
     # -- observing (E5)
@@ -164,7 +165,7 @@ class ElectionService:
                 )
                 await self._observe(stream, queue_prefix(request.name))
         except errors.RequestError as error:
-            raise as_unknown(error) from None
+            raise with_unknown_code(error) from None
         finally:
             self._guard.discard(stream)
 
@@ -175,16 +176,16 @@ class ElectionService:
         end = oldest_participant(prefix).range_end
         self._interceptor.end_when_revoked(stream, lambda may_read: may_read(prefix, end))
         while True:
-            key, revision = await self._send_first(stream, prefix)
+            key, revision = await self._send_current_leader(stream, prefix)
             if key:
-                await self._follow(stream, key, revision)
+                await self._send_value_changes(stream, key, revision)
             else:
                 await stream.remote.streams.wait_for_room(REQUEST_BYTES_MAX, stream.response_copies)
 
     # No memory limit counts parsed responses, so the methods below free each response before the
     # stream waits again.
 
-    async def _send_first(self, stream: AnyStream, prefix: bytes) -> tuple[bytes, int]:
+    async def _send_current_leader(self, stream: AnyStream, prefix: bytes) -> tuple[bytes, int]:
         """Wait until the election has a leader, and send the leader's key and value. Return the key
         and the revision of the response.
 
@@ -195,18 +196,18 @@ class ElectionService:
         if response.kvs:
             kv = response.kvs[0]
         else:
-            first_put = await self._first_put(prefix, header.revision)
+            first_put = await self._wait_for_first_put(prefix, header.revision)
             if first_put is None:
                 return b"", 0
             kv = first_put
             header.revision = kv.mod_revision
-        key = awaited_key(prefix, kv.key)
+        key = length_checked_key(prefix, kv.key)
         if not stream.admit(len(kv.value)):
             return b"", 0
         _send_leader(stream, header, kv)
         return key, header.revision
 
-    async def _first_put(self, prefix: bytes, revision: int) -> kv_pb2.KeyValue | None:
+    async def _wait_for_first_put(self, prefix: bytes, revision: int) -> kv_pb2.KeyValue | None:
         request = rpc_pb2.WatchCreateRequest(
             key=prefix,
             range_end=oldest_participant(prefix).range_end,
@@ -218,7 +219,7 @@ class ElectionService:
                 return response.events[0].kv
         return None
 
-    async def _follow(self, stream: AnyStream, key: bytes, revision: int) -> None:
+    async def _send_value_changes(self, stream: AnyStream, key: bytes, revision: int) -> None:
         """Stream each new value of the election leader's `key`, until the key is deleted. While the
         client doesn't read, the watch is closed, so that events don't pile up."""
         while revision:

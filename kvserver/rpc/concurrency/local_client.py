@@ -104,7 +104,7 @@ class LocalWatch:
         self._bytes = 0
         self._watches = WatchStream(hub, self)
         self._watches.request(rpc_pb2.WatchRequest(create_request=request))
-        self._run_hub()
+        self._wake_catch_up()
 
     # -- for the watch hub
 
@@ -148,7 +148,7 @@ class LocalWatch:
             if self._is_full and not self._responses:
                 self._is_full = False
                 self._watches.resume()
-                self._run_hub()
+                self._wake_catch_up()
             if response.cancel_reason:
                 raise RequestError(response.cancel_reason, Code.INTERNAL)
             if response.canceled:
@@ -160,6 +160,6 @@ class LocalWatch:
         self._watches.close()
         del self._watches  # breaks a reference cycle
 
-    def _run_hub(self) -> None:
+    def _wake_catch_up(self) -> None:
         if self._hub.has_work:
             self._watch_catch_up.wake()

@@ -42,11 +42,11 @@ class LockService:
         nothing changes (spec/concurrency.md L3).
 
         Raises `RequestError`, for example if the lease has expired during the wait."""
-        lease_id = await self._queues.session(call, request.lease)
+        lease_id = await self._queues.renew_or_grant_lease(call, request.lease)
         prefix = queue_prefix(request.name)
         key = participant_key(request.name, lease_id)
         read_holder = read(oldest_participant(prefix, keys_only=True))
-        participant = Participant(prefix, key, revision=0, has_own_lease=bool(request.lease))
+        participant = Participant(prefix, key, revision=0, has_client_lease=bool(request.lease))
         txn_response = await self._queues.enter(
             call,
             participant,
@@ -60,8 +60,9 @@ class LockService:
         holders = txn_response.responses[1].response_range.kvs  # the result of `read_holder`
         if not holders or holders[0].create_revision == participant.revision:
             return lock_pb2.LockResponse(header=txn_response.header, key=key)
-        del txn_response, holders  # free this memory before the wait: no limit counts it
-        async with self._queues.queued(call, participant):
+        # Free the response before the wait, because the memory budget doesn't count it.
+        del txn_response, holders
+        async with self._queues.leave_on_error(call, participant):
             header = await self._queues.wait(call, participant)
         if header is None:
             raise errors.RequestError(SESSION_EXPIRED)

@@ -3,7 +3,7 @@
 Each participant is a key under a common prefix, attached to a lease. The key with the lowest
 create_revision holds the lock or is the leader. Keys are written with ordinary requests, as the
 calling user. A participant's key is deleted when its call is cancelled or its wait fails, unless
-another call may have acquired the lock with the same key (`_withdrawal`).
+another call may have acquired the lock with the same key (`_cleanup_txn`).
 
 Unlike in etcd, a call that is cancelled while its key is being created is cleaned up too, the
 clean-up works with authentication, and a compaction doesn't end a wait."""
@@ -22,7 +22,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.rpc.concurrency.local_client import LocalClient
 from kvserver.rpc.interceptor import Interceptor, parse
 from kvserver.rpc.local_call import AnyCall
-from kvserver.rpc.retries import REPEATED_TEXTS
+from kvserver.rpc.retries import RETRIED_ERROR_TEXTS
 from kvserver.transport import Method
 
 SESSION_TTL_SECONDS = 60
@@ -45,8 +45,9 @@ class Participant(NamedTuple):
     key: bytes
     revision: int
     """The key's create_revision."""
-    has_own_lease: bool
-    """Whether the client named the lease. All its calls with that lease share the key."""
+    has_client_lease: bool
+    """Whether the lease ID came from the client's request. All calls with the same lease and lock
+    name share one key."""
 
 
 def queue_prefix(name: bytes) -> bytes:
@@ -60,10 +61,10 @@ def participant_key(name: bytes, lease_id: int) -> bytes:
 
 def oldest_participant(prefix: bytes, **bounds: Any) -> rpc_pb2.RangeRequest:
     """Build a request for the oldest key under `prefix`: the lock's holder or election's leader."""
-    return _ranked(prefix, _Range.ASCEND, **bounds)
+    return _first_by_create_revision(prefix, _Range.ASCEND, **bounds)
 
 
-def _ranked(prefix: bytes, order: Any, **bounds: Any) -> rpc_pb2.RangeRequest:
+def _first_by_create_revision(prefix: bytes, order: Any, **bounds: Any) -> rpc_pb2.RangeRequest:
     """Build a request for the first key under `prefix`, sorted by create_revision in `order`."""
     end = prefix[:-1] + bytes((prefix[-1] + 1,))  # a queue's prefix ends in a slash
     return _Range(
@@ -76,8 +77,9 @@ def _ranked(prefix: bytes, order: Any, **bounds: Any) -> rpc_pb2.RangeRequest:
     )
 
 
-def awaited_key(prefix: bytes, key: bytes) -> bytes:
-    """Return `key`, or raise `RequestError` if it is too long to wait for."""
+def length_checked_key(prefix: bytes, key: bytes) -> bytes:
+    """Return a participant's `key`. Raises `RequestError` if the part after `prefix` is longer than
+    `KEY_SUFFIX_BYTES_MAX`."""
     if len(key) > len(prefix) + KEY_SUFFIX_BYTES_MAX:
         raise errors.RequestError(
             "keydeck: a key of this lock or election is too long; "
@@ -112,14 +114,14 @@ def deletion(key: bytes, revision: int) -> rpc_pb2.TxnRequest:
     )
 
 
-def _withdrawal(participant: Participant) -> rpc_pb2.TxnRequest:
+def _cleanup_txn(participant: Participant) -> rpc_pb2.TxnRequest:
     """Build the transaction that cleans up after a failed call (spec/concurrency.md B5).
 
     The transaction can be applied at any later time. By then, the client may have retried with the
     same lease, and so acquired the lock with the same key. Deleting that key would give the lock to
     a second client. So if the client named the lease, a key that is first in the queue is kept."""
     delete = deletion(participant.key, participant.revision)
-    if not participant.has_own_lease:
+    if not participant.has_client_lease:
         return delete
     no_older_key = _Compare(
         key=participant.prefix,
@@ -137,9 +139,9 @@ class LockQueue:
 
     def __init__(self, client: LocalClient) -> None:
         self.client = client
-        self._leaving: set[asyncio.Task[Any]] = set()
+        self._leave_tasks: set[asyncio.Task[Any]] = set()
 
-    async def session(self, call: AnyCall, lease_id: int) -> int:
+    async def renew_or_grant_lease(self, call: AnyCall, lease_id: int) -> int:
         """Renew lease `lease_id` and return its ID. If it is 0, grant a new lease instead."""
         if not lease_id:
             return await self.client.grant(call, SESSION_TTL_SECONDS)
@@ -155,12 +157,14 @@ class LockQueue:
         try:
             return await asyncio.shield(txn_task)
         except asyncio.CancelledError:
-            txn_task.add_done_callback(lambda done: self._undo(call, participant, done))
+            txn_task.add_done_callback(lambda done: self._leave_if_entered(call, participant, done))
             raise
         finally:
             del txn_task  # avoids a reference cycle through the task's traceback
 
-    def _undo(self, call: AnyCall, participant: Participant, txn_task: asyncio.Task[Any]) -> None:
+    def _leave_if_entered(
+        self, call: AnyCall, participant: Participant, txn_task: asyncio.Task[Any]
+    ) -> None:
         if txn_task.cancelled() or txn_task.exception() is not None:
             return
         response = txn_task.result()
@@ -168,12 +172,12 @@ class LockQueue:
             self.leave(call, participant._replace(revision=response.header.revision))
 
     @asynccontextmanager
-    async def queued(self, call: AnyCall, participant: Participant) -> AsyncIterator[None]:
+    async def leave_on_error(self, call: AnyCall, participant: Participant) -> AsyncIterator[None]:
         """Remove `participant` from the lock's queue if the block fails or is cancelled."""
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
-            if isinstance(error, errors.RequestError) and error.message in REPEATED_TEXTS:
+            if isinstance(error, errors.RequestError) and error.message in RETRIED_ERROR_TEXTS:
                 await self._leave_before_retry(call, participant)
             else:
                 self.leave(call, participant)
@@ -186,27 +190,33 @@ class LockQueue:
         If the deletion fails and a retry might not find the remaining key again, raise an error
         that clients don't retry."""
         try:
-            await self.client.txn(call, _withdrawal(participant))
+            await self.client.txn(call, _cleanup_txn(participant))
         except errors.RequestError as error:
-            if not participant.has_own_lease or error.message not in REPEATED_TEXTS:
-                text = f"keydeck: the key may still be in the queue: {error.message}"
+            if not participant.has_client_lease or error.message not in RETRIED_ERROR_TEXTS:
+                text = (
+                    "keydeck: the call failed, and its key may still be in the queue of the lock "
+                    f"or election until its lease ends: {error.message}"
+                )
                 raise errors.RequestError(text) from None
 
     async def wait(self, call: AnyCall, participant: Participant) -> rpc_pb2.ResponseHeader | None:
         """Wait until `participant` is first in the queue of its lock (spec/concurrency.md B3).
-        Return the header of the read that shows this, or None if it has left the queue (L4).
+        Return the header of the read that shows this, or None if the participant has left the queue
+        (L4).
 
         Only that last read is linearizable. That is safe because this member already has the
         participant's key, and therefore all older keys."""
         prefix = participant.prefix
         bound = participant.revision - 1
-        request = _ranked(prefix, _Range.DESCEND, max_create_revision=bound, keys_only=True)
+        request = _first_by_create_revision(
+            prefix, _Range.DESCEND, max_create_revision=bound, keys_only=True
+        )
         request.serializable = True
         while True:
             response = await self.client.range_(call, request)
             if not response.kvs:  # no older key is left
                 break
-            key = awaited_key(prefix, response.kvs[0].key)
+            key = length_checked_key(prefix, response.kvs[0].key)
             await self._wait_for_deletion(key, response.header.revision)
         own_key = await self.client.range_(call, _Range(key=participant.key, keys_only=True))
         if own_key.kvs and own_key.kvs[0].create_revision == participant.revision:
@@ -225,12 +235,13 @@ class LockQueue:
     def leave(self, call: AnyCall, participant: Participant) -> None:
         """Withdraw `participant` from the lock's queue in the background."""
         task = asyncio.ensure_future(self._leave(call, participant))
-        self._leaving.add(task)
-        task.add_done_callback(self._leaving.discard)
+        self._leave_tasks.add(task)
+        task.add_done_callback(self._leave_tasks.discard)
 
     async def _leave(self, call: AnyCall, participant: Participant) -> None:
-        with suppress(errors.RequestError):  # the key is then deleted with its lease
-            await self.client.txn(call, _withdrawal(participant))
+        # Ignore a failure, because the key is also deleted when its lease ends.
+        with suppress(errors.RequestError):
+            await self.client.txn(call, _cleanup_txn(participant))
 
 
 def task_method(
@@ -249,11 +260,11 @@ def task_method(
         try:
             response: Message = await coroutine
         except errors.RequestError as error:
-            raise as_unknown(error) from None
+            raise with_unknown_code(error) from None
         return response.SerializeToString()
 
     return Method(path, "unary", handler, request_bytes_max)
 
 
-def as_unknown(error: errors.RequestError) -> errors.RequestError:
+def with_unknown_code(error: errors.RequestError) -> errors.RequestError:
     return errors.RequestError(error.message, errors.Code.UNKNOWN)

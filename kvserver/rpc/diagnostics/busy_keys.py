@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from kvserver.proto import rpc_pb2
-from kvserver.rpc.diagnostics.request_stats import parsed
+from kvserver.rpc.diagnostics.request_stats import parse_or_empty
 from kvserver.rpc.local_call import AnyCall
 from kvserver.transport import Method
 
@@ -68,7 +68,7 @@ class BusyKeys:
 
     def _counting(self, request_type: Any, handler: Any) -> Any:
         def counted(call: AnyCall, body: bytes) -> bytes | None:
-            uses = set(_uses(parsed(request_type, body)))
+            uses = set(_uses(parse_or_empty(request_type, body)))
             for counts in self._counts:
                 counts.update(uses)
                 if len(counts) > KEYS_MAX:

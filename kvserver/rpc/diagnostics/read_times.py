@@ -31,7 +31,8 @@ class ReadTimes:
         self._counters = counters
         self._warning_seconds = warning_seconds
         self.quick_seconds = min(QUICK_SECONDS, warning_seconds)
-        """Single-key reads that are faster than this are only added to a count and a total."""
+        """Single-key reads that are faster than this only update a request count and a total time,
+        which is cheaper than updating the histograms."""
         self._ranges = times.range_(True)
         self._range_requests = times.request("Range", True)
 
@@ -43,7 +44,8 @@ class ReadTimes:
         reply: bytes | list[bytes],
         kv_count: int = 0,
     ) -> None:
-        """Record the duration of a Range request, and log the request if it was slow. `kv_count` is
+        """Record the duration of a Range request, and log the request if it was slow. `arrived` is
+        the time when the request arrived, and `began` is the time when reading began. `kv_count` is
         needed only if `reply` is a list of parts."""
         now = self.now()
         self._ranges.observe(now - began)

@@ -24,30 +24,34 @@ CONTENT_CHARS_KEPT = 300
 FAILED_TXN_BYTES_MAX = 64 * 1024
 
 
-def _range(request: Any, response: Any) -> tuple[int, int]:
+def _range_counts(request: Any, response: Any) -> tuple[int, int]:
     return 0, response.count
 
 
-def _put(request: Any, response: Any) -> tuple[int, int]:
+def _put_counts(request: Any, response: Any) -> tuple[int, int]:
     return 1, 0
 
 
-def _delete_range(request: Any, response: Any) -> tuple[int, int]:
+def _delete_range_counts(request: Any, response: Any) -> tuple[int, int]:
     return 0, response.deleted
 
 
-def _txn(request: Any, response: Any) -> tuple[int, int]:
+def _txn_counts(request: Any, response: Any) -> tuple[int, int]:
     return len(request.success if response.succeeded else request.failure), 0
 
 
 Count = Callable[[Any, Any], tuple[int, int]]
 """A function that returns the log fields "request count" and "response count" of a call."""
 KV = "/etcdserverpb.KV/"
-COUNTED: dict[str, tuple[type[Message], type[Message], Count]] = {
-    KV + "Range": (rpc_pb2.RangeRequest, rpc_pb2.RangeResponse, _range),
-    KV + "Put": (rpc_pb2.PutRequest, rpc_pb2.PutResponse, _put),
-    KV + "DeleteRange": (rpc_pb2.DeleteRangeRequest, rpc_pb2.DeleteRangeResponse, _delete_range),
-    KV + "Txn": (rpc_pb2.TxnRequest, rpc_pb2.TxnResponse, _txn),
+COUNTED_METHODS: dict[str, tuple[type[Message], type[Message], Count]] = {
+    KV + "Range": (rpc_pb2.RangeRequest, rpc_pb2.RangeResponse, _range_counts),
+    KV + "Put": (rpc_pb2.PutRequest, rpc_pb2.PutResponse, _put_counts),
+    KV + "DeleteRange": (
+        rpc_pb2.DeleteRangeRequest,
+        rpc_pb2.DeleteRangeResponse,
+        _delete_range_counts,
+    ),
+    KV + "Txn": (rpc_pb2.TxnRequest, rpc_pb2.TxnResponse, _txn_counts),
 }
 
 
@@ -64,8 +68,8 @@ class LogRateLimiter:
         self._lines = 0
         self._dropped = 0
 
-    def allows(self) -> bool:
-        """Whether another line may be written in this second."""
+    def count_line(self) -> bool:
+        """Count a log line, and return whether it is within this second's limit."""
         second = int(self._clock.monotonic())
         if second != self._second:
             self._second = second
@@ -85,7 +89,8 @@ class LogRateLimiter:
 
 class RequestStats:
     """Logs completed unary gRPC calls. A call that took longer than
-    `--warning-unary-request-duration` is logged as a warning, any other at debug level."""
+    `--warning-unary-request-duration` is logged as a warning. Other calls can be logged at debug
+    level."""
 
     def __init__(
         self,
@@ -96,8 +101,9 @@ class RequestStats:
         *,
         logs_all: bool = False,
     ) -> None:
-        """Calls slower than `warning_seconds` are logged and added to `recent`. 0 disables the
-        warnings."""
+        """Calls slower than `warning_seconds` are logged and added to `recent`. If
+        `warning_seconds` is 0, no call counts as slow. With `logs_all`, the other calls are logged
+        at debug level."""
         self._clock = clock
         self._log = log
         self._warning_seconds = warning_seconds
@@ -107,18 +113,18 @@ class RequestStats:
 
     def report(self, call: CompletedCall) -> None:
         is_slow = 0 < self._warning_seconds <= call.took_seconds and call.path != BUSY_KEYS
-        should_log = self._limiter.allows() if is_slow else self._logs_all
+        should_log = self._limiter.count_line() if is_slow else self._logs_all
         if not should_log:
             return
         request_count = UNKNOWN
         response_count = UNKNOWN
         content = ""
-        types = COUNTED.get(call.path)
+        types = COUNTED_METHODS.get(call.path)
         if types is not None:
             request_type, response_type, count = types
             request = parsed_request(request_type, call)
             content = redacted(request)
-            answer = parsed(response_type, call.abridged_response)
+            answer = parse_or_empty(response_type, call.abridged_response)
             request_count, response_count = count(request, answer)
         began = self._clock.wall() - call.took_seconds
         if is_slow:
@@ -147,10 +153,10 @@ def parsed_request(message: type[M], call: CompletedCall) -> M:
     because the Txn may have a million operations."""
     is_failed_txn = message is rpc_pb2.TxnRequest and not call.response_parts
     is_skipped = is_failed_txn and len(call.request) > FAILED_TXN_BYTES_MAX
-    return parsed(message, b"" if is_skipped else call.request)
+    return parse_or_empty(message, b"" if is_skipped else call.request)
 
 
-def parsed(message: type[M], body: bytes) -> M:
+def parse_or_empty(message: type[M], body: bytes) -> M:
     try:
         return decode_request(message, body)
     except (DecodeError, errors.RequestError):

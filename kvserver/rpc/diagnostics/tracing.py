@@ -150,16 +150,16 @@ class Tracing:
         thread.join(FLUSH_SECONDS_MAX)
 
 
-class _Forward(logging.Handler):
+class _ForwardingHandler(logging.Handler):
     def __init__(self, log: Logger) -> None:
         super().__init__(logging.WARNING)
         self._log = log
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._log.warn("tracing", error=record.getMessage())
+        self._log.warn("the tracing library reported a problem", error=record.getMessage())
 
 
 def _forward_warnings(log: Logger) -> None:
     library = logging.getLogger("opentelemetry")
-    library.handlers = [_Forward(log)]
+    library.handlers = [_ForwardingHandler(log)]
     library.propagate = False

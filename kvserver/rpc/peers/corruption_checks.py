@@ -60,7 +60,7 @@ class CorruptionChecks:
         self._sliced_reads = sliced_reads
         self._peers = peers
         self._log = log
-        self._compaction_checked = 0
+        self._checked_compact_revision = 0
         """The revision of the latest compaction for which all members reported the same KV hash."""
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -145,7 +145,7 @@ class CorruptionChecks:
     async def check_compactions(self) -> None:
         """Compare the hashes that members computed during compactions (spec/maintenance.md C3)."""
         for local_hash in reversed(tuple(self._store.compactions.hashes)):
-            if local_hash.revision <= self._compaction_checked:
+            if local_hash.revision <= self._checked_compact_revision:
                 return
             hashes = await self._peers.ask_all(self._membership.members(), local_hash.revision)
             if not hashes:
@@ -154,7 +154,7 @@ class CorruptionChecks:
             for member_id in verdict.corrupt_members:
                 self._raise_alarm(member_id, local_hash)
             if not verdict.corrupt_members and verdict.is_complete:
-                self._compaction_checked = local_hash.revision
+                self._checked_compact_revision = local_hash.revision
                 self._log.info(
                     "successfully checked hash on whole cluster",
                     revision=local_hash.revision,

@@ -24,9 +24,9 @@ from kvserver.rafthttp.network import PeerNetwork
 
 M = TypeVar("M", bound=Message)
 PROTOBUF: Final = {"Content-Type": "application/protobuf"}
-LEADERLESS_SECONDS: Final = 1.0
-RENEW: Final = "/leases"
-TIME_TO_LIVE: Final = "/leases/internal"
+LEADER_WAIT_SECONDS: Final = 1.0
+RENEW_PATH: Final = "/leases"
+TIME_TO_LIVE_PATH: Final = "/leases/internal"
 
 
 class LeaseForwarder:
@@ -50,11 +50,16 @@ class LeaseForwarder:
         self._leadership = leadership
         self._network = network
         slots = min(max(1, connections_max // 2), LEASE_FORWARDS_MAX)
-        self._slots = {RENEW: asyncio.Semaphore(slots), TIME_TO_LIVE: asyncio.Semaphore(slots)}
+        self._slots = {
+            RENEW_PATH: asyncio.Semaphore(slots),
+            TIME_TO_LIVE_PATH: asyncio.Semaphore(slots),
+        }
+        """Limits the concurrent requests for each path. A request holds one slot while it runs."""
         self._slow_slots = asyncio.Semaphore(slots - slots // 8)
-        """Limits the slots for leases that may have expired. An etcd leader answers such a renewal
-        only when it has revoked the lease, which can take longer than the TTL of other leases."""
-        self._answered_at = runtime.loop.time()
+        """Keeps an eighth of the slots free from renewals of leases that may have expired. An etcd
+        leader answers such a renewal only when it has revoked the lease, which can take longer than
+        the TTL of other leases."""
+        self._last_response_at = runtime.loop.time()
 
     async def renew(self, lease_id: int) -> int | None:
         """Renew a lease at the leader, and return its TTL, or 0 if it doesn't exist. Return None if
@@ -63,7 +68,9 @@ class LeaseForwarder:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id)
         now = self._runtime.clock.monotonic()
         may_be_slow = not self._lessor.is_probably_live(lease_id, now)
-        answer = await self._request(RENEW, request.SerializeToString(), may_be_slow=may_be_slow)
+        answer = await self._request(
+            RENEW_PATH, request.SerializeToString(), may_be_slow=may_be_slow
+        )
         if answer is None:
             return None
         if answer.status == 404:
@@ -77,7 +84,7 @@ class LeaseForwarder:
         """Request a lease's TTL from the leader. Return None if this member has become the leader.
         Raises `RequestError`, such as `NoLeader` or `Timeout`."""
         wrapped = lease_pb2.LeaseInternalRequest(LeaseTimeToLiveRequest=request)
-        answer = await self._request(TIME_TO_LIVE, wrapped.SerializeToString())
+        answer = await self._request(TIME_TO_LIVE_PATH, wrapped.SerializeToString())
         if answer is None:
             return None
         if answer.status == 404:
@@ -90,9 +97,10 @@ class LeaseForwarder:
         """Send a lease request to the leader and return its response (HTTP 200 or 404). Returns
         None if this member has become the leader. Raises `NoLeader` or `Timeout`.
 
-        Waiting for a slot needs no timer, because the requests ahead time out first. While a
-        request waits, each response from the leader restarts its timeout. Otherwise a long queue
-        would give every slot to a request that is about to time out.
+        The request first waits for a slot, because concurrent requests are limited. This wait needs
+        no timer, because the earlier requests time out first. While a request waits, each response
+        from the leader restarts its timeout. Otherwise a long queue would give every slot to a
+        request that is about to time out.
 
         A request that has a slot continues if its caller is cancelled. Otherwise each client that
         gives up would close a connection, and the retries would open new ones faster than a busy
@@ -104,10 +112,11 @@ class LeaseForwarder:
                 await slots.acquire()
                 held.callback(slots.release)
             taken = held.pop_all()
-        deadline = max(arrived_at, self._answered_at) + self._runtime.request_timeout_seconds
-        # A variable for the task would form a reference cycle with the traceback of its error.
+        deadline = max(arrived_at, self._last_response_at) + self._runtime.request_timeout_seconds
+        # Keep the task in a list and pop it, because a local variable would form a reference cycle
+        # with the traceback of the task's error.
         tasks = [self._runtime.loop.create_task(self._forward(path, body, deadline, may_be_slow))]
-        tasks[0].add_done_callback(partial(_release, taken))
+        tasks[0].add_done_callback(partial(_release_slots, taken))
         await asyncio.wait(tasks)
         return tasks.pop().result()
 
@@ -129,7 +138,7 @@ class LeaseForwarder:
                 if targets == [0] and not self._leadership.leader:
                     # Wait for a leader instead of polling, which would slow the election down.
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(LEADERLESS_SECONDS):
+                        async with asyncio.timeout(LEADER_WAIT_SECONDS):
                             await self._leadership.leader_known()
                     continue
                 for member_id in targets:
@@ -153,7 +162,7 @@ class LeaseForwarder:
 
         Normally that is only the leader, or 0 if there is none. While this member's Raft processing
         is stalled, its idea of the leader may be outdated, so renewals go to all other voters."""
-        if path == RENEW and self._leadership.is_blocked(self._runtime.clock.monotonic()):
+        if path == RENEW_PATH and self._leadership.is_blocked(self._runtime.clock.monotonic()):
             voters = self._node.conf_state.voters
             return [voter for voter in voters if voter != self._node.id] or [0]
         return [self._leadership.leader]
@@ -176,20 +185,22 @@ class LeaseForwarder:
                 # A proxy in front of a dead leader may respond with 404 too.
                 is_lease_missing = answer.status == 404 and answer.text == "lease not found"
                 if answer.status == 200 or is_lease_missing:
-                    self._answered_at = self._runtime.loop.time()
+                    self._last_response_at = self._runtime.loop.time()
                     return answer
             await asyncio.sleep(LEADER_ASK_SECONDS)
 
 
-def _release(slots: ExitStack, forwarding: asyncio.Task[PeerResponse | None]) -> None:
+def _release_slots(slots: ExitStack, forwarding: asyncio.Task[PeerResponse | None]) -> None:
     slots.close()
     if not forwarding.cancelled():
-        forwarding.exception()  # its caller may be gone, and an unread error stops the member
+        # Retrieve the task's error, because the caller may have been cancelled, and an error that
+        # is never retrieved stops the member.
+        forwarding.exception()
 
 
 def _parsed(kind: type[M], answer: PeerResponse) -> M:
     try:
         return kind.FromString(answer.body)
     except DecodeError:
-        text = "keydeck: the leader's response can't be decoded"
+        text = "keydeck: can't decode the leader's response to a forwarded lease request"
         raise errors.RequestError(text, errors.Code.UNAVAILABLE) from None

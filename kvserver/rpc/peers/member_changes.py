@@ -73,7 +73,7 @@ class MemberChanges:
         kind = ConfChangeType.ADD_LEARNER_NODE if is_learner else ConfChangeType.ADD_NODE
         async with self._lock:
             if self._is_strict:
-                await self._check_quorum(
+                await self._wait_for_quorum(
                     lambda ready: check_add(self._membership.members(), is_learner, ready)
                 )
             limit = self._membership.learners_max if is_learner else None
@@ -89,7 +89,7 @@ class MemberChanges:
             if self._membership.get(target_id) is None:
                 raise errors.MemberNotFound
             if self._is_strict:
-                await self._check_quorum(check, leaving=target_id)
+                await self._wait_for_quorum(check, leaving=target_id)
             self._membership.check_change(REMOVE, Member(target_id))
             await self._propose(ConfChangeType.REMOVE_NODE, target_id, b"")
 
@@ -99,13 +99,15 @@ class MemberChanges:
             member = self._membership.get(target_id)
             if member is None:
                 raise errors.MemberNotFound
-            # Without the flag, older etcd members would list a learner as a voter.
+            # Include `is_learner`, although it doesn't change. Otherwise older etcd members would
+            # list a learner as a voter after the update.
             changed = Member(target_id, urls, is_learner=member.is_learner)
             await self._propose(ConfChangeType.UPDATE_NODE, target_id, encode_conf_context(changed))
 
     async def promote(self, target_id: int, token: str = "") -> None:
-        """Promote the learner `target_id`. A follower forwards the request to the leader. It
-        includes the caller's auth token, because an etcd leader checks the token."""
+        """Promote the learner `target_id`. A follower forwards the request to the leader. The
+        forwarded request includes `token`, the caller's auth token, because an etcd leader checks
+        the token."""
         deadline = self._runtime.loop.time() + self._runtime.request_timeout_seconds
         while True:
             if self._leadership.is_leader:
@@ -120,7 +122,7 @@ class MemberChanges:
     async def move_leader(self, target: Member) -> None:
         """Transfer the leadership to `target`. Writes are blocked during a transfer, so first wait
         until `target` is ready. Raises `RequestError` on timeout."""
-        await self._leadership.move_leader(await self._first_ready([target]))
+        await self._leadership.move_leader(await self._wait_for_ready_peer([target]))
 
     async def transfer_leadership(self, seconds_max: float, log: Logger) -> None:
         """If this member is the leader, transfer the leadership before the member stops
@@ -132,7 +134,7 @@ class MemberChanges:
         log.info("leadership transfer starting")
         try:
             async with asyncio.timeout(seconds_max):
-                target = await self._first_ready(connected)
+                target = await self._wait_for_ready_peer(connected)
                 await self._leadership.move_leader(target)
         except (errors.RequestError, TimeoutError) as error:
             log.warn("leadership transfer failed", error=repr(error))
@@ -187,7 +189,8 @@ class MemberChanges:
         """Ask the leader to promote the learner with the member ID `target_id`. Return False if the
         leader didn't respond or is no longer the leader."""
         leader = self._membership.get(self._leadership.leader)
-        # Without authentication the token is unchecked, and a line break would end the header.
+        # Forward only a printable token, because a line break would end the header. The token
+        # hasn't been validated if authentication is disabled.
         headers = {"Authorization": token} if token and token.isprintable() else {}
         urls = leader.peer_urls if leader else ()
         for url in urls:
@@ -216,7 +219,7 @@ class MemberChanges:
 
     # -- helpers
 
-    async def _check_quorum(self, check: Callable[[set[int]], None], leaving: int = 0) -> None:
+    async def _wait_for_quorum(self, check: Callable[[set[int]], None], leaving: int = 0) -> None:
         """Wait until enough voters are ready for `check` to pass. If too few are ready, raise the
         error of `check`.
 
@@ -244,8 +247,9 @@ class MemberChanges:
             for probe in probes.values():
                 probe.cancel()
 
-    async def _first_ready(self, peers: Sequence[Member]) -> int:
-        """Return the ID of the peer that is ready first. Raises `RequestError` if none is."""
+    async def _wait_for_ready_peer(self, peers: Sequence[Member]) -> int:
+        """Wait until one of `peers` has all committed entries, and return its ID. Raises
+        `RequestError` on timeout."""
 
         async def wait_for(peer: Member) -> int:
             while not await self._is_ready(peer):  # noqa: ASYNC110  # polls another process

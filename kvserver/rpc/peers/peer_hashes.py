@@ -65,7 +65,8 @@ class PeerHashes:
         self._log = log
 
     async def ask_all(self, members: Iterable[Member], revision: int) -> dict[int, PeerHash | None]:
-        """Return the other members' hashes by member ID; None where the request failed."""
+        """Return the other members' hashes at `revision`, by member ID. A member's hash is None if
+        the request to that member failed."""
         local_id = self._network.identity.member_id
         peers = [member for member in members if member.id != local_id]
         hashes = await asyncio.gather(*(self.ask(member, revision) for member in peers))
@@ -114,6 +115,6 @@ def decode_hash(answer: PeerResponse) -> PeerHash:
         raise ValueError(answer.text)
     fields = JsonObject.parse(answer.body)
     if "header" not in fields:
-        raise ValueError("the response has no header")
+        raise ValueError("the hash response has no 'header' field")
     revision = fields.inner("header").number("revision")
     return PeerHash(fields.number("hash"), fields.number("compact_revision"), revision)

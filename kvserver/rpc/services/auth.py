@@ -98,18 +98,18 @@ class AuthService:
             "UserAdd": self.user_add,
             "UserChangePassword": self.user_change_password,
         }
-        unary |= {name: self._write(*spec) for name, spec in WRITES.items()}
-        unary |= {name: self._read(*spec) for name, spec in READS.items()}
+        unary |= {name: self._write_handler(*spec) for name, spec in WRITES.items()}
+        unary |= {name: self._read_handler(*spec) for name, spec in READS.items()}
         return self._interceptor.methods(PREFIX, unary, request_bytes_max)
 
-    def _write(self, kind: Kind, message: type[Message]) -> UnaryHandler:
+    def _write_handler(self, kind: Kind, message: type[Message]) -> UnaryHandler:
         def handler(call: AnyCall, body: bytes) -> None:
             request = parse(message, body)
             self._propose(kind, request, call, self._access.identity(call))
 
         return handler
 
-    def _read(self, kind: Kind, message: type[Message]) -> UnaryHandler:
+    def _read_handler(self, kind: Kind, message: type[Message]) -> UnaryHandler:
         """Build the handler of a read-only Auth RPC. The handler does a linearizable read instead
         of writing a Raft entry (spec/raft-wire.md W3)."""
 
@@ -154,7 +154,8 @@ class AuthService:
         self, call: AnyCall, kind: Kind, request: Any, identity: Identity
     ) -> None:
         await self._reads.readable()
-        # Checked at apply, and here too, so that anonymous clients can't keep the hashers busy.
+        # Check the permission before hashing, so that anonymous clients can't keep the hashing
+        # threads busy. It is checked again when the entry is applied.
         self._access.checker.permit_admin(identity)
         hashed = await self._hasher.run(hash_password, request.password, self._bcrypt_cost)
         request.hashedPassword = base64.b64encode(hashed).decode()

@@ -90,7 +90,7 @@ class ClientsService:
         seconds = parse(clients_pb2.BusyKeysRequest, body).seconds
         if not 1 <= seconds <= COUNT_SECONDS_MAX:
             raise errors.RequestError(
-                f"keydeck: seconds must be from 1 to {COUNT_SECONDS_MAX}",
+                f"keydeck: seconds must be from 1 to {COUNT_SECONDS_MAX}, not {seconds}",
                 errors.Code.INVALID_ARGUMENT,
             )
 
@@ -111,7 +111,11 @@ class ClientsService:
                 "keydeck: this is your own connection; you can only disconnect other clients",
                 errors.Code.INVALID_ARGUMENT,
             )
-        self._log.warn("disconnecting a client on request", remote=address, by=self._user(call))
+        self._log.warn(
+            "disconnecting a client at an administrator's request",
+            remote=address,
+            by=self._user(call),
+        )
         connection.abort()
         return b""
 
@@ -124,13 +128,17 @@ class ClientsService:
             if stream.stream_id == request.stream_id and request.watch_id in watches.watchers:
                 self._hub.cancel(watches, request.watch_id)
                 self._log.warn(
-                    "cancelled a watch on request",
+                    "cancelled a client's watch at an administrator's request",
                     remote=request.address,
                     watch_id=request.watch_id,
                     by=self._user(call),
                 )
                 return b""
-        raise errors.RequestError("keydeck: there is no such watch", errors.Code.NOT_FOUND)
+        raise errors.RequestError(
+            f"keydeck: there is no such watch: client {request.address} has no watch "
+            f"{request.watch_id} on stream {request.stream_id}",
+            errors.Code.NOT_FOUND,
+        )
 
     def _connections(self) -> Iterator[Http2Connection]:
         for connection in self._traffic.connections:

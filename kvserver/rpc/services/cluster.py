@@ -40,10 +40,10 @@ class ClusterService:
     def methods(self, request_bytes_max: int) -> Iterator[Method]:
         unary: dict[str, UnaryHandler] = {
             "MemberList": self.member_list,
-            "MemberAdd": self._change(rpc_pb2.MemberAddRequest, self._add),
-            "MemberRemove": self._change(rpc_pb2.MemberRemoveRequest, self._remove),
-            "MemberUpdate": self._change(rpc_pb2.MemberUpdateRequest, self._update),
-            "MemberPromote": self._change(rpc_pb2.MemberPromoteRequest, self._promote),
+            "MemberAdd": self._change_handler(rpc_pb2.MemberAddRequest, self._add),
+            "MemberRemove": self._change_handler(rpc_pb2.MemberRemoveRequest, self._remove),
+            "MemberUpdate": self._change_handler(rpc_pb2.MemberUpdateRequest, self._update),
+            "MemberPromote": self._change_handler(rpc_pb2.MemberPromoteRequest, self._promote),
         }
         return self._interceptor.methods(PREFIX, unary, request_bytes_max)
 
@@ -63,8 +63,9 @@ class ClusterService:
 
     # -- changes: answered once they are applied here
 
-    def _change(self, message: type[Message], change: Work) -> UnaryHandler:
-        """Build the RPC handler of a membership change. Cancelling doesn't stop the change."""
+    def _change_handler(self, message: type[Message], change: Work) -> UnaryHandler:
+        """Build the RPC handler of a membership change. The change continues even if the client
+        cancels its call."""
 
         def handler(call: AnyCall, body: bytes) -> None:
             request = parse(message, body)

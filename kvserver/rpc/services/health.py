@@ -1,7 +1,7 @@
 """The standard gRPC health service, grpc.health.v1.Health (spec/wire-api.md §1.1).
 
-It knows only the empty service name. The status is SERVING, but can be configured to be NOT_SERVING
-during a defragmentation."""
+It accepts only the empty service name, which stands for the whole server. The status is SERVING,
+but can be configured to be NOT_SERVING during a defragmentation."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class HealthService:
             is_known = not _service_of(body)
             break
         else:
-            raise RpcError(Code.INTERNAL, "no message in the request")
+            raise RpcError(Code.INTERNAL, "grpc: the stream ended without a HealthCheckRequest")
         if not is_known:
             stream.send(_SERVICE_UNKNOWN)
             await asyncio.Event().wait()  # never returns; the stream stays open

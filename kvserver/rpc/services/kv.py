@@ -141,7 +141,7 @@ class KVService:
         if plain is not None and not self._applier.is_near_quota:
             identity = self._access.identity(call) if self._auth.is_enabled else NOBODY
             if identity is not NOBODY and plain.otherwise_get:
-                self._check_ranges(call, plain)
+                self._check_reads_for_old_etcd(call, plain)
             self._proposals.propose(Kind.TXN, plain, call, identity)
             return None
         arrived = self._times.now()
@@ -156,19 +156,20 @@ class KVService:
         if is_read_only:
             if txn_is_serializable(request):
                 return self._read_txn(call, request, arrived)
-            return self._read(call, lambda: self._read_txn(call, request, arrived))
+            return self._read_linearizable(call, lambda: self._read_txn(call, request, arrived))
         if self._membership.rules_version() < (3, 7):
             operations = (*request.success, *request.failure)
             if any(op.request_range.revision > 0 for op in operations):
-                # Wait for ReadIndex, because `_check_ranges` needs the current revisions.
-                return self._read(call, lambda: self._propose_txn(call, request))
+                # Wait for ReadIndex, because checking the reads needs the current revisions.
+                return self._read_linearizable(call, lambda: self._propose_txn(call, request))
         self._propose_txn(call, request)
         return None
 
     def _propose_txn(self, call: AnyCall, request: rpc_pb2.TxnRequest) -> None:
-        self._check_ranges(call, request)
+        self._check_reads_for_old_etcd(call, request)
         identity = self._access.identity(call)
-        # With authentication, an anonymous request needs no check: it is refused when applied.
+        # Skip the cost check for an anonymous request while authentication is enabled, because such
+        # a request is rejected when it is applied.
         if identity is not NOBODY or not self._auth.is_enabled:
             try:
                 check_txn_cost(self._store, request, self._txn_ops_max)
@@ -178,7 +179,9 @@ class KVService:
                 raise
         self._proposals.propose(Kind.TXN, request, call, identity)
 
-    def _check_ranges(self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn) -> None:
+    def _check_reads_for_old_etcd(
+        self, call: AnyCall, request: rpc_pb2.TxnRequest | PlainTxn
+    ) -> None:
         """If the cluster may have etcd members before 3.7, check the permissions and revisions of a
         transaction's reads before proposing it. Such members would apply the writes even if a read
         fails (spec/raft-wire.md W4)."""
@@ -197,7 +200,8 @@ class KVService:
         store = self._store
         try:
             self._access.permit(call, request)
-            # Also refuses an outdated token if the transaction is empty.
+            # Use the token's auth revision, so that `answer` rejects an outdated token even if the
+            # transaction is empty.
             auth_revision = self._access.identity(call).revision or self._auth.revision
         except errors.RequestError as error:
             self._times.note_failure(request, arrived, error)
@@ -246,7 +250,7 @@ class KVService:
             return self._read_range(call, request, arrived)
         if self._leadership.is_learner:
             raise errors.NotSupportedForLearner
-        return self._read(call, lambda: self._read_range(call, request, arrived))
+        return self._read_linearizable(call, lambda: self._read_range(call, request, arrived))
 
     def _answer_get(self, revision: int, result: bytes, body: bytes, arrived: float) -> bytes:
         """Answer a simple single-key Range request. `body` is the encoded request."""
@@ -260,7 +264,7 @@ class KVService:
             self._times.note_range(parse(rpc_pb2.RangeRequest, body), arrived, arrived, reply)
         return reply
 
-    def _read(self, call: AnyCall, answer: Callable[[], bytes | None]) -> bytes | None:
+    def _read_linearizable(self, call: AnyCall, answer: Callable[[], bytes | None]) -> bytes | None:
         """Wait until a linearizable read is allowed (ReadIndex), then call `answer` to build the
         response. Waiting reads resume one at a time, so that they don't block the event loop."""
 
@@ -305,7 +309,9 @@ class KVService:
             self._sliced_reads.run(cursor, call, answer)
             return None
         self._sliced_reads.start(cursor, call, answer)
-        self._turns.check_clock()  # such a read may have taken as long as a hundred others
+        # Check the time budget now, because this read may have taken as long as a hundred
+        # single-key reads.
+        self._turns.check_clock()
         return None
 
     def _check_auth_revision(self, revision: int) -> None:
@@ -356,11 +362,11 @@ class KVService:
                 return
             self._check_auth_revision(auth_revision)
             await failpoints.wait("beforeRangeStreamChunk")
-            if isinstance(chunk, list):
+            if isinstance(chunk, list):  # a list names the records to preload from disk
                 await self._read_ahead.wait(chunk)
             elif chunk:
                 stream.send(chunk)
                 chunk = None  # free it: the memory budget counts only the stream's copy
                 await stream.drain()
-            # A client that reads fast never makes `drain` wait.
+            # Let other requests run, because `drain` never waits if the client reads fast.
             await self._runtime.scheduler.requests.next_turn()

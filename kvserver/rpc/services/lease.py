@@ -110,8 +110,8 @@ class LeaseService:
         self._leader = leader
         self._authorize = authorize
         self._tasks = CallTasks()
-        self._listing = asyncio.Lock()
-        """Held while the leases are listed, which needs a copy of their IDs."""
+        self._listing_lock = asyncio.Lock()
+        """Lets only one request list the leases at a time, because each copies all lease IDs."""
         self._promotion: asyncio.Event | None = None
         self._forwards_ahead = 0
 
@@ -150,10 +150,12 @@ class LeaseService:
         """List the leases from this member's local state (spec/lease.md L1)."""
         parse(rpc_pb2.LeaseLeasesRequest, body)
         size = LISTED_LEASE_BYTES * len(self._lessor)
-        self._tasks.start(call, _within_budget, call, size, partial(self._list_leases, call))
+        self._tasks.start(
+            call, _respond_within_budget, call, size, partial(self._list_leases, call)
+        )
 
     async def _list_leases(self, call: AnyCall) -> bytes:
-        async with self._listing:
+        async with self._listing_lock:
             ids = self._lessor.leases()
             parts = [self._header(self._store.revision)]
             for first in range(0, len(ids), LISTED_PER_STEP):
@@ -175,15 +177,19 @@ class LeaseService:
         keys = self._lessor.keys(request.ID) if request.keys else ()
         size = len(keys) * len(keys[0]) if keys else 0  # an estimate
         self._tasks.start(
-            call, _within_budget, call, size, partial(self._time_to_live_later, call, request)
+            call,
+            _respond_within_budget,
+            call,
+            size,
+            partial(self._time_to_live_later, call, request),
         )
         return None
 
     def _time_to_live(self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest) -> bytes:
         ttl, granted = self._lessor.time_to_live(request.ID, self._runtime.clock.monotonic())
-        return self._describe(call, request, ttl, granted)
+        return self._time_to_live_response(call, request, ttl, granted)
 
-    def _describe(
+    def _time_to_live_response(
         self, call: AnyCall, request: rpc_pb2.LeaseTimeToLiveRequest, ttl: int, granted: int
     ) -> bytes:
         lease_id = request.ID
@@ -205,22 +211,23 @@ class LeaseService:
                 if answer is not None:
                     if request.keys:
                         await self._reads.readable()
-                        await self._turn_to_list()
+                        await self._wait_for_listing_turn()
                         if not self._lessor.exists(request.ID):
-                            return self._describe(call, request, ttl=-1, granted=0)
-                    return self._describe(call, request, answer.TTL, answer.grantedTTL)
+                            return self._time_to_live_response(call, request, ttl=-1, granted=0)
+                    return self._time_to_live_response(call, request, answer.TTL, answer.grantedTTL)
             await self._wait_until_primary()
             await self._wait_until_applied()
             await failpoints.wait("beforeLookupWhenLeaseTimeToLive")
             if request.keys:
-                await self._turn_to_list()
+                await self._wait_for_listing_turn()
             return self._time_to_live(call, request)
         except NotPrimary:
             raise errors.LeaderChanged from None
 
-    async def _turn_to_list(self) -> None:
-        """Wait until a lease's keys may be listed. Only one request lists keys in each turn."""
-        async with self._listing:
+    async def _wait_for_listing_turn(self) -> None:
+        """Wait until a lease's keys may be listed. Only one request lists keys in each turn of the
+        event loop, so that long lists don't block the loop."""
+        async with self._listing_lock:
             await self._runtime.scheduler.requests.next_turn()
 
     # -- renewals
@@ -234,7 +241,7 @@ class LeaseService:
             async for first in stream:
                 bodies = [first]
                 if isinstance(stream, StreamingCall):
-                    bodies += stream.take_received(self._read_ahead_max())
+                    bodies += stream.take_received(self._extra_keep_alives_max())
                 if self._lessor.is_primary:
                     began = self._runtime.clock.monotonic()
                     # `_renew_at_once` returns the keep-alives that it could not answer.
@@ -242,7 +249,7 @@ class LeaseService:
                         if isinstance(stream, StreamingCall) and self._must_pause(began, body):
                             await stream.next_turn(STEP_SECONDS)
                             began = self._runtime.clock.monotonic()
-                        stream.send(await self._answer(stream, body))
+                        stream.send(await self._answer_keep_alive(stream, body))
                 else:
                     await self._forward_together(stream, bodies)
                 if not stream.writable:
@@ -250,7 +257,7 @@ class LeaseService:
         finally:
             self._guard.discard(stream)
 
-    def _read_ahead_max(self) -> int:
+    def _extra_keep_alives_max(self) -> int:
         """Return how many more keep-alives of a stream may join the first one in a batch."""
         if not self._lessor.is_primary:
             return min(FORWARDS_PER_STREAM_MAX - 1, FORWARDS_AHEAD_MAX - self._forwards_ahead)
@@ -260,14 +267,15 @@ class LeaseService:
     async def _forward_together(self, stream: AnyStream, bodies: list[bytes]) -> None:
         """Forward keep-alives concurrently, and answer them in order. If they were sent to a busy
         leader one at a time, a client with a few hundred leases would lose its leases."""
-        # A variable for a task would form a reference cycle with the traceback of its error.
+        # Keep the tasks only in a list, because a local variable would form a reference cycle with
+        # the traceback of a task's error.
         ahead: list[asyncio.Task[bytes]] = []
         for body in bodies[1:]:
-            ahead.append(self._runtime.loop.create_task(self._answer(stream, body)))
-            ahead[-1].add_done_callback(_read_error)
+            ahead.append(self._runtime.loop.create_task(self._answer_keep_alive(stream, body)))
+            ahead[-1].add_done_callback(_retrieve_error)
         self._forwards_ahead += len(bodies) - 1
         try:
-            stream.send(await self._answer(stream, bodies[0]))
+            stream.send(await self._answer_keep_alive(stream, bodies[0]))
             while ahead:
                 stream.send(await ahead.pop(0))
         finally:
@@ -275,10 +283,11 @@ class LeaseService:
             while ahead:
                 ahead.pop().cancel()
 
-    async def _answer(self, stream: AnyStream, body: bytes) -> bytes:
+    async def _answer_keep_alive(self, stream: AnyStream, body: bytes) -> bytes:
         """Handle an encoded keep-alive, and return the encoded response."""
         request = await self._interceptor.parse_message(stream, rpc_pb2.LeaseKeepAliveRequest, body)
-        header = self._header(self._store.revision)  # before the renewal (K5)
+        # The header must have the revision from before the renewal (spec/lease.md K5).
+        header = self._header(self._store.revision)
         ttl = await self._renew(stream, request.ID)
         return header + rpc_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=ttl).SerializeToString()
 
@@ -287,7 +296,7 @@ class LeaseService:
         return (
             self._lessor.is_primary
             and self._leadership.is_active_leader(now)
-            and not self._is_pending(Kind.LEASE_REVOKE, 0, self._node.committed)
+            and not self._may_be_committed(Kind.LEASE_REVOKE, 0, self._node.committed)
             and not failpoints.is_armed("beforeCheckpointInLeaseRenew")
         )
 
@@ -316,8 +325,8 @@ class LeaseService:
         return bodies[len(answers) :]
 
     def _must_pause(self, began: float, body: bytes) -> bool:
-        """Whether a batch of keep-alives must let other work run. That is so if the batch has used
-        up its turn and the permission check for `body` may be slow.
+        """Whether a batch of keep-alives must let other work run. That is so if the batch has run
+        for longer than `STEP_SECONDS` and the permission check for `body` may be slow.
 
         A cheap check never causes a pause. Otherwise a leader that lacks CPU time would answer too
         few keep-alives."""
@@ -352,8 +361,9 @@ class LeaseService:
         """Renew a lease on this member, without forwarding. Return the lease's TTL, or 0 if the
         lease doesn't exist. Return None if this member isn't sure that it is the leader. Raises
         `RequestError`, for example if a wait for the other members times out."""
-        # Another member may already have applied the lease's revocation.
-        if self._is_pending(Kind.LEASE_REVOKE, lease_id, self._node.committed):
+        # Wait for a pending revocation of the lease, because another member may already have
+        # applied it.
+        if self._may_be_committed(Kind.LEASE_REVOKE, lease_id, self._node.committed):
             with suppress(errors.RequestError):
                 await self._wait_until_applied()
         await failpoints.wait("beforeCheckpointInLeaseRenew")
@@ -376,7 +386,7 @@ class LeaseService:
                 return ttl
             if ttl is None:
                 await self._wait_until_renewable(lease_id)
-            elif self._apply_loop.applied_index < known_index and self._is_pending(
+            elif self._apply_loop.applied_index < known_index and self._may_be_committed(
                 Kind.LEASE_GRANT, lease_id, self._apply_loop.applied_index
             ):
                 await self._wait_until_applied()  # the grant may not be applied yet (K7)
@@ -427,7 +437,7 @@ class LeaseService:
         """Whether the cluster may have committed Raft entries that this member hasn't applied."""
         return bool(self._node.observable_commit_index > self._apply_loop.applied_index)
 
-    def _is_pending(self, kind: Kind, lease_id: int, after: int) -> bool:
+    def _may_be_committed(self, kind: Kind, lease_id: int, after: int) -> bool:
         """Whether an entry of `kind` for a lease may have been committed after the Raft index
         `after`. A `lease_id` of 0 matches all leases.
 
@@ -447,12 +457,14 @@ class LeaseService:
             self._authorize(call, access, keys)
 
 
-def _read_error(task: asyncio.Task[bytes]) -> None:
+def _retrieve_error(task: asyncio.Task[bytes]) -> None:
     if not task.cancelled():
-        task.exception()  # its stream may have ended, and an unread error stops the member
+        # Retrieve the task's error, because the stream may have ended, and an error that is never
+        # retrieved stops the member.
+        task.exception()
 
 
-async def _within_budget(
+async def _respond_within_budget(
     call: AnyCall, size: int, respond: Callable[[], Awaitable[bytes]]
 ) -> bytes:
     """Build a response of about `size` bytes when the memory budget has room for it."""

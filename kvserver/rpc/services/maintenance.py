@@ -74,7 +74,7 @@ class MaintenanceService:
         self._access = access
         self._changes = changes
         self._health = health
-        self._defragmenting: list[AnyCall] = []
+        self._defragment_calls: list[AnyCall] = []
         self._tasks = CallTasks()
         self._hashing = asyncio.Lock()
 
@@ -131,8 +131,8 @@ class MaintenanceService:
         """Defragment the database without blocking other requests. If a defragmentation is already
         running, the call only waits for it to finish."""
         parse(rpc_pb2.DefragmentRequest, body)
-        self._defragmenting.append(call)
-        if len(self._defragmenting) == 1:
+        self._defragment_calls.append(call)
+        if len(self._defragment_calls) == 1:
             if self._health is not None:
                 self._health.set_serving(False)
             self._defragmenter.run(self._defragmented)
@@ -140,8 +140,8 @@ class MaintenanceService:
     def _defragmented(self, failure: str) -> None:
         if self._health is not None:
             self._health.set_serving(True)
-        calls = self._defragmenting
-        self._defragmenting = []
+        calls = self._defragment_calls
+        self._defragment_calls = []
         for call in calls:
             if failure:
                 call.fail(errors.Code.UNKNOWN, failure)
@@ -172,7 +172,8 @@ class MaintenanceService:
         self._tasks.start(call, self._hash_in_turn, call)
 
     async def _hash_in_turn(self, call: AnyCall) -> bytes:
-        async with self._hashing:  # each hash takes one of LMDB's 126 reader slots
+        # Compute one hash at a time, because each takes one of LMDB's 126 reader slots.
+        async with self._hashing:
             return await LocalCall(call.metadata, call.remote).call_handler(self._start_hash, b"")
 
     def _start_hash(self, call: AnyCall, body: bytes) -> None:

@@ -75,7 +75,8 @@ class ReflectionService:
                     Code.INTERNAL, "grpc: the request is not a ServerReflectionRequest"
                 ) from error
             stream.send(self.answer(request).SerializeToString())
-            del request  # it can be many times as large as `body`
+            # Free the parsed request before the wait, because it can be much larger than `body`.
+            del request
             await stream.drain()
 
     def answer(

@@ -28,8 +28,8 @@ from kvserver.transport import Method
 
 PATH = "/etcdserverpb.Maintenance/Snapshot"
 STALL_SECONDS = 120.0
-"""How long a client may stop reading a backup. The backup's temporary file takes disk space that a
-defragmentation may need."""
+"""A backup fails if its client stops reading for this long, because its temporary file takes disk
+space that a defragmentation may need."""
 T = TypeVar("T")
 
 
@@ -101,7 +101,8 @@ class SnapshotService:
                     await self._build(builder, file)
             await self._send(stream, builder, file)
         finally:
-            # Close only after the thread has finished, so that the descriptor isn't reused before.
+            # Close the file in the thread, after its pending reads and writes. Otherwise they could
+            # access another file that has reused the descriptor.
             self._thread.submit(file.close)
 
     async def _build(self, builder: ImageBuilder, file: SpoolFile) -> None:

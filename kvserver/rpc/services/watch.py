@@ -101,17 +101,21 @@ class WatchService:
                 counted_bytes = watches.state.key_bytes
                 if not stream.writable:
                     await stream.drain()
-            if not stream.done:  # half-closed (W13): now only the guard or a cancel ends it
+            # The client has stopped sending. Keep the stream open until it is cancelled or the
+            # leader is lost (spec/watch.md W13).
+            if not stream.done:
                 await ended
         finally:
             stream.remote.request_bytes -= counted_bytes
 
     async def _handle(self, stream: AnyStream, watches: WatchStream, body: bytes) -> None:
-        """Handle one request. Its parsed form, which can be much larger, is freed on return."""
+        """Parse and handle one watch request. This is a separate method so that the parsed request,
+        which can be much larger than `body`, is freed before the stream waits again."""
         await self._interceptor.wait_for_token(stream)
         request = await self._interceptor.parse_message(stream, rpc_pb2.WatchRequest, body)
         if not watches.state.watchers:
-            with suppress(InvalidAuthToken):  # then no watch is created
+            # Ignore an invalid token here, because `watches.request` then rejects the watch.
+            with suppress(InvalidAuthToken):
                 self._interceptor.end_when_revoked(stream, watches.restrict)
         began = self._hub.timer.now()
         watches.request(request)

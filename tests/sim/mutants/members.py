@@ -90,7 +90,7 @@ def watch_past_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
         watcher.next_revision = max(watcher.next_revision, self._history.compact_revision)
         return False
 
-    monkeypatch.setattr(WatchHub, "_ended_by_compaction", skip)
+    monkeypatch.setattr(WatchHub, "_cancel_if_compacted", skip)
 
 
 def returning_lease(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,7 +27,7 @@ def waits_only_for_the_direct_predecessor(monkeypatch: pytest.MonkeyPatch) -> No
 
     async def wait(self: lock_queue.LockQueue, call: Any, participant: Any) -> Any:
         order = lock_queue.rpc_pb2.RangeRequest.DESCEND
-        request = lock_queue._ranked(
+        request = lock_queue._first_by_create_revision(
             participant.prefix, order, max_create_revision=participant.revision - 1
         )
         response = await self.client.range_(call, request)

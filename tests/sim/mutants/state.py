@@ -88,7 +88,7 @@ def sends_progress_before_earlier_events(monkeypatch: pytest.MonkeyPatch) -> Non
     def progress(self: WatchStream) -> None:
         self._respond(rpc_pb2.WatchResponse(watch_id=BROADCAST_ID))
 
-    monkeypatch.setattr(WatchStream, "_progress", progress)
+    monkeypatch.setattr(WatchStream, "_answer_progress_request", progress)
 
 
 def flushes_the_applied_index_without_its_changes(monkeypatch: pytest.MonkeyPatch) -> None:
