@@ -39,7 +39,7 @@ class EntryCache:
     def __init__(self) -> None:
         self._entries: Sequence[Entry] = ()
         self._encoded: list[bytes] = []
-        self._framed: Sequence[bytes] | None = None
+        self._framed_entries: Sequence[bytes] | None = None
         self._commit = 0
         self._frame = b""
 
@@ -59,8 +59,8 @@ class EntryCache:
     def frame(self, entries: Sequence[bytes], commit: int) -> bytes:
         """Return a `msgapp` stream frame that contains `entries` and the commit index. `entries`
         must be the value that `encode` returned last."""
-        if entries is not self._framed or commit != self._commit:
-            self._framed = entries
+        if entries is not self._framed_entries or commit != self._commit:
+            self._framed_entries = entries
             self._commit = commit
             pack = LENGTH.pack
             parts = [_ENTRIES, pack(len(entries))]
@@ -142,7 +142,7 @@ class MessageReader:
         end = 0
         size = len(data)
         while size - offset >= LENGTH.size:
-            length = _length(data, offset)
+            length = _read_length(data, offset)
             end = offset + LENGTH.size + length
             if end > size:
                 break
@@ -199,7 +199,7 @@ class AppendReader:
         incomplete, return None and the minimum size that `data` must reach."""
         if len(data) < offset + LENGTH.size:
             return None, offset + LENGTH.size
-        end = offset + LENGTH.size + _length(data, offset)
+        end = offset + LENGTH.size + _read_length(data, offset)
         if len(data) < end:
             return None, end
         message = decode_message(data[offset + LENGTH.size : end])
@@ -208,8 +208,10 @@ class AppendReader:
         return message, end
 
     def _entries(self, data: bytes, offset: int) -> tuple[Message | None, int]:
-        """Like `_append`, for a frame that has only entries."""
-        # Hot path: `_length` is inlined, because a call takes 1 us with cold caches.
+        """Decode an ENTRIES frame into an APPEND message. Return the message and the offset of the
+        frame's end. If the frame is incomplete, return None and the minimum size that `data` must
+        reach."""
+        # Hot path: `_read_length` is inlined, because a call takes 1 us with cold caches.
         size = len(data)
         unpack = LENGTH.unpack_from
         if size < offset + LENGTH.size:
@@ -229,7 +231,7 @@ class AppendReader:
                 return None, entry_start
             length = unpack(data, offset)[0]
             if length > PEER_FRAME_BYTES_MAX:
-                raise _too_long()
+                raise _frame_too_long()
             offset = entry_start + length
             bodies.append(data[entry_start:offset])
         if size < offset + LENGTH.size:
@@ -245,12 +247,12 @@ class AppendReader:
         return message, offset + LENGTH.size
 
 
-def _length(data: bytes, offset: int) -> int:
+def _read_length(data: bytes, offset: int) -> int:
     length: int = LENGTH.unpack_from(data, offset)[0]
     if length > PEER_FRAME_BYTES_MAX:
-        raise _too_long()
+        raise _frame_too_long()
     return length
 
 
-def _too_long() -> MalformedMessage:
+def _frame_too_long() -> MalformedMessage:
     return MalformedMessage("rafthttp: error limit exceeded")

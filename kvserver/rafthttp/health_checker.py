@@ -17,7 +17,8 @@ from kvserver.rafthttp.peer import Peer
 
 
 class HealthChecker:
-    """Requests the current time from every peer, every few seconds."""
+    """Requests the current time from every peer, every few seconds. Logs a warning if a peer is
+    unreachable or its clock differs from this member's clock."""
 
     def __init__(
         self,
@@ -53,6 +54,8 @@ class HealthChecker:
                 self.report()
 
     async def probe(self, peer: Peer) -> None:
+        """Measure the round-trip time and the clock drift of `peer`. The drift or the error is
+        stored for `report`."""
         self._errors.pop(peer.id, None)
         self._drifts.pop(peer.id, None)
         try:

@@ -50,7 +50,7 @@ class PeerResponse(NamedTuple):
 
 
 class HttpConnection(asyncio.Protocol):
-    """A connection with one request at a time."""
+    """An HTTP/1.1 connection to another member. It carries one request at a time."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_head: HeadHandler | None = None) -> None:
         self.response: asyncio.Future[PeerResponse] = loop.create_future()
@@ -80,8 +80,8 @@ class HttpConnection(asyncio.Protocol):
     def awaits_response(self) -> bool:
         return not (self._is_complete or self._is_lost)
 
-    def skip_request(self) -> None:
-        """Make a new connection reusable without a first request."""
+    def mark_idle(self) -> None:
+        """Mark a new, unused connection as idle, so that a later request can use it."""
         self._is_complete = True
         self._is_keep_alive = not self.received_bytes
 
@@ -101,7 +101,7 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.received_bytes += len(data)
-        if self._is_complete:  # no request is open
+        if self._is_complete:  # the peer sent data without a request
             self._is_complete = False
             if self.transport is not None:
                 self.transport.abort()
@@ -111,13 +111,14 @@ class HttpConnection(asyncio.Protocol):
         except httptools.HttpParserUpgrade:
             self.fail(PeerUnreachable("the peer tried to switch protocols; expected HTTP/1.1"))
         except httptools.HttpParserError as error:
-            # A callback's exception comes wrapped: pass on the error of the body's receiver.
+            # httptools wraps the exceptions of our callbacks, so report the original exception.
             cause = error.__context__
             self.fail(cause if isinstance(cause, KeydeckError) else PeerUnreachable(str(error)))
 
     def connection_lost(self, error: Exception | None) -> None:
         self._is_lost = True
-        # Garbage collections are rare, so a reference cycle would keep the TLS buffers for hours.
+        # Break the reference cycle with the parser. Garbage collections are rare, so the cycle
+        # would keep the TLS buffers in memory for hours.
         self._parser = httptools.HttpResponseParser(None)
         self.resume_writing()
         self._set_error(PeerUnreachable(str(error) if error else "the connection was closed"))
@@ -125,7 +126,8 @@ class HttpConnection(asyncio.Protocol):
     def _set_error(self, error: BaseException) -> None:
         if not self.response.done():
             self.response.set_exception(error)
-            self.response.exception()  # no task awaits it after a failed dial; asyncio would log it
+            # Mark the error as retrieved, because asyncio logs errors that no task awaits.
+            self.response.exception()
 
     def fail(self, error: BaseException) -> None:
         self._set_error(error)
@@ -133,7 +135,7 @@ class HttpConnection(asyncio.Protocol):
             self.transport.abort()
 
     def close(self) -> None:
-        """Close the connection; its response is no longer needed."""
+        """Close the connection, and cancel the wait for its response."""
         self.response.cancel()
         if not self.response.cancelled():  # it already had a result or an error
             self.response = cancelled_future(self._loop)
@@ -155,7 +157,9 @@ class HttpConnection(asyncio.Protocol):
             return
         self._body_bytes += len(body)
         if self._body_bytes > RESPONSE_BYTES_MAX:
-            raise PeerUnreachable(f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
+            raise PeerUnreachable(
+                f"the peer's response exceeds the limit of {RESPONSE_BYTES_MAX} bytes"
+            )
         self._body.append(body)
 
     def on_message_complete(self) -> None:
@@ -193,7 +197,8 @@ class HttpConnection(asyncio.Protocol):
 
 
 class HttpClient:
-    """Dials other members, with TLS where their URL says https."""
+    """Sends HTTP requests to other members, and keeps idle connections for reuse. Uses TLS for
+    `https` and `unixs` URLs."""
 
     def __init__(
         self,
@@ -218,7 +223,7 @@ class HttpClient:
 
     async def open(self, url: str, on_head: HeadHandler | None = None) -> HttpConnection:
         """Open a connection to the member at `url`. Raises `PeerUnreachable`."""
-        parts = _split(url)
+        parts = _parse_url(url)
 
         def new_connection() -> HttpConnection:
             return HttpConnection(self._loop, on_head)
@@ -266,10 +271,12 @@ class HttpClient:
         return await self._resolver.addresses_of(host)
 
     async def _start_tls(self, connection: HttpConnection, host: str) -> None:
-        """Secure a new connection, or close it and raise `OSError` or `ValueError`.
+        """Run the TLS handshake on a new connection. If that fails, close the connection and raise
+        `OSError` or `ValueError`.
 
-        The handshake has a longer timeout than the dial, because it waits in a busy member's accept
-        queue. An abandoned connection stays in that queue and delays the next attempt."""
+        The handshake has a longer timeout than the dial, because a busy member is slow to accept
+        connections. Giving up early wouldn't help: the abandoned connection would stay in the
+        member's accept queue, and delay the next attempt."""
         plain = connection.transport
         assert plain is not None
         try:
@@ -285,10 +292,14 @@ class HttpClient:
                 raise ConnectionError("the connection was closed")
             connection.transport = secure
             if not self._is_allowed(secure):
-                raise ConnectionError("the peer's certificate is revoked or has no allowed name")
+                raise ConnectionError(
+                    "the peer's certificate is revoked or has no allowed name; check "
+                    "--peer-crl-file, --peer-cert-allowed-cn and --peer-cert-allowed-hostname"
+                )
         except BaseException:
             connection.close()
-            connection.connection_lost(None)  # the loop omits this call during a handshake
+            # Call this here, because the event loop doesn't call it during a handshake.
+            connection.connection_lost(None)
             raise
 
     def _context(self) -> ssl.SSLContext:
@@ -340,11 +351,12 @@ class HttpClient:
             raise PeerUnreachable(f"{method} {url}{path}: timed out") from None
 
     async def _connect(self, url: str, queue: str) -> HttpConnection:
-        """Open a connection for a short request, or take one that became idle during the wait for
-        a slot in `queue`. Raises `PeerUnreachable` or `TimeoutError`.
+        """Return a connection for a short request. Raises `PeerUnreachable` or `TimeoutError`.
 
-        The slots limit concurrent dials. Without them, a burst of TLS handshakes times out in a
-        busy member's accept queue, and the retries keep that queue full, also for raft's streams.
+        At most `PEER_DIALS_MAX` requests with the same `queue` name dial at once. The other
+        requests wait, and then reuse an idle connection if there is one. Without this limit, a
+        burst of TLS handshakes would time out at a busy member. The retries would then keep its
+        accept queue full, so that raft's streams couldn't connect either.
 
         A dial continues if its request is cancelled. Otherwise a handshake that is slower than the
         requests' timeout would never complete."""
@@ -369,12 +381,12 @@ class HttpClient:
             dial.add_done_callback(partial(self._keep_unused, url))
             raise
         finally:
-            del dial  # it would form a reference cycle with the traceback of its error
+            del dial  # avoid a reference cycle between the task and its error's traceback
 
     def _keep_unused(self, url: str, dial: asyncio.Task[HttpConnection]) -> None:
         """Keep a new connection for reuse, after the request that needed it was cancelled."""
         if not dial.cancelled() and dial.exception() is None:
-            dial.result().skip_request()
+            dial.result().mark_idle()
             self._keep_idle(url, dial.result())
 
     async def _round_trip(
@@ -385,7 +397,8 @@ class HttpClient:
             async with asyncio.timeout(seconds_max):
                 response = await connection.response
         except asyncio.CancelledError:
-            self._keep_idle(url, connection)  # reconnecting would cost a busy member a handshake
+            # Keep the connection, because a new one would cost a busy member a TLS handshake.
+            self._keep_idle(url, connection)
             raise
         except BaseException:
             connection.close()
@@ -394,9 +407,10 @@ class HttpClient:
         return response
 
     def _take_idle(self, url: str) -> HttpConnection | None:
-        """Return the idle connection to `url` that was used last and is still open."""
-        for connection in reversed(self._idle_to(url)):
-            if connection.awaits_response:  # to a cancelled request
+        """Take the most recently used connection to `url` out of the idle pool. Return None if no
+        connection is ready for a request."""
+        for connection in reversed(self._idle_connections_to(url)):
+            if connection.awaits_response:  # a cancelled request hasn't been answered yet
                 continue
             _, timer = self._idle.pop(connection)
             timer.cancel()
@@ -408,7 +422,7 @@ class HttpClient:
     def _keep_idle(self, url: str, connection: HttpConnection) -> None:
         """Keep an idle connection for reuse. It is closed before etcd's idle timeout would close it
         (spec/peer.md §3.4)."""
-        is_full = len(self._idle_to(url)) >= PEER_IDLE_PER_URL_MAX
+        is_full = len(self._idle_connections_to(url)) >= PEER_IDLE_PER_URL_MAX
         may_be_reused = connection.is_reusable or connection.awaits_response
         if self._is_stopped or is_full or not may_be_reused:
             connection.close()
@@ -416,7 +430,7 @@ class HttpClient:
             timer = self._loop.call_later(PEER_IDLE_SECONDS_MAX, self._close_idle, connection)
             self._idle[connection] = url, timer
 
-    def _idle_to(self, url: str) -> list[HttpConnection]:
+    def _idle_connections_to(self, url: str) -> list[HttpConnection]:
         return [connection for connection, (idle_url, _) in self._idle.items() if idle_url == url]
 
     def _close_idle(self, connection: HttpConnection) -> None:
@@ -441,7 +455,8 @@ class HttpClient:
         response_seconds: float,
         stall_seconds: float = SNAPSHOT_STALL_SECONDS,
     ) -> PeerResponse:
-        """POST a chunked body. No chunk may be empty. Raises `PeerUnreachable`."""
+        """Send `chunks` as the body of a POST request, and return the response. The chunks must not
+        be empty, because an empty chunk ends the body. Raises `PeerUnreachable`."""
         head = request_head(url, "POST", path, {**headers, "Transfer-Encoding": "chunked"})
         connection = await self.open(url)
         try:
@@ -455,12 +470,14 @@ class HttpClient:
             async with asyncio.timeout(response_seconds):
                 return await connection.response
         except TimeoutError:
-            raise PeerUnreachable(f"POST {url}{path}: no response") from None
+            raise PeerUnreachable(
+                f"POST {url}{path}: timed out; the peer stopped reading or didn't respond"
+            ) from None
         finally:
             connection.close()
 
 
-def _split(url: str) -> SplitResult:
+def _parse_url(url: str) -> SplitResult:
     """Parse a peer URL. Raises `PeerUnreachable` if it is invalid."""
     try:
         return urlsplit(url)
@@ -470,7 +487,7 @@ def _split(url: str) -> SplitResult:
 
 def request_head(url: str, method: str, path: str, headers: Mapping[str, str]) -> bytes:
     """Encode a request's first line and headers. Raises `PeerUnreachable` for an invalid URL."""
-    host = _split(url).netloc or "localhost"
+    host = _parse_url(url).netloc or "localhost"
     lines = [f"{method} {path} HTTP/1.1", f"Host: {host}"]
     lines += [f"{name}: {value}" for name, value in headers.items()]
     return "\r\n".join([*lines, "", ""]).encode()

@@ -12,7 +12,7 @@ from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 CLUSTER_VERSION_MIN = "3.0.0"
 """The oldest cluster version that this member tells its peers it is compatible with. All etcd
 releases send the same value."""
-NO_VERSION = "2.0.0"
+VERSION_WITHOUT_HEADER = "2.0.0"
 """The version that is assumed for a peer whose request has no version header."""
 
 
@@ -26,7 +26,7 @@ class PeerRequestRejected(Exception):
 
 
 class Identity(NamedTuple):
-    """The identity that this member sends to others."""
+    """The IDs and peer URLs with which this member identifies itself to other members."""
 
     member_id: int
     cluster_id: int
@@ -56,8 +56,10 @@ class Identity(NamedTuple):
     def check(self, headers: Mapping[str, str]) -> None:
         """Check the version and the cluster ID of a request (spec/peer.md §2). Raises
         `PeerRequestRejected`."""
-        peer_version = minor_version(headers.get("x-server-version", NO_VERSION))
-        peer_version_min = minor_version(headers.get("x-min-cluster-version", NO_VERSION))
+        peer_version = minor_version(headers.get("x-server-version", VERSION_WITHOUT_HEADER))
+        peer_version_min = minor_version(
+            headers.get("x-min-cluster-version", VERSION_WITHOUT_HEADER)
+        )
         if peer_version is None or peer_version_min is None:
             raise PeerRequestRejected(412, "incompatible version")
         if peer_version < (3, 0) or peer_version_min > OWN_MINOR:

@@ -23,7 +23,7 @@ from kvserver.version import OWN_MINOR, SERVER_VERSION, minor_version
 CLUSTER_VERSION_MIN = (3, 0)
 UNCONFIRMED_HEADER = "x-keydeck-unconfirmed"
 """Marks a response to `/members` whose list may be wrong (`Membership.is_unconfirmed`)."""
-NOT_FETCHED = (
+FETCH_FAILED = (
     "cannot fetch cluster info from peer urls: "
     "could not retrieve cluster information from the given URLs"
 )
@@ -40,16 +40,19 @@ class JoinedCluster(NamedTuple):
 def fetch_members(
     url: str, timeout_seconds: float, tls: ClientTls | None
 ) -> tuple[int, tuple[Member, ...]]:
-    """The cluster ID and the members, as the member at `url` reports them. Raises
+    """Request the cluster ID and the member list from the member at `url`. Raises
     `PeerUnreachable`."""
     cluster = members_of(fetch(url, "/members", timeout_seconds, tls))
     if cluster is None:
-        raise PeerUnreachable("the response is not a list of members")
+        raise PeerUnreachable(
+            "the response to GET /members is not a member list; check that the URL is a peer URL"
+        )
     return cluster
 
 
 def members_of(response: PeerResponse) -> tuple[int, tuple[Member, ...]] | None:
-    """The cluster ID and the members in a response to `/members`; None if it is malformed."""
+    """Parse a response to `GET /members` into the cluster ID and the member list. Return None if
+    the response is malformed."""
     try:
         members = tuple(map(member_of, JsonObject.parse_list(response.body)))
         return parse_id(response.headers.get("x-etcd-cluster-id", "")), members
@@ -89,7 +92,7 @@ def join(
     for member_name, urls in cluster.items():
         if member_name != name:
             other_urls.extend(urls)
-    cluster_id, members = _await_members(other_urls, tls)
+    cluster_id, members = _fetch_members_with_retries(other_urls, tls)
     joined = match_members(name, cluster, cluster_id, members)
     _check_versions([member for member in joined.members if member.id != joined.member_id], tls)
     learners = [member for member in joined.members if member.is_learner]
@@ -101,12 +104,17 @@ def join(
     return joined
 
 
-def _await_members(urls: Sequence[str], tls: ClientTls | None) -> tuple[int, tuple[Member, ...]]:
-    """Repeat `fetch_members` until one of `urls` responds. Peers reject this member's certificate
-    until its DNS name resolves, which on Kubernetes can be after its start."""
+def _fetch_members_with_retries(
+    urls: Sequence[str], tls: ClientTls | None
+) -> tuple[int, tuple[Member, ...]]:
+    """Call `fetch_members` until one of `urls` responds. Raises `FatalError` after
+    `JOIN_SECONDS_MAX`.
+
+    Retries are needed on Kubernetes, where this member's DNS name may not resolve yet. Until the
+    name resolves, the peers reject this member's certificate."""
     if not urls:
         raise FatalError(
-            f"{NOT_FETCHED} (this member has no data, and --initial-cluster names no other member)"
+            f"{FETCH_FAILED} (this member has no data, and --initial-cluster names no other member)"
         )
     clock = SystemClock()
     deadline = clock.monotonic() + JOIN_SECONDS_MAX
@@ -118,7 +126,7 @@ def _await_members(urls: Sequence[str], tls: ClientTls | None) -> tuple[int, tup
             except PeerUnreachable as error:
                 reasons[url] = str(error) if url in str(error) else f"{url}: {error}"
         clock.sleep(JOIN_RETRY_SECONDS)
-    raise FatalError(f"{NOT_FETCHED} ({'; '.join(reasons.values())})")
+    raise FatalError(f"{FETCH_FAILED} ({'; '.join(reasons.values())})")
 
 
 def _check_versions(others: Sequence[Member], tls: ClientTls | None) -> None:
@@ -136,8 +144,8 @@ def _check_versions(others: Sequence[Member], tls: ClientTls | None) -> None:
     if not versions or min(versions) < lowest or max(versions) > highest:
         listed = ", ".join(f"{major}.{minor}" for major, minor in sorted(versions)) or "not decided"
         raise FatalError(
-            f"incompatible with current running cluster: its version is {listed}, this is "
-            f"{SERVER_VERSION}"
+            f"incompatible with current running cluster: the cluster version is {listed}, "
+            f"and this member's version is {SERVER_VERSION}"
         )
 
 
@@ -157,7 +165,8 @@ def _cluster_version(body: bytes) -> tuple[int, int] | None:
 def _first_responses(
     members: Iterable[Member], path: str, tls: ClientTls | None
 ) -> Iterator[bytes]:
-    """Request `path` from each member, and yield the body of its first successful response."""
+    """Request `path` from each member, and yield one response body for each member that responds. A
+    member's peer URLs are tried in order."""
     for member in members:
         for url in member.peer_urls:
             try:

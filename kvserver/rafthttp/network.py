@@ -5,7 +5,7 @@ Messages to unknown members are dropped silently, except snapshots: the result o
 reported to raft. Nothing here blocks raft or calls it from within `send`.
 
 A *remote* (spec/peer.md §3.4) is a sender that the membership doesn't contain yet, because this
-member lags behind: it is answered by POST at the URLs it sent, until the membership contains it.
+member lags behind. Messages to a remote are sent by POST, to the URLs in its request's headers.
 
 Used only on the event loop."""
 
@@ -63,9 +63,9 @@ class PeerNetwork:
         self._membership = membership
         self._raft = raft
         self._snapshots = snapshots
-        deadlines = io_deadlines(read_seconds_max, write_seconds_max)
+        timeouts = stream_timeouts(read_seconds_max, write_seconds_max)
         self._context = PeerContext(
-            loop, clock, identity, client, raft, log, EntryCache(), asyncio.Event(), *deadlines
+            loop, clock, identity, client, raft, log, EntryCache(), asyncio.Event(), *timeouts
         )
         self._peers: dict[int, Peer] = {}
         self._remotes: dict[int, Pipeline] = {}
@@ -110,7 +110,8 @@ class PeerNetwork:
             self._peers[peer_id] = Peer(self._context, peer_id, urls, self.stats_of(peer_id))
 
     def stats_of(self, peer_id: int) -> PeerStats:
-        """Statistics of a member, present or former."""
+        """Return the traffic statistics of a current or former member. They are created on first
+        use."""
         return self.stats.setdefault(peer_id, PeerStats())
 
     def peer(self, peer_id: int) -> Peer | None:
@@ -122,7 +123,8 @@ class PeerNetwork:
     # -- sending
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Queue messages for their members. Never blocks, never calls raft."""
+        """Queue each raft message for the member that it is addressed to. This method never blocks,
+        and never calls back into raft."""
         if self._is_stopped:
             return
         if len(messages) > 1 and messages[-1].type is MessageType.APPEND_RESPONSE:
@@ -220,7 +222,7 @@ class PeerNetwork:
             await self._context.activated.wait()
 
 
-def io_deadlines(read_seconds: float, write_seconds: float) -> tuple[float, int]:
+def stream_timeouts(read_seconds: float, write_seconds: float) -> tuple[float, int]:
     """Return the two limits after which a stalled peer stream is closed: the read timeout in
     seconds, and the write timeout as a number of heartbeat intervals."""
     read_seconds = max(read_seconds, PEER_IO_SECONDS_MIN)

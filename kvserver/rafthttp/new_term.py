@@ -1,5 +1,5 @@
-"""Makes the other members leave a raft term, for a member that is about to discard its log
-(spec/raft.md §5.1). Uses only requests that etcd's peer port has too."""
+"""Makes the other members start a new raft term. A member needs that before it discards its log
+(spec/raft.md §5.1). The requests work with etcd members too."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.identity import Identity
 
-READ_PATH = "/downgrade/enabled"
+LINEARIZABLE_READ_PATH = "/downgrade/enabled"
 """The only request of the peer port that makes a linearizable read."""
 
 
 async def end_term(
     client: HttpClient, identity: Identity, members: Iterable[Member], term: int
 ) -> bool:
-    """Ask the leader among `members` to campaign again, unless its term is already after `term`.
-    Return whether the others have committed an entry of a later term. Can be repeated."""
+    """Make the cluster move to a term after `term`, by asking its leader to start an election. A
+    leader that is already in a later term ignores the request, so it is safe to call this again.
+
+    Return whether the other members have committed an entry in a later term."""
     for member in members:
         if member.id == identity.member_id:
             continue
@@ -37,9 +39,9 @@ async def end_term(
 
 
 async def has_quorum(client: HttpClient, url: str) -> bool:
-    """Whether the member at `url` can make a linearizable read, which needs a committed entry of
-    its term. Raises `PeerUnreachable`."""
-    return (await client.request(url, "GET", READ_PATH)).status == 200
+    """Whether the member at `url` can serve a linearizable read. Such a read proves that a quorum
+    has committed an entry in the member's current term. Raises `PeerUnreachable`."""
+    return (await client.request(url, "GET", LINEARIZABLE_READ_PATH)).status == 200
 
 
 async def _is_leader(client: HttpClient, url: str) -> bool:

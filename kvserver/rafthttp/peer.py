@@ -73,9 +73,9 @@ class Peer:
         self._context = context
         self._log = context.log
         self._is_stopped = False
-        self._warned: set[str] = set()
-        """The errors that have been logged. They aren't logged again before `_warned_until`."""
-        self._warned_until = 0.0
+        self._logged_errors: set[str] = set()
+        """The recently logged errors. They aren't logged again before `_suppress_repeats_until`."""
+        self._suppress_repeats_until = 0.0
         self._streams: dict[str, PeerStreamWriter] = {}
         self._pipeline = Pipeline(
             loop=context.loop,
@@ -181,11 +181,11 @@ class Peer:
             )
             return
         now = self._context.clock.monotonic()
-        if now >= self._warned_until:
-            self._warned = set()
-            self._warned_until = now + REPEATED_WARNING_SECONDS
-        if reason not in self._warned and len(self._warned) < WARNINGS_MAX:
-            self._warned.add(reason)
+        if now >= self._suppress_repeats_until:
+            self._logged_errors = set()
+            self._suppress_repeats_until = now + REPEATED_WARNING_SECONDS
+        if reason not in self._logged_errors and len(self._logged_errors) < WARNINGS_MAX:
+            self._logged_errors.add(reason)
             self._log.warn("failed to reach a peer", peer_id=format_id(self.id), error=reason)
 
     def _on_post_failed(self, reason: str) -> None:

@@ -1,4 +1,4 @@
-"""Validates peer URLs, and chooses among those of one member."""
+"""Validates peer URLs, and chooses which of a member's peer URLs to connect to."""
 
 from __future__ import annotations
 

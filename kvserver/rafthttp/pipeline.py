@@ -94,4 +94,6 @@ class Pipeline:
         elif response.status == 403 and REMOVED_TEXT in response.text:
             self._on_removed()
         else:
-            raise KeydeckError(f"{response.status} {response.text}")
+            raise KeydeckError(
+                f"the peer rejected a raft message with HTTP {response.status} {response.text}"
+            )

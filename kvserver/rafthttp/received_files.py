@@ -55,7 +55,8 @@ class SpooledImage:
         return data
 
     def free_read_pages(self) -> None:
-        """Free the disk space of all bytes that were read."""
+        """Free the disk space of the parts of the file that `read` has returned. Those parts must
+        not be read again."""
         for start, end in self._read_ranges:
             self._fs.deallocate(self.handle, start, end - start)
         self._read_ranges.clear()

@@ -27,7 +27,7 @@ ROWS_MAX: Final = 500
 
 
 def encode_frame(table: bytes, rows: list[Pair]) -> list[bytes]:
-    """Return the head and the body of a frame."""
+    """Encode `rows` of `table` as one frame. Return the frame in two parts: head and body."""
     data: list[bytes] = []
     for key, value in rows:
         data.append(key)
@@ -42,7 +42,8 @@ def body_size(head: bytes) -> int:
     size: int = FRAME_HEAD.unpack(head)[0]
     if size > IMAGE_PAGE_RUN_BYTES_MAX:
         raise KeydeckError(
-            f"a frame of rows has {size} bytes; the limit is {IMAGE_PAGE_RUN_BYTES_MAX}"
+            f"the received snapshot is invalid: a frame has {size} bytes; "
+            f"the limit is {IMAGE_PAGE_RUN_BYTES_MAX}"
         )
     return size
 
@@ -51,17 +52,20 @@ def decode_frame(head: bytes, body: bytes) -> tuple[bytes, list[Pair]]:
     """Return the name of a frame's table, and its rows. Raises `KeydeckError`."""
     _, checksum = FRAME_HEAD.unpack(head)
     if google_crc32c.value(body) != checksum:
-        raise KeydeckError("a frame of rows has a wrong checksum")
+        raise KeydeckError("the received snapshot is corrupt: a frame has a wrong checksum")
     try:
         name_bytes, count = BODY_HEAD.unpack_from(body)
         name_end: int = BODY_HEAD.size + name_bytes
         sizes: tuple[int, ...] = struct.unpack_from(f"<{2 * count}I", body, name_end)
     except struct.error:
-        raise KeydeckError("a frame of rows is cut off") from None
+        raise KeydeckError("the received snapshot is corrupt: a frame is cut off") from None
     start = name_end + 4 * len(sizes)
     key_sizes = sizes[::2]
     if start + sum(sizes) != len(body) or 0 in key_sizes:
-        raise KeydeckError("a frame of rows has an empty key, or sizes that don't match its length")
+        raise KeydeckError(
+            "the received snapshot is corrupt: a frame has an empty key, "
+            "or row sizes that don't match its length"
+        )
     rows: list[Pair] = []
     for at in range(0, len(sizes), 2):
         key_end = start + sizes[at]

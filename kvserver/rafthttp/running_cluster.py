@@ -14,7 +14,7 @@ from kvserver.membership import Member
 from kvserver.membership.ids import format_id
 from kvserver.rafthttp.http_client import PeerUnreachable
 from kvserver.rafthttp.joining import fetch, fetch_members
-from kvserver.rafthttp.new_term import READ_PATH
+from kvserver.rafthttp.new_term import LINEARIZABLE_READ_PATH
 from kvserver.storage.member_record import MemberRecord
 from kvserver.tls import ClientTls
 
@@ -25,7 +25,7 @@ class FoundingRefused(FatalError):
     """A member without data would create a new cluster, but its peers already run a cluster."""
 
 
-class _Response(NamedTuple):
+class _PeerCluster(NamedTuple):
     """The cluster that the peer at `url` belongs to."""
 
     url: str
@@ -39,7 +39,7 @@ def refuse_if_bootstrapped(
     """Raise `FoundingRefused` if a peer at one of `urls` belongs to another cluster, or if this
     member has started before or was removed. `member_id` and `cluster_id` are the IDs that this
     member would get by creating a new cluster."""
-    for peer in _ask(urls, PRESENCE_SECONDS_MAX, tls):
+    for peer in _fetch_clusters(urls, PRESENCE_SECONDS_MAX, tls):
         if peer.cluster_id != cluster_id:
             raise FoundingRefused(
                 f"this member has no data and would create the cluster {format_id(cluster_id)}, "
@@ -49,13 +49,14 @@ def refuse_if_bootstrapped(
                 "--initial-cluster and token"
             )
         started = {member.id for member in peer.members if member.client_urls}
-        if member_id in started:  # it has lost its votes and its log
+        if member_id in started:  # this member ran before, and has lost its vote and its log
             raise FoundingRefused(
                 f"member {format_id(member_id)} has already been bootstrapped, but has no data. "
                 "Check --data-dir. If the data is lost, remove the member, add it again with "
                 f"{JOIN_ADVICE}"
             )
-        # Until a member has started, the peer may not have applied all founding entries.
+        # Trust the peer's member list only if some member has started. Before that, the peer may
+        # not have applied all the entries that add the initial members.
         if started and all(member.id != member_id for member in peer.members):
             raise FoundingRefused(
                 f"this member has no data and would take the ID {format_id(member_id)}, which the "
@@ -65,19 +66,22 @@ def refuse_if_bootstrapped(
 
 
 def refuse_if_quorum(record: MemberRecord, more_urls: Iterable[str], tls: ClientTls | None) -> None:
-    """Raise `FatalError` if the member's cluster has a quorum, or would have one after an ordinary
-    start. `more_urls` are asked too, in case the recorded peers have moved."""
+    """Check that --force-new-cluster is needed. Raises `FatalError` if the cluster has a quorum, or
+    would have a quorum if this member started without the flag.
+
+    The peers in `record` are contacted. So are `more_urls`, in case the peers' URLs have
+    changed."""
     others = [member for member in record.peers if member.id != record.member_id]
     urls = [url for member in others for url in member.peer_urls]
     if not urls:
         return
-    responses = _ask([*urls, *more_urls], QUORUM_CHECK_SECONDS_MAX, tls)
+    responses = _fetch_clusters([*urls, *more_urls], QUORUM_CHECK_SECONDS_MAX, tls)
     peers = [peer for peer in responses if peer.cluster_id == record.cluster_id]
     running = {peer.url for peer in peers}
     # Both checks are needed. Counting the running members works even during an election. A
     # linearizable read detects a quorum even if some of its members can't be reached from here.
     is_majority = any(_is_majority(peer.members, running, record.member_id) for peer in peers)
-    if is_majority or any(_confirms_read(url, tls) for url in running):
+    if is_majority or any(_serves_linearizable_read(url, tls) for url in running):
         raise FatalError(
             "--force-new-cluster is refused, because enough members for a quorum are running "
             f"({', '.join(sorted(running))}). It would remove them, and could lose writes. Nothing "
@@ -87,29 +91,34 @@ def refuse_if_quorum(record: MemberRecord, more_urls: Iterable[str], tls: Client
 
 
 def _is_majority(members: Iterable[Member], running_urls: set[str], own_id: int) -> bool:
-    """Whether other voters are running, and are a majority together with this member."""
+    """Whether this member and the voters at `running_urls` form a majority. Return False if no
+    other voter is running."""
     voters = {member.id: member.peer_urls for member in members if not member.is_learner}
     others = {voter_id for voter_id, urls in voters.items() if running_urls.intersection(urls)}
     available = (others | {own_id}).intersection(voters)
     return bool(others) and len(available) > len(voters) // 2
 
 
-def _confirms_read(url: str, tls: ClientTls | None) -> bool:
+def _serves_linearizable_read(url: str, tls: ClientTls | None) -> bool:
     try:
-        fetch(url, READ_PATH, QUORUM_CHECK_SECONDS_MAX, tls)
+        fetch(url, LINEARIZABLE_READ_PATH, QUORUM_CHECK_SECONDS_MAX, tls)
     except PeerUnreachable:
         return False
     return True
 
 
-def _ask(urls: Iterable[str], timeout_seconds: float, tls: ClientTls | None) -> list[_Response]:
+def _fetch_clusters(
+    urls: Iterable[str], timeout_seconds: float, tls: ClientTls | None
+) -> list[_PeerCluster]:
     """Request the member list from all `urls` at once, and return the responses."""
 
-    def ask(url: str) -> _Response | None:
+    def fetch_cluster(url: str) -> _PeerCluster | None:
         try:
-            return _Response(url, *fetch_members(url, timeout_seconds, tls))
+            return _PeerCluster(url, *fetch_members(url, timeout_seconds, tls))
         except PeerUnreachable:
             return None
 
     with ThreadPoolExecutor() as threads:
-        return [response for response in threads.map(ask, dict.fromkeys(urls)) if response]
+        return [
+            response for response in threads.map(fetch_cluster, dict.fromkeys(urls)) if response
+        ]

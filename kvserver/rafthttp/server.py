@@ -26,7 +26,7 @@ def wants_body_stream(method: str, path: str) -> bool:
 
 
 class RaftHttp:
-    """Handlers of everything below /raft. Used only on the event loop."""
+    """Handles the HTTP requests whose path starts with /raft. Used only on the event loop."""
 
     def __init__(self, network: PeerNetwork, snapshots: SnapshotReceiver, clock: Clock) -> None:
         self._network = network
@@ -37,14 +37,14 @@ class RaftHttp:
         """Handle a request. Return None if its path is not a /raft endpoint."""
         path = request.path
         if path == PROBING_PATH:
-            return self._probing()
+            return self._handle_probe()
         try:
             if path == "/raft":
-                return self._message(request)
+                return self._handle_message(request)
             if path in (IMAGE_PATH, ROWS_PATH):
-                return await self._snapshot(request)
+                return await self._handle_snapshot(request)
             if path.startswith(STREAM_ROOT):
-                return self._stream(request)
+                return self._handle_stream(request)
         except PeerRequestRejected as refusal:
             headers = {**TEXT_HEADERS, **self._network.identity.response_headers()}
             if refusal.status == 405:
@@ -52,13 +52,13 @@ class RaftHttp:
             return HttpResponse(refusal.status, headers, f"{refusal.text}\n".encode())
         return None
 
-    def _probing(self) -> HttpResponse:
+    def _handle_probe(self) -> HttpResponse:
         now = timestamp(self._clock.wall())
         body = f'{{"OK":true,"Now":"{now}"}}\n'.encode()
         headers = {"Content-Type": "text/plain; charset=utf-8", ROWS_HEADER: "1"}
         return HttpResponse(200, headers, body)
 
-    def _stream(self, request: HttpRequest) -> HttpResponse:
+    def _handle_stream(self, request: HttpRequest) -> HttpResponse:
         network = self._network
         self._check(request, "GET")
         headers = request.headers
@@ -76,7 +76,7 @@ class RaftHttp:
         headers = network.identity.response_headers()
         return HttpResponse(200, headers, stream.body(), stream.write_with)
 
-    def _message(self, request: HttpRequest) -> HttpResponse:
+    def _handle_message(self, request: HttpRequest) -> HttpResponse:
         network = self._network
         self._check(request, "POST")
         try:
@@ -95,7 +95,7 @@ class RaftHttp:
             raise PeerRequestRejected(405, "Method Not Allowed")
         self._network.identity.check(request.headers)
 
-    async def _snapshot(self, request: HttpRequest) -> HttpResponse:
+    async def _handle_snapshot(self, request: HttpRequest) -> HttpResponse:
         self._check(request, "POST")
         try:
             return await self._snapshots.receive(request)

@@ -10,7 +10,7 @@ leaves a `tmp*` file, which the next start removes, or a complete `.snap.db`, wh
 uses if the WAL has a record of that snapshot.
 
 Used only on the event loop. Files are written in a thread; LMDB's many small calls are made by the
-flush thread, in slices for which the loop pauses (member/disk/flush_thread.py)."""
+flush thread, a few at a time, while the event loop pauses (member/disk/flush_thread.py)."""
 
 from __future__ import annotations
 
@@ -60,13 +60,15 @@ T = TypeVar("T")
 Rows = AsyncIterator[tuple[bytes, list[Pair]]]
 """A database in small parts, each with the name of a table and some of its rows."""
 INDEX_KEPT_SECONDS = 120.0
+"""How long the key index of a received database is kept if the database isn't installed."""
 RETRY_SECONDS = 3.0
 """How long the error response is delayed if the database can't be stored. Without the delay, etcd
 would send the database again at once."""
-FREED_BYTES = 4 * 1024 * 1024
+FREE_AFTER_BYTES = 4 * 1024 * 1024
 """How much of a received image is read before its disk space is freed."""
-LEAVES_PER_SLICE = 16
-"""Leaf pages of a received database that are copied before yielding to the event loop (< 1 ms)."""
+LEAF_PAGES_PER_TURN = 16
+"""How many leaf pages of a received database are copied before other work may run. Copying them
+takes less than 1 ms."""
 
 
 class Flusher(Protocol):
@@ -75,8 +77,9 @@ class Flusher(Protocol):
     def submit(self, job: Job, done: Callable[[Job], None]) -> None: ...
 
 
-class _Attempt:
-    """Runs a flush of the received database. Its failure ends the transfer, not the member."""
+class _NonFatalFlush:
+    """Runs a flush of the received database, and stores its error instead of raising it. So a
+    failed flush ends the transfer, but doesn't stop the member."""
 
     def __init__(self, job: Job) -> None:
         self.job = job
@@ -96,16 +99,16 @@ class _Flushes:
         self._backend = backend
         self._flusher = flusher
         self._seconds = seconds
-        self._running: asyncio.Future[_Attempt] | None = None
+        self._running: asyncio.Future[_NonFatalFlush] | None = None
 
     def start(self) -> None:
         """Start to write the buffered rows. The previous flush must be finished."""
         job = self._backend.begin_flush()
         assert job is not None
         loop = asyncio.get_running_loop()
-        running: asyncio.Future[_Attempt] = loop.create_future()
+        running: asyncio.Future[_NonFatalFlush] = loop.create_future()
         self._running = running
-        attempt = _Attempt(job)
+        attempt = _NonFatalFlush(job)
         began = loop.time()
 
         def done(_: Job) -> None:
@@ -149,7 +152,9 @@ class SnapshotReceiver:
         limits: TransferLimits = TransferLimits(),
         thread: Executor | None = None,
     ) -> None:
-        """The simulator replaces `thread` (an executor with one thread) and `open_backend`."""
+        """`directory` is where received databases are stored. `thread` runs the file operations,
+        and must be an executor with one thread. The simulator passes its own `thread` and
+        `open_backend`."""
         self._loop = scheduler.loop
         self._queue = scheduler.maintenance
         self._network = network
@@ -165,7 +170,7 @@ class SnapshotReceiver:
         self._thread = thread or ThreadPoolExecutor(1, thread_name_prefix="peer-receive")
         self._running = RunningTransfers()
         self._lock = asyncio.Lock()
-        self._transfers = 0
+        self._transfer_number = 0
         self.flush_seconds = Histogram(exponential(0.001, 2, 14))
         """The time to write and sync each part of a received database."""
 
@@ -197,7 +202,7 @@ class SnapshotReceiver:
             self._log.error(
                 "cannot store the leader's database; the leader will send it again",
                 error=str(error),
-                advice="If the disk is full, enlarge it or make room",
+                advice="If the disk is full, enlarge it or free some space",
             )
             root = os.path.dirname(os.path.dirname(self._directory))
             make_room(self._fs, DataDir.at(root), error, self._log)
@@ -223,7 +228,7 @@ class SnapshotReceiver:
     async def _store(
         self, request: HttpRequest, body: BodyReader, sender: int, snapshot: Snapshot
     ) -> None:
-        self._transfers += 1
+        self._transfer_number += 1
         started = self._loop.time()
         stats = self._network.stats_of(sender)
         fields = {"sender": format_id(sender), "snapshot_index": snapshot.index}
@@ -232,7 +237,7 @@ class SnapshotReceiver:
             rows = self._rows_of_frames(body, stats)
             size = await self._write_backend(rows, _announced_bytes(request), snapshot)
         else:
-            file = SpooledImage(self._fs, self._directory, self._transfers)
+            file = SpooledImage(self._fs, self._directory, self._transfer_number)
             try:
                 await self._write_image(file, body, stats)
                 rows = self._rows_of_image(file)
@@ -255,7 +260,7 @@ class SnapshotReceiver:
             yield row_frames.decode_frame(head, frame)
             await self._queue.next_turn()
         if await body.read(1):
-            raise KeydeckError("unexpected data after the last frame of rows")
+            raise KeydeckError("the received snapshot is corrupt: it has data after its last frame")
 
     async def _write_image(self, file: SpooledImage, body: BodyReader, stats: PeerStats) -> None:
         progress = self._progress_log("still receiving the database snapshot")
@@ -268,24 +273,26 @@ class SnapshotReceiver:
         for table, leaves in Image(file.handle, file.size_bytes, file.read).tables():
             for number, rows in enumerate(leaves):
                 yield table, rows
-                if file.freeable_bytes >= FREED_BYTES:
+                if file.freeable_bytes >= FREE_AFTER_BYTES:
                     await self._in_thread(file.free_read_pages)
-                elif number % LEAVES_PER_SLICE == 0:
+                elif number % LEAF_PAGES_PER_TURN == 0:
                     await self._queue.next_turn()
 
     # -- into a backend file
 
     async def _write_backend(self, rows: Rows, expected_bytes: int, snapshot: Snapshot) -> int:
-        """Make the file `<index>.snap.db` and its key index. Return the file's size in bytes."""
+        """Write `rows` to the file `<raft index>.snap.db`, and build their in-memory key index.
+        Return the file's size in bytes."""
         received = ReceivedBackend(
-            self._fs, self._directory, snapshot.index, self._transfers, self._open_backend
+            self._fs, self._directory, snapshot.index, self._transfer_number, self._open_backend
         )
         flushes = None
         try:
             backend = await self._in_thread(received.open, self._map_bytes(expected_bytes))
             flushes = _Flushes(backend, self._flusher, self.flush_seconds)
-            builder = await self._fill(backend, flushes, rows, expected_bytes)
-            # Up to etcd 3.5, the database's own table of members may be outdated.
+            builder = await self._import_rows(backend, flushes, rows, expected_bytes)
+            # Take the members from the raft snapshot, because the members table of a database
+            # from etcd 3.5 or older may be outdated.
             store_legacy_membership(backend, decode_legacy_image(snapshot.data))
             conf_state = encode_conf_state(snapshot.conf_state)
             backend.set_applied_position(snapshot.index, snapshot.term, conf_state)
@@ -301,11 +308,12 @@ class SnapshotReceiver:
                 flushes.when_idle(discard)
             raise
         self._index.put(snapshot.index, builder)
-        # If the log has overtaken the snapshot, raft ignores it, and its key index is never used.
+        # Discard the key index if it stays unused. That happens if raft ignores the snapshot
+        # because the log has caught up meanwhile.
         self._loop.call_later(INDEX_KEPT_SECONDS, self._index.discard, builder)
         return size
 
-    async def _fill(
+    async def _import_rows(
         self, backend: FileBackend, flushes: _Flushes, rows: Rows, expected_bytes: int
     ) -> IndexBuilder:
         """Add `rows` to the backend, flushing them in batches. Return their key index."""

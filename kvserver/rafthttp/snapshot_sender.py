@@ -54,7 +54,8 @@ from kvserver.storage.bbolt.spool import CHECK_SECONDS, ClosableView, ImageBuild
 from kvserver.storage.filesystem import FileSystem, RealFileSystem
 
 FREE_BYTES_MIN = 3 * WAL_SEGMENT_BYTES
-"""The disk space that transfers leave free, if there was that much."""
+"""A transfer is aborted if the free disk space falls below this size. A lower limit applies if the
+disk was nearly full when the transfer began."""
 
 
 class AppliedState(Protocol):
@@ -87,7 +88,8 @@ class SnapshotSender:
         thread: Executor | None = None,
         fs: FileSystem | None = None,
     ) -> None:
-        """`thread` is an executor for calls to `fs`. The simulator replaces both."""
+        """The free space in `directory` is checked during transfers, by calling `fs` in `thread`.
+        The simulator passes its own `thread` and `fs`."""
         self._loop = scheduler.loop
         self._queue = scheduler.maintenance
         self._client = client
@@ -108,6 +110,8 @@ class SnapshotSender:
         resets the value. Otherwise each retry would let the database grow further."""
 
     def send(self, peer: Peer, message: Message) -> None:
+        """Start to send the database to `peer` in the background. If too many transfers are
+        running, report a failure to raft instead."""
         if len(self._tasks) >= self._limits.transfers_max:
             self._loop.call_soon(self._raft.report_snapshot, peer.id, False)
             return
@@ -166,8 +170,9 @@ class SnapshotSender:
             await asyncio.sleep(min(2 ** (failures - 1), self._limits.stall_seconds))
 
     async def _send(self, peer: Peer, message: Message) -> None:
-        # After a snapshot, etcd refuses proposals until it has applied another entry. A restarted
-        # member proposes an entry to publish itself, so take the state before that is applied.
+        # Take the snapshot at once, so that an entry is likely to follow it: the entry with which
+        # a restarted peer publishes itself. That matters because, after a snapshot, etcd refuses
+        # proposals until it has applied another entry.
         snapshot, view = self._state.applied_state()
         with closing(view), peer.urls.attempt() as url:
             started = self._loop.time()
@@ -199,7 +204,9 @@ class SnapshotSender:
             url, path, headers, body, limits.response_seconds, limits.stall_seconds
         )
         if response.status != 204:
-            raise KeydeckError(f"{response.status} {response.text}")
+            raise KeydeckError(
+                f"the peer rejected the snapshot with HTTP {response.status} {response.text}"
+            )
 
     async def _body(self, message: Message, database: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         yield encode_envelope(message)
@@ -210,7 +217,7 @@ class SnapshotSender:
             to=format_id(message.to),
         )
         sent_bytes = 0
-        async for part in self._until_disk_fills(database):
+        async for part in self._with_disk_space_checks(database):
             yield part
             sent_bytes += len(part)
             progress.update(sent_bytes)
@@ -226,14 +233,16 @@ class SnapshotSender:
         yield row_frames.LAST_FRAME
 
     async def _meta_pages(self, view: ClosableView) -> bytes:
-        """Build and discard the whole image, and return its first two pages."""
+        """Return the two meta pages at the start of the database's bbolt image. They depend on all
+        other pages, so the whole image is built and discarded."""
         builder = ImageBuilder(view, keeps_view=True)
-        async for _ in self._until_disk_fills(self._pages(builder)):
+        async for _ in self._with_disk_space_checks(self._pages(builder)):
             pass
         return builder.metas
 
     async def _pages(self, builder: ImageBuilder, metas: bytes = b"") -> AsyncIterator[bytes]:
-        """Yield the image in parts. `metas` replaces the placeholders at its start."""
+        """Yield the database's bbolt image in parts. The builder starts the image with placeholder
+        pages, which are replaced by the meta pages in `metas`."""
         is_complete = False
         while not is_complete:
             await self._queue.next_turn()
@@ -242,21 +251,22 @@ class SnapshotSender:
                 yield metas + builder.take()[len(metas) :]
                 metas = b""
 
-    async def _until_disk_fills(self, parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        """Yield `parts`. Raises `KeydeckError` if the database, which grows meanwhile, takes the
-        space that the member's own writes need."""
-        free_at_start = await self._require_free()
+    async def _with_disk_space_checks(self, parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Yield `parts`, and check the free disk space regularly, because the database grows during
+        a transfer. Raises `KeydeckError` if too little space is left for this member's own
+        writes."""
+        free_at_start = await self._require_free_space()
         # If the disk is nearly full, the transfer may still use an eighth of the free space.
         reserved_bytes = min(free_at_start * 7 // 8, FREE_BYTES_MIN)
         self._free_bytes_min = max(self._free_bytes_min, reserved_bytes)
         checked_at = self._loop.time()
         async for part in parts:
             if self._loop.time() - checked_at >= CHECK_SECONDS:
-                await self._require_free()
+                await self._require_free_space()
                 checked_at = self._loop.time()
             yield part
 
-    async def _require_free(self) -> int:
+    async def _require_free_space(self) -> int:
         free = await self._loop.run_in_executor(self._thread, self._fs.free_bytes, self._directory)
         if free < self._free_bytes_min:
             raise KeydeckError(

@@ -1,7 +1,7 @@
 """Keeps one stream open to another member, and reads its messages (spec/peer.md §3).
 
-The reader only gives up if that member responds that this one was removed. After any other error it
-retries with the next URL. Used only on the event loop."""
+The reader stops only if the peer responds that the local member was removed from the cluster. After
+any other error, it retries with the next URL. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kvserver.version import minor_version
 
 
 class MemberRemoved(KeydeckError):
-    """The other member has responded that this one was removed from the cluster."""
+    """A peer has responded that the local member was removed from the cluster."""
 
 
 class StreamRejected(KeydeckError):
@@ -92,12 +92,15 @@ class PeerStreamReader:
             connection.send(request_head(url, "GET", path, headers))
             await self._wait_for_end(connection)
             response = await connection.response
-            # A proxy or an unrelated server may respond at the address of a dead peer.
+            # Trust status 410 only if it comes with this cluster's ID, because a proxy or an
+            # unrelated server may respond at the address of a dead peer.
             cluster_id = response.headers.get("x-etcd-cluster-id")
             if response.status == 410 and cluster_id == format_id(self._identity.cluster_id):
                 raise MemberRemoved("the member has been permanently removed from the cluster")
             if response.status != 200:
-                raise StreamRejected(f"{response.status} {response.text}")
+                raise StreamRejected(
+                    f"the peer rejected the stream with HTTP {response.status} {response.text}"
+                )
 
     async def _wait_for_end(self, connection: HttpConnection) -> None:
         """Wait until the stream ends. Raises `PeerUnreachable` after the read timeout."""
@@ -115,7 +118,10 @@ class PeerStreamReader:
         if status != 200:
             return None
         if minor_version(headers.get("x-server-version", "")) is None:
-            raise StreamRejected("the response has no version header")
+            raise StreamRejected(
+                "the response has no valid X-Server-Version header; "
+                "check that the peer URL belongs to a Keydeck or etcd member"
+            )
         self._on_up()
         reader: AppendReader | MessageReader
         if self._kind == "msgapp":

@@ -75,7 +75,8 @@ class PeerStreamWriter:
         self._write_piece = write_piece
 
     def send_heartbeat(self) -> None:
-        """Send a heartbeat, and detect a connection whose other side doesn't read."""
+        """Send a heartbeat if the queue is empty. Otherwise increase `stuck_heartbeats`, which the
+        caller uses to detect a peer that has stopped reading."""
         if self._frames:
             self.stuck_heartbeats += 1
             return

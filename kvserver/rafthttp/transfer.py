@@ -64,12 +64,16 @@ class RunningTransfers:
 
     def __init__(self) -> None:
         self._terms: dict[asyncio.Timeout, int] = {}
-        """The term of each transfer, by the timeout that aborts it."""
+        """Maps each running transfer's timeout to its raft term. Expiring the timeout aborts the
+        transfer."""
 
     @asynccontextmanager
     async def run(self, term: int) -> AsyncIterator[None]:
-        """Run the block as a transfer of `term`, and abort those of earlier terms. Raises
-        `TransferOutdated` if it is aborted, or if a transfer of a later term is running."""
+        """Register the `async with` block as a database transfer in the raft term `term`, and abort
+        the transfers of earlier terms.
+
+        Raises `TransferOutdated` if this transfer is aborted, or if a transfer of a later term is
+        already running."""
         latest = max(self._terms.values(), default=term)
         if term < latest:
             raise TransferOutdated
@@ -152,7 +156,8 @@ class BodyReader:
         return b"".join(parts)
 
     async def read_exactly(self, size: int) -> bytes:
-        """Like `read`, but also raises `KeydeckError` at the end of the body."""
+        """Return exactly `size` bytes. Raises `KeydeckError` if the body ends too early, and after
+        a timeout or a disconnect."""
         data = await self.read(size)
         if len(data) < size:
             raise KeydeckError("unexpected EOF")
@@ -179,7 +184,8 @@ async def read_envelope(body: BodyReader) -> Message:
         (size,) = LENGTH.unpack(await body.read_exactly(LENGTH.size))
         if size > SNAPSHOT_ENVELOPE_BYTES_MAX:
             raise MalformedMessage(
-                f"the message has {size} bytes; the limit is {SNAPSHOT_ENVELOPE_BYTES_MAX}"
+                f"the raft message in a snapshot request has {size} bytes; "
+                f"the limit is {SNAPSHOT_ENVELOPE_BYTES_MAX}"
             )
         message = decode_message(await body.read_exactly(size))
     except KeydeckError as error:

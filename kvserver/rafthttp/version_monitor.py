@@ -22,8 +22,11 @@ Versions = Mapping[int, str | None]
 
 
 def next_version(current: str | None, versions: Iterable[str | None]) -> str | None:
-    """Return the lowest of the members' `versions` if it is above the `current` cluster version,
-    and otherwise None. If a member's version is unknown, a new cluster gets `FIRST_VERSION`."""
+    """Return the version that the cluster should be raised to, or None if it should stay at
+    `current`.
+
+    The new version is the lowest of the members' `versions`. While any member's version is unknown,
+    nothing changes, except that a cluster without a version gets `FIRST_VERSION`."""
     known = []
     for version in versions:
         minor = minor_version(version) if version else None
@@ -106,7 +109,8 @@ class VersionMonitor:
             await asyncio.sleep(self._poll_seconds)
 
     def desired_version(self, versions: Iterable[str | None]) -> str | None:
-        """Returns the new cluster version, if it should change."""
+        """Return the cluster version that the members' `versions` or a running downgrade require.
+        Return None if the cluster version should not change."""
         current = self._current()
         target = self._downgrade_target()
         if target and current is not None:

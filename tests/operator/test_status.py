@@ -23,7 +23,7 @@ from kvserver.operator.status import (
     timestamp,
 )
 from kvserver.operator.steps import StopPod
-from kvserver.rafthttp.joining import NOT_FETCHED
+from kvserver.rafthttp.joining import FETCH_FAILED
 from tests.operator.samples import LEADING, LISTED, NAMES, SILENT, SPEC
 
 READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
@@ -98,7 +98,7 @@ POD_PROBLEMS = {
     "etcd exited with code 1: disk failed": waiting(
         "CrashLoopBackOff", "", exitCode=1, message=LATE
     ),
-    "Its volume has no data": waiting("CrashLoopBackOff", "", exitCode=1, message=NOT_FETCHED),
+    "Its volume has no data": waiting("CrashLoopBackOff", "", exitCode=1, message=FETCH_FAILED),
     "etcd exited with code 2: see its log": waiting(
         "CrashLoopBackOff", "back-off 10s", exitCode=2, message="  --name\n    The name.\n"
     ),
@@ -335,7 +335,7 @@ def test_ready_pods_that_do_not_respond_are_reported_with_the_connection_to_allo
 def test_member_that_cannot_join_is_reported_only_after_dns_caches_have_expired(
     created: int, is_reported: bool
 ) -> None:
-    failed = waiting("CrashLoopBackOff", "", exitCode=1, message=NOT_FETCHED).to_dict()["status"]
+    failed = waiting("CrashLoopBackOff", "", exitCode=1, message=FETCH_FAILED).to_dict()["status"]
     annotations = {INITIAL_CLUSTER: "c-a=url,c-c=url"}
     joining = pod(failed, annotations=annotations, creationTimestamp=timestamp(created))
     reason = status_with_third_pod(joining)["reason"]

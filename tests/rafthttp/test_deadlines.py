@@ -14,7 +14,7 @@ from kvserver.raft.types import Message, MessageType
 from kvserver.rafthttp.frames import EntryCache
 from kvserver.rafthttp.http_client import HttpClient, PeerUnreachable
 from kvserver.rafthttp.identity import Identity
-from kvserver.rafthttp.network import io_deadlines
+from kvserver.rafthttp.network import stream_timeouts
 from kvserver.rafthttp.peer import MESSAGE, Peer, PeerContext
 from kvserver.rafthttp.peer_urls import PeerUrls
 from kvserver.rafthttp.stats import PeerStats
@@ -109,8 +109,8 @@ async def test_stream_that_the_peer_does_not_read_is_closed_after_the_write_time
 
 def test_peer_stream_read_and_write_timeouts_are_at_least_five_seconds() -> None:
     """Timeouts below 5 s are raised to 5 s (spec/config.md §2.1)."""
-    assert io_deadlines(0.5, 0) == (PEER_IO_SECONDS_MIN, 4)
-    reading, heartbeats = io_deadlines(60, 20)
+    assert stream_timeouts(0.5, 0) == (PEER_IO_SECONDS_MIN, 4)
+    reading, heartbeats = stream_timeouts(60, 20)
     assert reading == 60
     assert (heartbeats - 1) * PEER_HEARTBEAT_SECONDS >= 20
 

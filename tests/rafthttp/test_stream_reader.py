@@ -18,8 +18,11 @@ from kvserver.rafthttp.stream_reader import PeerStreamReader
     ("header", "expected"),
     [
         (b"X-Etcd-Cluster-ID: ab", "removed"),
-        (b"X-Etcd-Cluster-ID: cd", "message stream: 410 Gone"),
-        (b"Server: nginx", "message stream: 410 Gone"),
+        (
+            b"X-Etcd-Cluster-ID: cd",
+            "message stream: the peer rejected the stream with HTTP 410 Gone",
+        ),
+        (b"Server: nginx", "message stream: the peer rejected the stream with HTTP 410 Gone"),
     ],
 )
 async def test_status_410_means_removed_only_from_the_own_cluster(

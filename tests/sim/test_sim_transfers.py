@@ -319,7 +319,7 @@ def test_repeated_transfers_leave_the_leader_some_space(
 ) -> None:
     """The database grows during each attempt, and doesn't shrink afterwards."""
     fs = scripted.leader.machine.disk.fs
-    guarded = snapshot_sender.SnapshotSender._until_disk_fills
+    guarded = snapshot_sender.SnapshotSender._with_disk_space_checks
 
     async def growing(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         fs.capacity //= 3
@@ -331,7 +331,7 @@ def test_repeated_transfers_leave_the_leader_some_space(
     with monkeypatch.context() as patch:
         patch.setattr(
             snapshot_sender.SnapshotSender,
-            "_until_disk_fills",
+            "_with_disk_space_checks",
             lambda sender, parts: guarded(sender, growing(parts)),
         )
         process = lag(scripted)

@@ -27,7 +27,7 @@ from kvserver.observability.logs import Logger
 from kvserver.raft.rawnode import RawNode
 from kvserver.raft.types import ConfChangeType
 from kvserver.rafthttp.network import PeerNetwork
-from kvserver.rafthttp.new_term import READ_PATH
+from kvserver.rafthttp.new_term import LINEARIZABLE_READ_PATH
 from kvserver.rafthttp.peer_urls import is_peer_url
 from kvserver.rpc.local_call import FutureWaiter
 
@@ -278,7 +278,7 @@ class MemberChanges:
         for url in peer.peer_urls:
             with suppress(KeydeckError):
                 answer = await self._network.client.request(
-                    url, "GET", READ_PATH, timeout_seconds=seconds
+                    url, "GET", LINEARIZABLE_READ_PATH, timeout_seconds=seconds
                 )
                 if answer.status == 404:  # etcd 3.4 lacks this request
                     progress = self._node.status().progress.get(peer.id)
