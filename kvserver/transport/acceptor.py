@@ -25,7 +25,7 @@ from kvserver.transport.remote import address_of, common_name_of, host_of
 from kvserver.transport.tls import TlsLayer, TlsRefused, TlsSource, server_name_of
 
 _TLS_HANDSHAKE = 0x16
-_ENDED = "EOF"
+_EOF_REASON = "EOF"
 REJECTION_LOG_SECONDS = 60.0
 REJECTIONS_KEPT_MAX = 1000
 
@@ -57,9 +57,9 @@ class Acceptor:
         self._logged: set[tuple[str, str]] = set()
         self._logged_until = 0.0
 
-    def should_log(self, host: str, reason: str) -> bool:
-        """Record a rejection, and return False if the same rejection was logged recently. A
-        rejected member reconnects many times a second, which would flood the log."""
+    def record_rejection(self, host: str, reason: str) -> bool:
+        """Record that a connection from `host` was rejected, and return whether to log that. Recent
+        repeats aren't logged, because a rejected member reconnects many times a second."""
         now = self.context.loop.time()
         if now >= self._logged_until or len(self._logged) >= REJECTIONS_KEPT_MAX:
             self._logged = set()
@@ -83,12 +83,12 @@ class ProtocolDetector(asyncio.Protocol):
         self._data = b""
         self._deadline: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
-        self._has_hello = False
+        self._has_client_hello = False
         self._rejected = False
         self._host = ""
         self.remote = self._context.memory.new_remote()
         self._tls: ssl.SSLObject | None = None
-        """The session, once its handshake is complete."""
+        """The TLS session, or None until the handshake is complete."""
         self._server_name = ""
         self._expects_http = acceptor.tls is None
         """Whether the next input is HTTP, not a TLS handshake."""
@@ -102,9 +102,9 @@ class ProtocolDetector(asyncio.Protocol):
         context.pending.add(self)
         context.memory.grew(CONNECTION_BYTES)
         if self._acceptor.accept_plain:
-            self._await_preface()
+            self._start_preface_timer()
         else:
-            self._await_handshake()
+            self._start_handshake_timer()
         context.unused.add(self, self._host, self._reject)
         if len(context.connections) + len(context.pending) > limits.connections_max:
             context.unused.evict("too many open connections")
@@ -115,23 +115,23 @@ class ProtocolDetector(asyncio.Protocol):
         self._data += data
         self._context.memory.grew(len(data))
         if self._expects_http:
-            self._sniff()
+            self._detect_protocol()
             return
         acceptor = self._acceptor
         transport = self._transport
         assert transport is not None
-        if self._has_hello:
+        if self._has_client_hello:
             transport.pause_reading()
             acceptor.steps.add(self._continue_handshake)
         elif data[0] == _TLS_HANDSHAKE:
             transport.pause_reading()
-            self._has_hello = True
+            self._has_client_hello = True
             self._cancel_deadline()
             self._server_name = server_name_of(data)
             acceptor.starts.add(self._begin_handshake)
         elif acceptor.accept_plain:
             self._expects_http = True
-            self._sniff()
+            self._detect_protocol()
         else:
             self._reject("tls: first record does not look like a TLS handshake")
 
@@ -140,15 +140,15 @@ class ProtocolDetector(asyncio.Protocol):
         self.remote.tls = None
         self._data = b""
         self._no_longer_pending()
-        needs_handshake = self._has_hello or not self._acceptor.accept_plain
+        needs_handshake = self._has_client_hello or not self._acceptor.accept_plain
         if needs_handshake and self._tls is None:
-            self._reject(_ENDED)
+            self._reject(_EOF_REASON)
 
     def measure(self) -> Usage:
         return Usage(len(self._data))
 
     def transferred_bytes(self) -> int:
-        return 0  # the handshake has a deadline instead
+        return 0  # progress isn't tracked, because a timer closes a stalled handshake
 
     def abort(self) -> None:
         self._rejected = True
@@ -157,13 +157,14 @@ class ProtocolDetector(asyncio.Protocol):
 
     def _begin_handshake(self) -> None:
         acceptor = self._acceptor
-        acceptor.starts.charge(STEP_SECONDS)  # at most `accepts_per_iteration` begin at once
+        # Charge a whole step, so that at most `accepts_per_iteration` handshakes begin at once.
+        acceptor.starts.charge(STEP_SECONDS)
         if self._transport is None or self._transport.is_closing():
             return
         if len(acceptor.handshakes) >= self._context.limits.handshakes_max:
             acceptor.handshakes.evict("too many TLS handshakes in progress")
         acceptor.handshakes.add(self, self._host, self._reject)
-        self._await_handshake()
+        self._start_handshake_timer()
         acceptor.steps.add(self._continue_handshake)
 
     def _continue_handshake(self) -> None:
@@ -189,12 +190,13 @@ class ProtocolDetector(asyncio.Protocol):
         self._context.memory.grew(layer.memory_bytes)
         if is_complete:
             self._tls = layer.session
-            self._task = self._context.loop.create_task(self._check(source, layer))
+            self._task = self._context.loop.create_task(self._check_certificate(source, layer))
         elif not transport.is_closing():
             transport.resume_reading()
 
-    async def _check(self, source: TlsSource, layer: TlsLayer) -> None:
-        """Check the client's certificate, which may wait for DNS, and then accept its input."""
+    async def _check_certificate(self, source: TlsSource, layer: TlsLayer) -> None:
+        """Check the client's certificate, which may need a DNS lookup. If the certificate is
+        accepted, start to read the client's requests."""
         self._cancel_deadline()
         try:
             async with asyncio.timeout(self._context.limits.handshake_seconds):
@@ -213,7 +215,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._transport = layer
         self._expects_http = True
         layer.set_protocol(self)
-        self._await_preface()
+        self._start_preface_timer()
         if layer.session.selected_alpn_protocol() == "http/1.1":
             self._become_http1()
         layer.start()
@@ -223,11 +225,11 @@ class ProtocolDetector(asyncio.Protocol):
             self._deadline.cancel()
             self._deadline = None
 
-    def _await_handshake(self) -> None:
+    def _start_handshake_timer(self) -> None:
         seconds = self._context.limits.handshake_seconds
         self._deadline = self._context.loop.call_later(seconds, self._reject, "i/o timeout")
 
-    def _await_preface(self) -> None:
+    def _start_preface_timer(self) -> None:
         self._cancel_deadline()
         context = self._context
         self._deadline = context.loop.call_later(context.limits.preface_seconds, self.abort)
@@ -240,15 +242,15 @@ class ProtocolDetector(asyncio.Protocol):
         address = self.remote.address
         fields: dict[str, Any] = {"remote-addr": address, "server-name": self._server_name}
         if self._tls is not None:
-            fields |= _names_of(self._tls)
+            fields |= _alternative_names_of(self._tls)
         fields["error"] = reason
         # A client that only checks whether the port is open causes no warning.
-        level = "debug" if reason == _ENDED else "warn"
-        if context.kind != "peer" or self._acceptor.should_log(self._host, reason):
+        level = "debug" if reason == _EOF_REASON else "warn"
+        if context.kind != "peer" or self._acceptor.record_rejection(self._host, reason):
             context.log(level, f"rejected connection on {context.kind} endpoint", fields)
         self.abort()
 
-    def _sniff(self) -> None:
+    def _detect_protocol(self) -> None:
         """Choose HTTP/2 or HTTP/1.1, if enough input has arrived to distinguish them."""
         data = self._data
         preface = frames.PREFACE
@@ -256,7 +258,7 @@ class ProtocolDetector(asyncio.Protocol):
             self._become_http2()
         elif data and not preface.startswith(data):
             if self._tls is not None and self._tls.selected_alpn_protocol() == "h2":
-                self._hand_over().close()  # RFC 9113 §3.4
+                self._hand_over().close()  # HTTP/2 must begin with the preface (RFC 9113 §3.4)
             else:
                 self._become_http1()
 
@@ -308,7 +310,7 @@ class ProtocolDetector(asyncio.Protocol):
         self._context.pending.discard(self)
 
 
-def _names_of(tls: ssl.SSLObject) -> dict[str, list[str]]:
+def _alternative_names_of(tls: ssl.SSLObject) -> dict[str, list[str]]:
     """Return the subject alternative names of the client's certificate, for the log."""
     certificate: Any = tls.getpeercert() or {}
     names = certificate.get("subjectAltName", ())

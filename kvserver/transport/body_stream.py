@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-PIECE_BYTES = 48
+PIECE_OVERHEAD_BYTES = 48
 """The memory that a short byte string in a queue takes in addition to its content."""
 
 
@@ -18,13 +18,13 @@ class BodyStream:
         self._on_read = on_read
         self._pieces: deque[bytes] = deque()
         self._ended = False
-        self._closed = False
+        self._is_truncated = False
         self._changed = asyncio.Event()
         self.held_bytes = 0
 
     @property
     def memory_bytes(self) -> int:
-        return self.held_bytes + len(self._pieces) * PIECE_BYTES
+        return self.held_bytes + len(self._pieces) * PIECE_OVERHEAD_BYTES
 
     def feed(self, data: bytes) -> None:
         if data and not self._ended:
@@ -38,8 +38,8 @@ class BodyStream:
 
     def fail(self) -> None:
         """Make the reader raise ConnectionResetError, because the client has disconnected."""
-        self._closed = not self._ended
-        self._on_read = lambda size: None  # the callback forms a cycle with the connection
+        self._is_truncated = not self._ended
+        self._on_read = lambda size: None  # break the reference cycle with the connection
         self.end()
 
     def __aiter__(self) -> BodyStream:
@@ -47,8 +47,10 @@ class BodyStream:
 
     async def __anext__(self) -> bytes:
         while not self._pieces:
-            if self._closed:
-                raise ConnectionResetError("the request body was cut off")
+            if self._is_truncated:
+                raise ConnectionResetError(
+                    "the sender disconnected before the request body was complete"
+                )
             if self._ended:
                 raise StopAsyncIteration
             self._changed.clear()

@@ -17,31 +17,32 @@ for the connection."""
 
 
 class ControlFrameLimiter:
-    """Counts one connection's control frames as a debt, which useful traffic and time pay off. The
-    limit is exceeded when the debt is above `burst`."""
+    """Counts the control frames that one connection sends beyond its allowance. Useful traffic and
+    elapsed time reduce the count. The limit is exceeded when the count is above `burst`."""
 
-    __slots__ = ("_burst", "_checked_at", "_debt", "_rate", "_spent")
+    __slots__ = ("_burst", "_checked_at", "_excess_frames", "_rate", "_used_allowance")
 
     def __init__(self, burst: int, per_second: float, now: float) -> None:
         self._burst = burst
         self._rate = per_second
-        self._debt = 0.0
+        self._excess_frames = 0.0
         self._checked_at = now
-        self._spent = 0.0
+        self._used_allowance = 0.0
         """How much the client has used of its allowance of HTTP/2 control frames."""
 
     def add(self, cost: int = 1) -> bool:
         """Count an HTTP/2 control frame with the weight `cost`. Return True if the count is so high
         that the caller must check the limit with `exceeded`."""
-        self._debt += cost
-        return self._debt > self._burst
+        self._excess_frames += cost
+        return self._excess_frames > self._burst
 
     def exceeded(self, now: float, bytes_sent: int, calls: int, stream_messages: int = 0) -> bool:
-        """Whether the client sent too many control frames for its traffic and the elapsed time."""
-        earned = bytes_sent / BYTES_PER_FRAME + calls + stream_messages * FRAMES_PER_MESSAGE
-        paid = min(self._debt, max(0.0, earned - self._spent))
-        self._spent += paid
-        self._debt -= paid
-        self._debt = max(0.0, self._debt - (now - self._checked_at) * self._rate)
+        """Reduce the count of control frames by what the elapsed time and the connection's total
+        traffic allow. Return whether the count is still above the limit."""
+        allowance = bytes_sent / BYTES_PER_FRAME + calls + stream_messages * FRAMES_PER_MESSAGE
+        allowed_frames = min(self._excess_frames, max(0.0, allowance - self._used_allowance))
+        self._used_allowance += allowed_frames
+        self._excess_frames -= allowed_frames
+        self._excess_frames = max(0.0, self._excess_frames - (now - self._checked_at) * self._rate)
         self._checked_at = now
-        return self._debt > self._burst
+        return self._excess_frames > self._burst

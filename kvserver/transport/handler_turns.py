@@ -30,15 +30,16 @@ class HandlerTurns:
             await self.next_turn(TASK_SECONDS + len(body) * SECONDS_PER_BODY_BYTE)
 
     async def next_turn(self, seconds: float = TASK_SECONDS) -> None:
-        """Wait until there is time for work that takes about `seconds`."""
+        """Wait for this connection's next turn on the event loop. `seconds` is the estimated
+        duration of the work that the caller will then do."""
         future: asyncio.Future[None] = self._loop.create_future()
         self._waiting.append((future, seconds))
         if len(self._waiting) == 1:
-            self._turns.add(self._release)
+            self._turns.add(self._resume_next)
         await future
 
-    def _release(self) -> None:
+    def _resume_next(self) -> None:
         future, seconds = self._waiting.popleft()
         self._turns.resume(future, seconds)
         if self._waiting:
-            self._turns.add(self._release)
+            self._turns.add(self._resume_next)

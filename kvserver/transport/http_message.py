@@ -38,8 +38,10 @@ class HttpRequest(NamedTuple):
     """The body of a streamed request; `body` is then empty."""
 
     def parameters(self) -> dict[str, list[str]]:
-        """Parse the query. Raises `HttpError` unless it is small, because the parsed form is many
-        times larger and no memory limit counts it."""
+        """Parse the query string into lists of values by name.
+
+        Raises `HttpError` if the query is too long or has too many parameters. The limits exist
+        because a parsed query takes much more memory than its text."""
         if len(self.query) > QUERY_BYTES_MAX or self.query.count("&") >= QUERY_FIELDS_MAX:
             raise HttpError(
                 414,
@@ -76,7 +78,7 @@ def response_headers(response: HttpResponse, head_only: bool) -> list[tuple[str,
     headers = [(name.lower(), str(value)) for name, value in response.headers.items()]
     names = {name for name, _ in headers}
     if "date" not in names:
-        from email.utils import formatdate  # takes a while, and gRPC never needs it
+        from email.utils import formatdate  # imported late, because the import is slow
 
         headers.append(("date", formatdate(usegmt=True)))
     body = response.body

@@ -17,7 +17,8 @@ class TransportLimits:
     """How much a peer may send on a streaming call or HTTP request before the server reads it."""
     connection_window_bytes: int = 16 * 1024 * 1024
     window_update_seconds: float = 1.0
-    """While a request is arriving, the connection's window is restored at least this often."""
+    """While a request is arriving, the server sends a WINDOW_UPDATE for the connection at about
+    this interval. That shows a slow client that the server is alive."""
     concurrent_streams_max: int = 65_536
     header_list_bytes_max: int = 1024 * 1024 + 4096
     """Maximum decoded size of a request's headers, in HTTP/2 and HTTP/1.1."""
@@ -35,7 +36,8 @@ class TransportLimits:
     flush_bytes: int = 256 * 1024
     """When this much output is pending, it is written to the socket before more input is parsed."""
     socket_high_water_bytes: int = 1024 * 1024
-    """Unsent output above which further output waits in the streams' queues."""
+    """When a socket's write buffer exceeds this size, further output waits in the streams'
+    queues."""
     sending_threads: int = 2
     """The number of threads that write large responses to sockets. 0 disables them."""
     thread_bytes_min: int = 512 * 1024
@@ -45,11 +47,13 @@ class TransportLimits:
 
     # All connections together (memory_budget.py)
     memory_budget_bytes: int = UNLIMITED_BYTES
-    """The memory for large requests and for responses. While it is used up, work waits."""
+    """The memory that large requests and responses may use. While it is used up, further large
+    requests and responses wait."""
     memory_ceiling_bytes: int = 256 * 1024 * 1024
-    """The memory for everything that connections hold. Above it, the largest ones are closed."""
+    """The limit on the total memory of all connections. If it is exceeded, the server closes
+    connections."""
     memory_advice: str = ""
-    """What the log suggests when memory is short."""
+    """The advice for the administrator that is added to warnings about a memory shortage."""
     shortage_seconds: float = 3.0
     """How long calls wait for memory before that is reported. Many clients give up after 5 s."""
     stall_seconds: float = 15.0
@@ -59,7 +63,7 @@ class TransportLimits:
     that hasn't sent a request yet, if there is one."""
     accepts_per_iteration: int = 1
     """How many connections a TCP listener accepts, and how many TLS handshakes it begins, in one
-    event loop iteration. The listener needs as many file descriptors."""
+    event loop iteration. Each listener uses this number of file descriptors."""
 
     # Time
     preface_seconds: float = 10.0

@@ -46,7 +46,7 @@ class Usage(NamedTuple):
     """The memory in the buffers of one connection."""
 
     request_bytes: int
-    """Headers, bodies and open calls, until they are answered."""
+    """The memory of unanswered requests: their headers, bodies and call objects."""
     response_bytes: int = 0
     """The unsent output of unary calls."""
     stream_bytes: int = 0
@@ -61,7 +61,7 @@ class Usage(NamedTuple):
 
 
 class Holder(Protocol):
-    """A connection, as the memory budget sees it."""
+    """The interface through which the memory budget measures and closes a connection."""
 
     @property
     def remote(self) -> Remote: ...
@@ -75,7 +75,8 @@ class Holder(Protocol):
 
 
 class Shortage(NamedTuple):
-    """For how long calls have been waiting for a share, and the client that holds most of it."""
+    """A shortage in one share of the memory budget. Calls have been waiting for `seconds`, and the
+    client at `address` holds the most memory in that share."""
 
     seconds: float
     address: str
@@ -99,11 +100,11 @@ class MemoryBudget:
         log: Callable[[str, str, dict[str, Any]], None],
     ) -> None:
         eighth = limits.memory_budget_bytes // 8
-        self.responses = Share("responses", 4 * eighth, queue, self._poll)
-        self.streams = Share("streams", 3 * eighth, queue, self._poll)
+        self.responses = Share("responses", 4 * eighth, queue, self._schedule_measurement)
+        self.streams = Share("streams", 3 * eighth, queue, self._schedule_measurement)
         # Parsing, the log and the store each copy a request, so this share is the smallest.
-        self.requests = Share("requests", eighth, queue, self._poll)
-        self.uploads = Share("uploads", 3 * eighth, queue, self._poll)
+        self.requests = Share("requests", eighth, queue, self._schedule_measurement)
+        self.uploads = Share("uploads", 3 * eighth, queue, self._schedule_measurement)
         self.shares = [self.responses, self.streams, self.requests, self.uploads]
         self.shortages: dict[Share, Shortage] = {}
         """The shares in which calls have been waiting for `shortage_seconds` or longer."""
@@ -124,7 +125,7 @@ class MemoryBudget:
         self._progress: dict[Account, _Progress] = {}
 
     def new_remote(self) -> Remote:
-        """Return the `Remote` for a new connection, with its accounts."""
+        """Create the `Remote` for a new connection, with an account in each share of the budget."""
         return Remote(
             "",
             uploads=Account(self.uploads),
@@ -135,18 +136,20 @@ class MemoryBudget:
         )
 
     def grew(self, size: int) -> None:
-        """Note that a connection may hold `size` more bytes than before."""
+        """Record that a connection may hold `size` more bytes than before. After enough growth,
+        schedule a measurement of all connections."""
         self._growth_bytes += size
         if self._growth_bytes > self._growth_bytes_max and not self.is_measurement_due:
             self.is_measurement_due = True
-            self._loop.call_soon(self._measure)  # not now: it may close the caller's connection
+            # Measure later, because a measurement may close the caller's connection.
+            self._loop.call_soon(self._measure)
 
     def refresh(self) -> None:
         """Bring the shares' `used_bytes` up to date, unless they have just been measured."""
         if self._clock() - self._measured_at >= self._poll_seconds:
             self._measure()
 
-    def _poll(self) -> None:
+    def _schedule_measurement(self) -> None:
         if self._timer is None:
             self._timer = self._loop.call_later(self._poll_seconds, self._measure)
 
@@ -162,11 +165,11 @@ class MemoryBudget:
         for share in self.shares:
             self._report_shortage(share, usages, began)
         self._close_stalled(usages, began)
-        self._close_floods(usages)
+        self._enforce_ceiling(usages)
         self._measured_at = self._clock()
         self._poll_seconds = max(POLL_SECONDS, POLL_FACTOR * (self._measured_at - began))
         if any(share.waiting for share in self.shares):
-            self._poll()
+            self._schedule_measurement()
 
     def _update_accounts(self, usages: dict[Holder, Usage]) -> None:
         counted: dict[int, int] = {}  # the bytes already counted of each shared message
@@ -234,13 +237,14 @@ class MemoryBudget:
                     largest = connection
                     largest_bytes = account.used_bytes
         if largest is not None:
-            # It may be measured again before the event loop has closed it.
+            # Reset the connection's stall time, so that it isn't closed twice if the next
+            # measurement runs before the event loop has removed it.
             for account in _blocked_on_client(largest.remote, usages[largest]):
                 del self._progress[account]
             self.closed_total["stalled"] += 1
             self._close(largest, STALLED, largest_bytes)
 
-    def _close_floods(self, usages: dict[Holder, Usage]) -> None:
+    def _enforce_ceiling(self, usages: dict[Holder, Usage]) -> None:
         """Close connections if together they hold more memory than the ceiling.
 
         Anonymous connections are closed first. Among equally trusted connections, the host that
@@ -262,12 +266,13 @@ class MemoryBudget:
         ranked = sorted(
             sizes,
             key=lambda candidate: (
-                _anonymity(candidate.remote),
+                _disconnect_rank(candidate.remote),
                 by_host[candidate.remote.host],
                 sizes[candidate],
             ),
         )
-        while total > ceiling_bytes - self._growth_bytes_max:  # room until the next measurement
+        # Go below the ceiling, to leave room for the growth until the next measurement.
+        while total > ceiling_bytes - self._growth_bytes_max:
             holder = ranked.pop()
             total -= sizes[holder]
             self.closed_total["flood"] += 1
@@ -311,7 +316,7 @@ def _largest_bytes(remote: Remote) -> int:
     return max(remote.responses.tally.largest_bytes, remote.streams.tally.largest_bytes)
 
 
-def _anonymity(remote: Remote) -> int:
+def _disconnect_rank(remote: Remote) -> int:
     """Rank a client by how little is known about it. The highest rank is disconnected first."""
     if remote.has_user:
         return 0

@@ -37,7 +37,8 @@ BATCHES_PER_SHARE: Final = 32
 
 
 class Waiter(NamedTuple):
-    """Work that waits to hold `copies` times `size` bytes."""
+    """A request, response or stream message that waits for `size * copies` bytes of memory. `start`
+    is called once the memory is reserved."""
 
     size: int
     copies: int
@@ -45,26 +46,29 @@ class Waiter(NamedTuple):
 
 
 class Tally:
-    """The total size of some pieces of work, and the size of the largest one."""
+    """Tracks the total size of a set of memory reservations, and the size of the largest
+    reservation."""
 
     def __init__(self) -> None:
         self.total_bytes = 0
         self.largest_bytes = 0
         self._counts: dict[int, int] = {}
-        """The number of pieces of each size."""
+        """The number of reservations of each size."""
 
     @property
     def counted_bytes(self) -> int:
+        """The bytes that count against the limit. The largest reservation is exempt."""
         return self.total_bytes - self.largest_bytes
 
     def resize(self, before: int, after: int) -> None:
-        """Change the size of one piece. A size of 0 means that the piece doesn't exist."""
+        """Change one reservation from `before` to `after` bytes. Pass 0 as `before` to add a
+        reservation, or as `after` to remove it."""
         counts = self._counts
         if after:
             counts[after] = counts.get(after, 0) + 1
             self.total_bytes += after
             self.largest_bytes = max(self.largest_bytes, after)
-        if before in counts:  # `Share.recount` drops the pieces of closed connections
+        if before in counts:  # `Share.recount` drops the reservations of closed connections
             self.total_bytes -= before
             counts[before] -= 1
             if not counts[before]:
@@ -80,7 +84,7 @@ class Tally:
 
 
 class Share:
-    """The part of the memory budget for one kind of work."""
+    """The part of the memory budget that is set aside for one purpose, such as unary responses."""
 
     def __init__(
         self,
@@ -89,12 +93,14 @@ class Share:
         queue: WorkQueue | None = None,
         on_wait: Callable[[], None] = do_nothing,
     ) -> None:
-        """Work that has waited starts in `queue`. `on_wait` is called when work begins to wait."""
+        """`on_wait` is called whenever a reservation has to wait for memory. When memory becomes
+        free, `queue` runs the callbacks of the waiting reservations."""
         self.name = name
         self.limit_bytes = limit_bytes
         self.all_clients = Tally()
         self.users = Tally()
-        """The work of connections with credentials. Other clients must not make them wait."""
+        """The reservations of authenticated clients. They are also counted separately, so that
+        anonymous clients can't make authenticated clients wait."""
         self.waiting: OrderedDict[tuple[Account, int], OrderedDict[object, Waiter]] = OrderedDict()
         """The queue of each account and size class, in the order of their turns."""
         self.waits_total = 0
@@ -123,7 +129,7 @@ class Share:
         self.admit_waiting()
 
     def admit_waiting(self) -> None:
-        """Schedule the start of the waiting work for which there is room."""
+        """Schedule a check that grants the waiting reservations for which enough memory is free."""
         if self.waiting and not self.is_admitting and self._queue is not None:
             self.is_admitting = True
             self._queue.add(self._admit_next)
@@ -150,7 +156,7 @@ class Account:
     was passed to a method must be passed to `release` in the end."""
 
     def __init__(self, share: Share | None = None) -> None:
-        """Without a `share`, nothing ever waits."""
+        """Create an account in `share`. If `share` is None, the account's memory is unlimited."""
         self.share = share or Share()
         self.is_anonymous = True
         self.tally = Tally()
@@ -166,17 +172,21 @@ class Account:
 
     @property
     def batch_bytes_max(self) -> int:
-        """How much output a stream should produce at a time. It shrinks as the share fills, so that
-        lagging streams leave room. Streams share batches of equal size, so it is rounded to a power
-        of two."""
+        """The maximum number of bytes that a stream should produce in one batch.
+
+        The limit shrinks as the share fills, so that lagging streams leave memory for other
+        streams. It is rounded down to a power of two, because streams with the same limit can reuse
+        each other's batches."""
         room_bytes = self._room_bytes() - self.share.limit_bytes // 2
         size = max(room_bytes // BATCHES_PER_SHARE, SMALL_BYTES)
         return 1 << (size.bit_length() - 1)
 
     def fits(self, size: int, copies: int = 1) -> bool:
-        """Whether work of this size would leave enough room for smaller work."""
-        # If it becomes the largest piece, the previous largest one is counted instead.
-        largest_bytes = self._competitors().largest_bytes
+        """Whether reserving `size * copies` bytes would leave enough memory for smaller
+        reservations."""
+        # The largest reservation is exempt from the limit. So a new reservation costs at most the
+        # size of the current largest reservation, which would lose its exemption.
+        largest_bytes = self._competing_work().largest_bytes
         room_bytes = self._room_bytes()
         room_bytes -= min(size * copies, largest_bytes)
         room_bytes -= min(size * copies, self.tally.largest_bytes)
@@ -186,17 +196,18 @@ class Account:
         return room_bytes > 2 * counted_bytes
 
     def has_room(self, size: int, copies: int = 1) -> bool:
-        """Whether new work of this size may start now."""
+        """Whether `size * copies` bytes may be reserved now, without waiting."""
         return size <= SMALL_BYTES or (self.has_turn(size) and self.fits(size, copies))
 
     def has_turn(self, size: int) -> bool:
-        """Whether new work of this size can start without overtaking work that is waiting."""
+        """Whether `size` bytes can be reserved without overtaking a reservation that is waiting."""
         if self.waiting and (self, _size_class(size)) in self.share.waiting:
             return False
         return not self.share.is_admitting
 
     def hold(self, owner: object, size: int) -> None:
-        """Count `size` for `owner` instead of its previous size, whether or not there is room."""
+        """Set the memory that is reserved for `owner` to `size` bytes, even if that exceeds the
+        limit."""
         before = self.holds.pop(owner, 0)
         if size:
             self.holds[owner] = size
@@ -205,7 +216,8 @@ class Account:
             self.share.admit_waiting()
 
     def add_unsent(self, size: int) -> None:
-        """Count a queued response or message until the next measurement."""
+        """Add `size` bytes of queued output to this account. The next measurement of the connection
+        replaces this estimate."""
         self.set_unsent(self._unsent_bytes + size, max(self._largest_unsent_bytes, size))
 
     def set_unsent(self, total_bytes: int, largest_bytes: int) -> None:
@@ -223,8 +235,11 @@ class Account:
         self._largest_unsent_bytes = largest_bytes
 
     def wait(self, owner: object, size: int, start: Callable[[], None], copies: int = 1) -> None:
-        """When there is room, hold it for `owner` and call `start`. An owner that asks twice, such
-        as a stream with several watches, waits for the smaller size."""
+        """Queue a reservation of `size * copies` bytes for `owner`, and call `start` once the
+        memory is reserved.
+
+        If `owner` is already waiting, only the smaller reservation is kept. That happens on a
+        stream with several watches."""
         if owner in self.waiting and self.waiting[owner] <= size:
             return
         self.stop_waiting(owner)
@@ -238,7 +253,8 @@ class Account:
     def notify_room(
         self, owner: object, size: int, notify: Callable[[], None], copies: int = 1
     ) -> None:
-        """Call `notify` when there is room, without keeping it for `owner`."""
+        """Call `notify` once `size * copies` bytes are available. Unlike `wait`, this doesn't keep
+        the memory reserved."""
 
         def start() -> None:
             self.release(owner)
@@ -247,7 +263,7 @@ class Account:
         self.wait(owner, size, start, copies)
 
     async def reserve(self, owner: object, size: int, copies: int = 1) -> None:
-        """Wait until there is room, and hold it for `owner`."""
+        """Wait until `size * copies` bytes are available, and reserve them for `owner`."""
         if self.has_room(size, copies):
             self.hold(owner, size * copies)
             return
@@ -256,7 +272,8 @@ class Account:
         await admitted.wait()
 
     async def wait_for_room(self, size: int, copies: int = 1) -> None:
-        """Wait until there is room. The caller must use it before it awaits again."""
+        """Wait until `size * copies` bytes are available. They don't stay reserved, so the caller
+        must use the memory before its next `await`."""
         owner = object()
         try:
             await self.reserve(owner, size, copies)
@@ -276,12 +293,13 @@ class Account:
             if not queue:
                 del self.share.waiting[key]
 
-    def _competitors(self) -> Tally:
-        """Return the work that this connection's work may have to wait for."""
+    def _competing_work(self) -> Tally:
+        """Return the reservations that count against this connection's limit. For an authenticated
+        client, the reservations of anonymous clients don't count."""
         return self.share.all_clients if self.is_anonymous else self.share.users
 
     def _room_bytes(self) -> int:
-        free_bytes = self.share.limit_bytes - self._competitors().counted_bytes
+        free_bytes = self.share.limit_bytes - self._competing_work().counted_bytes
         return free_bytes - self.tally.counted_bytes
 
     def _resize(self, before: int, after: int) -> None:

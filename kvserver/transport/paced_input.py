@@ -12,13 +12,15 @@ from kvserver.transport.turns import SLICE_BYTES, Turns
 
 
 class PacedInput:
+    """Buffers a connection's input, and parses it in steps so that other connections can run."""
+
     __slots__ = (
         "_awaits_turn",
+        "_buffer",
         "_bytes_max",
         "_handle",
-        "_handled",
-        "_held",
         "_is_reading",
+        "_parsed_offset",
         "_transport",
         "_turns",
     )
@@ -36,19 +38,19 @@ class PacedInput:
         self._transport = transport
         self._handle = handle
         self._bytes_max = bytes_max
-        self._held = b""
-        self._handled = 0
-        """The offset up to which the buffered input (`_held`) has been parsed."""
+        self._buffer = b""
+        self._parsed_offset = 0
+        """The offset up to which the buffered input (`_buffer`) has been parsed."""
         self._awaits_turn = False
         self._is_reading = True
 
     @property
     def held_bytes(self) -> int:
-        return len(self._held)
+        return len(self._buffer)
 
     def feed(self, data: bytes, must_wait: bool = False) -> None:
         """Add input. With `must_wait`, none of it is parsed before other connections have run."""
-        self._held = self.take_rest() + data
+        self._buffer = self.take_rest() + data
         if must_wait:
             self.await_turn()
             self._set_reading(False)
@@ -56,9 +58,9 @@ class PacedInput:
 
     def take_rest(self) -> bytes:
         """Remove and return the input that hasn't been parsed yet."""
-        rest = self._held[self._handled :] if self._held else b""
-        self._held = b""
-        self._handled = 0
+        rest = self._buffer[self._parsed_offset :] if self._buffer else b""
+        self._buffer = b""
+        self._parsed_offset = 0
         return rest
 
     def close(self) -> None:
@@ -69,31 +71,31 @@ class PacedInput:
 
     def push_back(self, data: bytes) -> None:
         """Put `data` back into the input buffer, because the parser can't process it yet."""
-        self._held = data + self.take_rest()
+        self._buffer = data + self.take_rest()
 
     def resume(self) -> None:
         """Parse the next part of the buffered input, now or after other connections have run."""
         if self._awaits_turn:
             return
         used = 0
-        while self._handled < len(self._held):
+        while self._parsed_offset < len(self._buffer):
             size = self._bytes_max()
             if not size:
                 break
             if used and (used >= SLICE_BYTES or self._turns.check_clock()):
                 self.await_turn()
                 break
-            piece = self._held[self._handled : self._handled + size]
-            self._handled += len(piece)
+            piece = self._buffer[self._parsed_offset : self._parsed_offset + size]
+            self._parsed_offset += len(piece)
             used += len(piece)
             self._handle(piece)
-        if self._handled >= len(self._held):
-            self._held = b""
-            self._handled = 0
-        self._set_reading(not self._held)
+        if self._parsed_offset >= len(self._buffer):
+            self._buffer = b""
+            self._parsed_offset = 0
+        self._set_reading(not self._buffer)
 
     def await_turn(self) -> None:
-        """Resume after other connections have run."""
+        """Schedule parsing to continue after other connections have run."""
         if not self._awaits_turn:
             self._awaits_turn = True
             self._turns.add(self._take_turn)

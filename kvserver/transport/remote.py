@@ -30,14 +30,14 @@ class Remote:
     has_user: bool = field(default=False, compare=False)
     """Whether a call on this connection has had a valid token or a user's certificate."""
     request_bytes: int = 0
-    """Memory in which handlers keep parts of this connection's requests."""
+    """The number of bytes of this connection's requests that handlers currently keep in memory."""
     uploads: Account = field(default_factory=Account, compare=False, repr=False)
     requests: Account = field(default_factory=Account, compare=False, repr=False)
     responses: Account = field(default_factory=Account, compare=False, repr=False)
     streams: Account = field(default_factory=Account, compare=False, repr=False)
     """The connection's accounts in the shares of the memory budget (memory_budget.py)."""
     grew: Callable[[int], None] = field(default=lambda size: None, compare=False, repr=False)
-    """`MemoryBudget.grew` of the connection's server."""
+    """A callback that reports to the memory budget how many more bytes this connection holds."""
 
     @property
     def host(self) -> str:
@@ -69,7 +69,8 @@ def _host(name: tuple[Any, ...]) -> str:
 
 
 def common_name_of(certificate: Any) -> str | None:
-    """Return the common name of a certificate's subject (the last one, as in Go)."""
+    """Return the common name of a certificate's subject, or None. If the subject has several common
+    names, return the last, as Go does."""
     subject = (certificate or {}).get("subject", ())
     common_name: str | None = None
     for relative_name in subject:

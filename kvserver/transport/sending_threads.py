@@ -42,7 +42,8 @@ class SendingThreads:
             if self._threads < self._threads_max:
                 threading.Thread(target=self._work, name="send", daemon=True).start()
                 self._threads += 1
-            # The transport may close its descriptor at any time, and a new connection could get it.
+            # Duplicate the descriptor, because the transport may close the original at any time,
+            # and a new connection could then get the same number.
             descriptor = os.dup(transport.get_extra_info("socket").fileno())
         except (OSError, RuntimeError):
             return False
@@ -60,7 +61,7 @@ class SendingThreads:
             descriptor, parts, done = work
             try:
                 sent = os.writev(descriptor, parts)
-            except OSError:  # full or closed: the event loop will find out when it sends the rest
+            except OSError:  # the socket is full or closed; the event loop retries the write
                 sent = 0
             finally:
                 os.close(descriptor)

@@ -99,7 +99,8 @@ class Server:
         accept = Acceptor(self.context, tls, serve_grpc, serve_http, accept_plain)
         bound = await bound_socket(host, port, reuse_port=reuse_port)
         bound_host, bound_port, *_ = bound.getsockname()
-        # uvloop accepts one connection per descriptor and iteration.
+        # Listen on several copies of the socket, because uvloop accepts only one connection per
+        # descriptor in each iteration.
         copies = [bound.dup() for _ in range(self.context.limits.accepts_per_iteration - 1)]
         for sock in (bound, *copies):
             self._listeners.append(await loop.create_server(accept, sock=sock, backlog=BACKLOG))
@@ -133,10 +134,10 @@ class Server:
         context.is_draining = True
         for connection in tuple(context.connections):
             connection.begin_drain()
-        await self._all_closed(grace_seconds)
+        await self._wait_until_all_closed(grace_seconds)
         for connection in tuple(context.connections):
             connection.abort()
-        await self._all_closed(_CLOSE_SECONDS)
+        await self._wait_until_all_closed(_CLOSE_SECONDS)
         self._listeners.clear()
         context.deadlines.close()
         if context.sending_threads is not None:
@@ -149,7 +150,7 @@ class Server:
                     os.unlink(path)
         self._socket_files.clear()
 
-    async def _all_closed(self, seconds: float) -> None:
+    async def _wait_until_all_closed(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while self.context.connections:

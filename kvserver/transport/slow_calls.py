@@ -39,8 +39,8 @@ class CompletedCall(NamedTuple):
 
     @property
     def abridged_response(self) -> bytes:
-        """Return the encoded response. If it was sent in parts, leave out the middle ones, which
-        hold its long list of results, so that it decodes quickly."""
+        """The encoded response, shortened so that it decodes quickly. If the response was sent in
+        parts, the middle parts are left out. They hold a long list, such as the keys of a Range."""
         parts = self.response_parts
         return parts[0] + parts[-1] if len(parts) > 1 else b"".join(parts)
 
@@ -132,7 +132,7 @@ def observe_completion(call: UnaryCall, since: float, report: CallReporter) -> N
     earlier = call.on_end
 
     def ended(code: int, parts: Sequence[bytes]) -> None:
-        call.on_end = None  # the closure and the call refer to each other
+        call.on_end = None  # break the reference cycle between this closure and the call
         if earlier is not None:
             earlier(code, parts)
         took = call.context.loop.time() - since

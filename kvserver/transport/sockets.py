@@ -50,10 +50,10 @@ async def bound_socket(host: str, port: int, *, reuse_port: bool = False) -> soc
 
 
 def undelivered_bytes(transport: asyncio.Transport) -> int:
-    """Return how much of the output that was written to `transport` the client hasn't received.
+    """Return the number of bytes that were written to `transport` but haven't reached the client.
 
-    That includes the kernel's buffer where the system reports it. The buffer has megabytes, so it
-    would hide the progress of a slow client."""
+    The kernel's send buffer is included if the system reports its size. That buffer can hold
+    megabytes, so a slow client would otherwise seem to make no progress."""
     size = transport.get_write_buffer_size()
     connected = transport.get_extra_info("socket")
     if connected is not None:

@@ -45,7 +45,7 @@ class TlsSource(Protocol):
         IP address, or "" for a Unix socket."""
 
     def explain(self, error: BaseException) -> str:
-        """Why a handshake failed, for the log."""
+        """Return a text for the log that explains why a handshake failed with `error`."""
 
 
 class TlsLayer(asyncio.Transport, asyncio.Protocol):
@@ -64,7 +64,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         turns: Turns,
         grew: Callable[[int], None],
     ) -> None:
-        """`grew` is called with the number of bytes of input that have to wait."""
+        """`grew` reports to the memory budget how many received bytes are waiting to be
+        decrypted."""
         self._socket = socket
         self._turns = turns
         self._grew = grew
@@ -75,14 +76,14 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if context.verify_mode == ssl.CERT_NONE:
             initial_context = context
         else:
-            initial_context = _with_own_cache(context)
+            initial_context = _with_separate_session_cache(context)
         self.session = initial_context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.session.context = context
         self._protocol: Any = None
         self._linger: asyncio.TimerHandle | None = None
         self._is_established = False
-        self._early = b""
-        """The input that followed the handshake, until `start`."""
+        self._input_after_handshake = b""
+        """The input that arrived together with the end of the handshake. `start` processes it."""
         self._handshake_bytes = 0
 
     @property
@@ -92,11 +93,11 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         sessions = 1 + self._handshake_bytes // USUAL_HANDSHAKE_BYTES
         session_bytes = SESSION_BYTES if self._is_established else HANDSHAKING_BYTES
         input_bytes = self._input.held_bytes if self._input else 0
-        return sessions * session_bytes + len(self._early) + input_bytes
+        return sessions * session_bytes + len(self._input_after_handshake) + input_bytes
 
     def shake_hands(self, data: bytes) -> bool:
-        """Process input of the handshake. Return whether it is complete. Raises `ssl.SSLError`, or
-        `TlsRefused` if the handshake is too large."""
+        """Pass received `data` to the TLS handshake, and return whether the handshake is complete.
+        Raises `ssl.SSLError`, or `TlsRefused` if the handshake is too large."""
         while data and not self._is_established:
             size = min(RECORD_BYTES, HANDSHAKE_BYTES_MAX - self._handshake_bytes)
             if not size:
@@ -109,15 +110,16 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             with suppress(ssl.SSLWantReadError):
                 self.session.do_handshake()
                 self._is_established = True
-                self._early = data
-                self._handshake_bytes -= self._incoming.pending  # the first requests
+                self._input_after_handshake = data
+                # Don't count the unread input, because it belongs to the first requests.
+                self._handshake_bytes -= self._incoming.pending
         self._socket.write(self._outgoing.read())
         return self._is_established
 
     def start(self) -> None:
         """Pass input to the protocol from now on. Call after the handshake and `set_protocol`."""
-        early = self._early
-        self._early = b""
+        early = self._input_after_handshake
+        self._input_after_handshake = b""
         if not self._socket.is_closing():
             self._socket.resume_reading()
             self._input = PacedInput(self._turns, self._socket, self._decrypt, self._bytes_max)
@@ -152,6 +154,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError:
             self.abort()
             return
+        # Disconnect a client that uses up memory by trying to renegotiate.
         # OpenSSL refuses a renegotiation, but an attempt still costs memory: alerts pile up, and
         # the first message gets a buffer of the size that it announces. `version()` returns None
         # while that message is incomplete.
@@ -198,8 +201,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._socket.write(b"".join(records))
 
     def close(self) -> None:
-        """Send close_notify, and discard input until the client closes: unread input would reset
-        the connection, and the client could lose the last response."""
+        """Send the TLS close_notify alert, and discard further input until the client closes the
+        connection. Closing a socket with unread input would reset the connection, and the client
+        could lose the last response."""
         if self.is_closing():
             return
         self._linger = asyncio.get_running_loop().call_later(LINGER_SECONDS, self.abort)
@@ -236,12 +240,14 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         return self.session if name == "ssl_object" else self._socket.get_extra_info(name, default)
 
 
-def _with_own_cache(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Return a context for one connection, with the settings that a session copies at its start.
+def _with_separate_session_cache(context: ssl.SSLContext) -> ssl.SSLContext:
+    """Return a TLS context for a single connection, so that its session can't be resumed.
 
-    OpenSSL caches a session, with the client's certificates, in the context that created it, and
-    resumes it even after they have expired. Python can't turn that cache off. Certificates,
-    authorities, ciphers and ALPN come from the context that the session is given afterwards."""
+    OpenSSL caches each session in the context that created it, and Python can't turn that cache
+    off. A client could resume a cached session even after its certificate has expired.
+
+    Only the settings that a session reads at its creation are copied. The caller must then assign
+    `context` to the session, to supply the certificates, CAs, ciphers and ALPN protocols."""
     own = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     own.minimum_version = context.minimum_version
     own.maximum_version = context.maximum_version
@@ -265,7 +271,7 @@ def _server_name(hello: memoryview) -> str:
         if kind == _SERVER_NAME:
             # list size (2), kind of name (1), size of name (2), name
             name_start = at + 5
-            name_end = name_start + _number(hello, at + 3)
+            name_end = name_start + _uint16_at(hello, at + 3)
             if name_end > len(hello):
                 return ""
             return bytes(hello[name_start:name_end]).decode("ascii", "replace")
@@ -278,17 +284,17 @@ def _extensions(hello: memoryview) -> Iterator[tuple[int, int, int]]:
         return
     at = _RECORD_AND_MESSAGE_BYTES + _VERSION_AND_RANDOM_BYTES
     at += 1 + hello[at]  # session id
-    at += 2 + _number(hello, at)  # cipher suites
+    at += 2 + _uint16_at(hello, at)  # cipher suites
     at += 1 + hello[at]  # compression methods
-    end = at + 2 + _number(hello, at)
+    end = at + 2 + _uint16_at(hello, at)
     at += 2
     while at < end:
-        kind = _number(hello, at)
-        size = _number(hello, at + 2)
+        kind = _uint16_at(hello, at)
+        size = _uint16_at(hello, at + 2)
         yield kind, at + 4, size
         at += 4 + size
 
 
-def _number(data: memoryview, at: int) -> int:
+def _uint16_at(data: memoryview, at: int) -> int:
     """Read a 16-bit big-endian integer."""
     return data[at] << 8 | data[at + 1]

@@ -120,7 +120,7 @@ def test_distant_deadlines_of_finished_calls_are_forgotten() -> None:
     wheel.add(deadline, waiting)
     for second in range(3 * EMPTY_SLOTS_MAX):
         wheel.add(loop.now + 86_400 + second, ended).discard(ended)
-    assert len(wheel._slots) == len(wheel._order) < 2 * EMPTY_SLOTS_MAX
+    assert len(wheel._slots) == len(wheel._slot_heap) < 2 * EMPTY_SLOTS_MAX
     loop.advance(100_000)
     assert waiting.expired == [pytest.approx(deadline, abs=0.02)]
 

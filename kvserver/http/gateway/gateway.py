@@ -21,7 +21,7 @@ from kvserver.platform.scheduler import WorkQueue
 from kvserver.rpc.access import Access
 from kvserver.rpc.local_call import LocalCall, LocalStream, Log, status_of
 from kvserver.transport import HttpRequest, HttpResponse, Method, RpcError
-from kvserver.transport.grpc.deadlines import TIMER_SECONDS
+from kvserver.transport.grpc.deadlines import TIMER_RESOLUTION_SECONDS
 from kvserver.transport.grpc.framing import too_large
 from kvserver.transport.memory_share import SMALL_BYTES
 
@@ -182,7 +182,7 @@ def _timer_seconds(request: HttpRequest) -> float | None:
     """Return the request's timeout plus a small margin, because timers can fire slightly early.
     Return None if the request has no timeout."""
     seconds = timeout_of(request)
-    return None if seconds is None else seconds + 2 * TIMER_SECONDS
+    return None if seconds is None else seconds + 2 * TIMER_RESOLUTION_SECONDS
 
 
 async def _chain(first: bytes | None, rest: AsyncIterator[bytes] | None) -> AsyncIterator[bytes]:

@@ -20,7 +20,7 @@ SLOTS_PER_SECOND: Final = 100
 EMPTY_SLOTS_MAX: Final = 1000
 """About how many empty slots may accumulate before they are removed. Waiting for them to expire
 isn't enough, because a deadline may be days away."""
-TIMER_SECONDS: Final = 0.001
+TIMER_RESOLUTION_SECONDS: Final = 0.001
 """The resolution of uvloop's timers, which may fire this much too early."""
 WRITE_GRACE_SECONDS: Final = 1.0
 """The server waits this long past the deadline of a write RPC before failing it, so that the
@@ -33,6 +33,7 @@ def expiry_seconds(method: Method, timeout_seconds: float) -> float:
 
 
 def expiry_status(method: Method) -> tuple[int, str]:
+    """Return the gRPC status code and message for a call whose deadline has passed."""
     if method.write_timeout_text:
         return UNAVAILABLE, method.write_timeout_text
     return DEADLINE_EXCEEDED, "context deadline exceeded"
@@ -43,14 +44,16 @@ class Expiring(Protocol):
 
 
 class DeadlineWheel:
-    __slots__ = ("_loop", "_order", "_slots", "_slots_max", "_timer", "clock")
+    """Calls `expire` on each registered gRPC call when the call's deadline has passed."""
+
+    __slots__ = ("_loop", "_slot_heap", "_slots", "_slots_max", "_timer", "clock")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float]) -> None:
         self.clock = clock
         self._loop = loop
         self._slots: dict[int, set[Expiring]] = {}
         self._slots_max = EMPTY_SLOTS_MAX
-        self._order: list[int] = []
+        self._slot_heap: list[int] = []
         """A heap of the slots' numbers, with the earliest slot first."""
         self._timer: asyncio.TimerHandle | None = None
 
@@ -63,8 +66,8 @@ class DeadlineWheel:
                 self._remove_empty_slots()
             slot = set()
             self._slots[number] = slot
-            heappush(self._order, number)
-            if self._order[0] == number:
+            heappush(self._slot_heap, number)
+            if self._slot_heap[0] == number:
                 self._arm()
         slot.add(call)
         return slot
@@ -74,11 +77,11 @@ class DeadlineWheel:
             self._timer.cancel()
             self._timer = None
         self._slots.clear()
-        self._order.clear()
+        self._slot_heap.clear()
 
     def _remove_empty_slots(self) -> None:
         self._slots = {number: slot for number, slot in self._slots.items() if slot}
-        self._order = sorted(self._slots)
+        self._slot_heap = sorted(self._slots)
         self._slots_max = 2 * len(self._slots) + EMPTY_SLOTS_MAX
 
     def _is_armed(self) -> bool:
@@ -87,15 +90,17 @@ class DeadlineWheel:
     def _arm(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        seconds = self._order[0] / SLOTS_PER_SECOND - self.clock()
-        self._timer = self._loop.call_later(max(seconds, TIMER_SECONDS), self._turn)
+        seconds = self._slot_heap[0] / SLOTS_PER_SECOND - self.clock()
+        self._timer = self._loop.call_later(
+            max(seconds, TIMER_RESOLUTION_SECONDS), self._expire_due_calls
+        )
 
-    def _turn(self) -> None:
+    def _expire_due_calls(self) -> None:
         self._timer = None
         now = self.clock() * SLOTS_PER_SECOND
-        while self._order and self._order[0] <= now:
-            number = heappop(self._order)
+        while self._slot_heap and self._slot_heap[0] <= now:
+            number = heappop(self._slot_heap)
             for call in tuple(self._slots.pop(number)):
                 call.expire()
-        if self._order and not self._is_armed():
+        if self._slot_heap and not self._is_armed():
             self._arm()

@@ -48,6 +48,7 @@ def is_one_message(data: bytes, size_max: int) -> bool:
 
 
 def message(body: bytes) -> bytes:
+    """Return `body` with the 5-byte prefix of an uncompressed gRPC message."""
     return b"\x00" + len(body).to_bytes(4) + body
 
 
@@ -103,7 +104,8 @@ class MessageReader:
         self._buffer = bytearray()
         self._size_max = size_max
         self.bytes_needed = PREFIX_BYTES
-        """The size of the incomplete message with its prefix, as far as it is known."""
+        """The total size of the message that is arriving, including its prefix. Until the prefix is
+        complete, this is the size of the prefix alone."""
 
     @property
     def held_bytes(self) -> int:

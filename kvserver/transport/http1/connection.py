@@ -34,7 +34,7 @@ from kvserver.transport.paced_input import PacedInput
 from kvserver.transport.remote import Remote
 from kvserver.transport.turns import CLOCK_CHECK_BYTES
 
-WEBSOCKET = "kvserver.transport.http1.websocket"
+WEBSOCKET_MODULE = "kvserver.transport.http1.websocket"
 FIELD_BYTES = 256
 """The memory of a parsed header, without its text."""
 OPTIONS_MAX = 32
@@ -44,6 +44,8 @@ Queued = tuple[HttpRequest | HttpResponse, bool]
 
 
 class Http1Connection(asyncio.Protocol):
+    """Parses the requests of one HTTP/1.x connection, and answers them in order."""
+
     def __init__(
         self, context: ServerContext, transport: asyncio.Transport, remote: Remote
     ) -> None:
@@ -55,7 +57,7 @@ class Http1Connection(asyncio.Protocol):
         self._input = PacedInput(context.turns, transport, self._parse, self._parse_bytes_max)
         self._turns = HandlerTurns(context.loop, context.turns)
         self._queue: deque[Queued] = deque()
-        self._unanswered: deque[int] = deque()
+        self._unanswered_sizes: deque[int] = deque()
         """The memory, in bytes, of the request that is being answered and of the queued ones."""
         self._task: asyncio.Task[None] | None = None
         self._refused = False
@@ -76,7 +78,7 @@ class Http1Connection(asyncio.Protocol):
 
     def start(self) -> None:
         self.context.opened(self)
-        self._arm_idle()
+        self._start_idle_timer()
 
     # Connection, for the server
 
@@ -92,7 +94,7 @@ class Http1Connection(asyncio.Protocol):
 
     def measure(self) -> Usage:
         requests = self._input.held_bytes + self._head_bytes + self._request_bytes()
-        requests += sum(self._unanswered) + self.remote.request_bytes
+        requests += sum(self._unanswered_sizes) + self.remote.request_bytes
         if self._stream is not None:
             requests += self._stream.memory_bytes
         is_receiving = self._is_body_admitted and not self.open_streams
@@ -126,21 +128,22 @@ class Http1Connection(asyncio.Protocol):
         if self._stream is not None:
             if self._stream.held_bytes > limits.stream_window_bytes:
                 return 0
-            return max(self._body_left, limits.http_stream_parse_bytes)
-        is_large = len(self._body) + self._body_left > SMALL_BYTES
+            return max(self._body_bytes_left, limits.http_stream_parse_bytes)
+        is_large = len(self._body) + self._body_bytes_left > SMALL_BYTES
         if is_large and not self._refused and not self._reserve_body():
             return 0
-        return max(self._body_left, CLOCK_CHECK_BYTES)
+        return max(self._body_bytes_left, CLOCK_CHECK_BYTES)
 
     def _reserve_body(self) -> bool:
         """Reserve memory for the large body that is arriving. Return False if it has to wait."""
         if self._is_body_admitted:
             return True
-        if self.open_streams:  # an earlier request may take any time
+        # Reserve nothing until the earlier requests are answered, because they may take very long.
+        if self.open_streams:
             return False
         size = ORDINARY_BYTES
-        if self._body_left:  # a chunked body has no known size
-            size = len(self._body) + self._body_left
+        if self._body_bytes_left:  # the size is known, unless the body is chunked
+            size = len(self._body) + self._body_bytes_left
         account = self.remote.uploads
         if account.has_room(size):
             account.hold(self, size)
@@ -195,7 +198,7 @@ class Http1Connection(asyncio.Protocol):
         # A client may half-close and wait for its responses, but most have disconnected. So a
         # streamed response stops at once, and others get a time limit.
         self._draining = True
-        # TLS can't half-close.
+        # Returning False closes the connection. TLS always closes, because it can't half-close.
         if self._is_streaming or not self.open_streams or self.remote.is_tls:
             return False
         seconds = self.context.limits.http_half_closed_seconds
@@ -211,7 +214,8 @@ class Http1Connection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._queue.clear()
         self.remote.uploads.release(self)
-        # Garbage collections are rare, so reference cycles would keep the TLS buffers for hours.
+        # Break the reference cycles. Garbage collections are rare, so the cycles would keep the
+        # TLS buffers in memory for hours.
         self._input.close()
         self._parser = httptools.HttpRequestParser(None)
         if self._stream is not None:
@@ -231,7 +235,7 @@ class Http1Connection(asyncio.Protocol):
         self._fields: dict[str, list[str]] = {}
         self._headers: dict[str, str] = {}
         self._body = bytearray()
-        self._body_left = 0
+        self._body_bytes_left = 0
         self._fields_bytes = 0
         self._field_count = 0
 
@@ -267,19 +271,19 @@ class Http1Connection(asyncio.Protocol):
         method = self._parser.get_method().decode("latin-1")
         path = self._url.partition(b"?")[0].decode("latin-1")
         streamed = self.context.wants_body_stream(method, path)
-        self._body_left = int(length or 0)  # validated by the parser
-        if self._body_left > limits.http_body_bytes_max and not streamed:
+        self._body_bytes_left = int(length or 0)  # validated by the parser
+        if self._body_bytes_left > limits.http_body_bytes_max and not streamed:
             self._refuse(413, "Request Entity Too Large")
             return
         if self._headers.get("expect", "").lower() == "100-continue" and not self.open_streams:
             self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         if streamed:
-            self._stream = BodyStream(self._body_taken)
+            self._stream = BodyStream(self._on_body_read)
             self._enqueue(self._request(b"", self._stream))
 
     def on_body(self, body: bytes) -> None:
         self._head_bytes = 0
-        self._body_left = max(0, self._body_left - len(body))
+        self._body_bytes_left = max(0, self._body_bytes_left - len(body))
         if self._stream is not None:
             self._stream.feed(body)
             return
@@ -294,8 +298,8 @@ class Http1Connection(asyncio.Protocol):
             return
         if self._stream is not None:
             self._stream.end()
-            if self._unanswered:
-                self._unanswered[-1] += self._stream.memory_bytes
+            if self._unanswered_sizes:
+                self._unanswered_sizes[-1] += self._stream.memory_bytes
             self._stream = None
         elif not self._refused:
             self._enqueue(self._request(bytes(self._body), None))
@@ -312,7 +316,7 @@ class Http1Connection(asyncio.Protocol):
         ):
             self._refuse(431, "Request Header Fields Too Large")
 
-    def _body_taken(self, size: int) -> None:
+    def _on_body_read(self, size: int) -> None:
         if self._stream is not None and (
             self._stream.held_bytes <= self.context.limits.stream_window_bytes // 2
         ):
@@ -342,7 +346,7 @@ class Http1Connection(asyncio.Protocol):
                 self._become_websocket(request, rest)
 
         self.transport.pause_reading()
-        importing = self.context.loop.run_in_executor(None, import_module, WEBSOCKET)
+        importing = self.context.loop.run_in_executor(None, import_module, WEBSOCKET_MODULE)
         importing.add_done_callback(imported)
 
     def _become_websocket(self, request: HttpRequest, rest: bytes) -> None:
@@ -382,11 +386,11 @@ class Http1Connection(asyncio.Protocol):
             self._idle_timer.cancel()
             self._idle_timer = None
         self._queue.append((item, keep_alive))
-        self._unanswered.append(self._request_bytes())
+        self._unanswered_sizes.append(self._request_bytes())
         if self._task is None:
             self._task = self.context.loop.create_task(self._work())
 
-    def _arm_idle(self) -> None:
+    def _start_idle_timer(self) -> None:
         seconds = self.context.limits.http_idle_seconds
         self._idle_timer = self.context.loop.call_later(seconds, self.transport.close)
 
@@ -397,15 +401,16 @@ class Http1Connection(asyncio.Protocol):
                 if not self._queue:
                     self._input.resume()
                 await self._turns.begin(item.body if isinstance(item, HttpRequest) else b"")
-                self.remote.uploads.release(self)  # the handler counts what it keeps
+                # Release the body's reservation, because the handler counts its own memory.
+                self.remote.uploads.release(self)
                 if not await self._answer(item, keep_alive):
                     self._queue.clear()
                     self.transport.close()
                     return
-                self._unanswered.popleft()
+                self._unanswered_sizes.popleft()
         finally:
             self._task = None
-        self._arm_idle()
+        self._start_idle_timer()
         self._input.resume()  # a large body may have waited for these responses
 
     async def _answer(self, item: HttpRequest | HttpResponse, keep_alive: bool) -> bool:
@@ -421,7 +426,7 @@ class Http1Connection(asyncio.Protocol):
             self._write(self._head(response, head_only, keep_alive) + _body_of(response, head_only))
         else:
             keep_alive = await self._stream_body(response, head_only, keep_alive)
-        del response  # only the transport's copy is counted
+        del response  # free it now, because the memory budget doesn't count it
         await self._writable.wait()
         if isinstance(item, HttpRequest) and item.chunks is not None and self._stream is not None:
             return False  # the handler didn't read the whole body
@@ -438,7 +443,7 @@ class Http1Connection(asyncio.Protocol):
                 async for piece in response.body:
                     if piece:
                         self._write(b"%x\r\n%b\r\n" % (len(piece), piece))
-                    del piece  # only the transport's copy is counted
+                    del piece  # free it now, because the memory budget doesn't count it
                     await self._writable.wait()
                 self.transport.write(b"0\r\n\r\n")
         except Exception as error:

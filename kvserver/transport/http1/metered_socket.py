@@ -25,7 +25,8 @@ class MeteredSocket:
         self._remote.grew(size)
 
     def write(self, data: bytes, *, is_streaming: bool) -> None:
-        """Write a whole response, or with `is_streaming` a message of a stream."""
+        """Write `data` to the socket, and count it in the memory budget. `is_streaming` says
+        whether `data` is a message of a stream or a whole response."""
         if not self._transport.get_write_buffer_size():
             self._largest_write_bytes = 0
         self._largest_write_bytes = max(self._largest_write_bytes, len(data))
@@ -37,7 +38,8 @@ class MeteredSocket:
         self._remote.grew(len(data))
 
     def usage(self, request_bytes: int, *, is_receiving: bool) -> Usage:
-        """Return the connection's usage, given that of its requests."""
+        """Return the connection's memory usage: its unsent output, and the `request_bytes` that the
+        caller has measured."""
         unsent = self._transport.get_write_buffer_size()
         if unsent:  # the transport keeps all of a write until its last byte is sent
             unsent = max(unsent, self._largest_write_bytes)

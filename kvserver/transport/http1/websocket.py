@@ -29,7 +29,7 @@ from kvserver.transport.http_message import HttpRequest, HttpResponse, close_bod
 from kvserver.transport.memory_budget import Usage
 from kvserver.transport.paced_input import PacedInput
 
-PARSED_BYTES = 128
+PARSE_STEP_BYTES = 128
 """How many bytes of WebSocket input are parsed in one step."""
 CONTROL_FRAMES_BURST = 20
 CONTROL_FRAMES_PER_SECOND = 1.0
@@ -45,14 +45,16 @@ BEARER = "Bearer"
 TOKEN_COOKIE = re.compile(r";[ \t]*token=(?P<token>[^;]*)")
 HANDSHAKE_FIELDS = ("host", "connection", "upgrade", "sec-websocket-key", "sec-websocket-version")
 HANDSHAKE_FIELD_BYTES_MAX = 1024
-PASSED = ("host", "origin", "referer", "sec-fetch-site")
+HEADERS_FOR_HANDLER = ("host", "origin", "referer", "sec-fetch-site")
 """The WebSocket handshake headers that are passed on to the HTTP handler."""
 
 
 def as_post(request: HttpRequest) -> HttpRequest:
     """Convert a WebSocket handshake to an equivalent POST request without a body. The auth token is
     taken from the second subprotocol or from a cookie (spec/wire-api.md §4.3)."""
-    headers = {name: request.headers[name] for name in PASSED if name in request.headers}
+    headers = {
+        name: request.headers[name] for name in HEADERS_FOR_HANDLER if name in request.headers
+    }
     headers["content-type"] = "application/json"
     token = _token(request)
     if token:
@@ -111,7 +113,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._fragments = bytearray()
         self._writable = asyncio.Event()
         self._writable.set()
-        self._closing: asyncio.TimerHandle | None = None
+        self._close_timer: asyncio.TimerHandle | None = None
         self._control_frames = ControlFrameLimiter(
             CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND, context.loop.time()
         )
@@ -156,7 +158,7 @@ class WebSocketConnection(asyncio.Protocol):
 
     def _parse_bytes_max(self) -> int:
         is_full = self._body.held_bytes > self._context.limits.stream_window_bytes
-        return 0 if is_full or not self._writable.is_set() else PARSED_BYTES
+        return 0 if is_full or not self._writable.is_set() else PARSE_STEP_BYTES
 
     def _parse(self, data: bytes) -> None:
         self._protocol.receive_data(data)
@@ -173,11 +175,12 @@ class WebSocketConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._input.close()
         self._body.fail()
-        if self._closing is not None:
-            self._closing.cancel()
+        if self._close_timer is not None:
+            self._close_timer.cancel()
         if self._task is not None:
             self._task.cancel()
-        # Garbage collections are rare, so reference cycles would keep the TLS buffers for hours.
+        # Break the reference cycles. Garbage collections are rare, so the cycles would keep the
+        # TLS buffers in memory for hours.
         handshake_error = self._protocol.handshake_exc
         if handshake_error is not None:
             handshake_error.__traceback__ = None
@@ -202,7 +205,7 @@ class WebSocketConnection(asyncio.Protocol):
             self._body.end()
             return
         is_control = frame.opcode not in (Opcode.TEXT, Opcode.BINARY, Opcode.CONT)
-        if (is_control or not frame.data) and self._is_flooded():
+        if (is_control or not frame.data) and self._count_control_frame():
             self._close(POLICY_VIOLATION, "too many control frames")
             self._transport.abort()
             return
@@ -214,7 +217,7 @@ class WebSocketConnection(asyncio.Protocol):
         self._body.feed(bytes(self._fragments))
         self._fragments = bytearray()
 
-    def _is_flooded(self) -> bool:
+    def _count_control_frame(self) -> bool:
         """Count a WebSocket frame without content, such as a ping. Return whether the client has
         exceeded the rate limit for such frames."""
         frames = self._control_frames
@@ -232,7 +235,7 @@ class WebSocketConnection(asyncio.Protocol):
         code = NORMAL
         reason = ""
         try:
-            request = await self._whole_request()
+            request = await self._build_request()
             await HandlerTurns(self._context.loop, self._context.turns).begin(request.body)
             await self._send(await handler(request))
             await self._writable.wait()
@@ -245,7 +248,7 @@ class WebSocketConnection(asyncio.Protocol):
             reason = "internal error"
         self._close(code, reason)
 
-    async def _whole_request(self) -> HttpRequest:
+    async def _build_request(self) -> HttpRequest:
         """Build the POST request that represents this WebSocket. For a streaming RPC, the body
         consists of all received messages; for a unary RPC, of the first message only."""
         post = self._request
@@ -262,7 +265,7 @@ class WebSocketConnection(asyncio.Protocol):
         try:
             async for piece in response.body:
                 self._send_lines(piece)
-                del piece  # only the transport's copy is counted
+                del piece  # free it now, because the memory budget doesn't count it
                 await self._writable.wait()
         finally:
             await close_body(response.body)
@@ -274,7 +277,7 @@ class WebSocketConnection(asyncio.Protocol):
                 self._flush()
 
     def _close(self, code: int, reason: str) -> None:
-        with contextlib.suppress(WebSocketException):  # it is closed, or closing
+        with contextlib.suppress(WebSocketException):  # the WebSocket may be closed already
             self._protocol.send_close(code, reason)
         self._flush()
 
@@ -284,9 +287,9 @@ class WebSocketConnection(asyncio.Protocol):
                 self._socket.write(data, is_streaming=self._is_streaming)
             else:
                 self._transport.close()  # after sending the buffered output
-        if self._protocol.close_expected() and self._closing is None:
+        if self._protocol.close_expected() and self._close_timer is None:
             seconds = self._context.limits.http_half_closed_seconds
-            self._closing = self._context.loop.call_later(seconds, self._transport.close)
+            self._close_timer = self._context.loop.call_later(seconds, self._transport.close)
 
 
 class _BearerProtocol(ServerProtocol):

@@ -41,12 +41,14 @@ arrive together are parsed in one turn and proposed together. The time limit sti
 STREAMS_CANCELLED_PER_TURN: Final = 128
 STREAM_BYTES: Final = 4096
 """The typical memory of an open call with its handler, without headers and messages."""
-STREAM_TABLES: Final = 3
-"""The tables of a connection's streams are about this many times as large as `StreamTable.streams`.
-They don't shrink when streams end."""
+STREAM_TABLES_FACTOR: Final = 3
+"""Several dictionaries track a connection's streams, and they don't shrink when streams end. Their
+total memory is estimated as the size of `StreamTable.streams` times this factor."""
 
 
 class Http2Connection(asyncio.Protocol):
+    """Splits the input of one HTTP/2 connection into frames, and passes them to their handlers."""
+
     def __init__(
         self,
         context: ServerContext,
@@ -80,9 +82,9 @@ class Http2Connection(asyncio.Protocol):
         self._context = context
         self._turns = context.turns
         self._memory = context.memory
-        self._held = b""
-        self._handled = 0
-        """The offset up to which the buffered input (`_held`) has been processed."""
+        self._buffer = b""
+        self._parsed_offset = 0
+        """The offset up to which the buffered input (`_buffer`) has been processed."""
         self._awaits_turn = False
         self._is_parsing = False
         self._has_settings = False
@@ -111,11 +113,11 @@ class Http2Connection(asyncio.Protocol):
         self.bytes_received += len(data)
         self._memory.grew(len(data))
         self._keepalive.on_read()
-        if self._held:
-            data = self._held[self._handled :] + data
-            self._handled = 0
+        if self._buffer:
+            data = self._buffer[self._parsed_offset :] + data
+            self._parsed_offset = 0
         if self.writer.is_congested or self._awaits_turn:
-            self._held = data
+            self._buffer = data
             if self.writer.transport is not None:
                 self.writer.transport.pause_reading()
             return
@@ -125,7 +127,7 @@ class Http2Connection(asyncio.Protocol):
                 return
             self._has_settings = True
         if self._turns.count():
-            self._held = data
+            self._buffer = data
             self._await_turn()
         else:
             self._parse(data, 0)
@@ -137,13 +139,14 @@ class Http2Connection(asyncio.Protocol):
         self.writer.resume_writing()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._held = b""
+        self._buffer = b""
         self.writer.closing = True
         self.writer.transport = None
         self._keepalive.close()
         if self._linger is not None:
             self._linger.cancel()
-        # Garbage collections are rare, so reference cycles would keep the connection for hours.
+        # Break the reference cycles. Garbage collections are rare, so the cycles would keep the
+        # connection in memory for hours.
         self.writer.on_writable = _ignore
         self.table.on_drained = _ignore
         self.requests.on_first_request = _ignore
@@ -168,8 +171,8 @@ class Http2Connection(asyncio.Protocol):
         if self._is_parsing or self._awaits_turn:
             return
         writer = self.writer
-        if self._held and not writer.is_congested:
-            self._parse(self._held, self._handled)
+        if self._buffer and not writer.is_congested:
+            self._parse(self._buffer, self._parsed_offset)
         is_paused = writer.is_congested or self._awaits_turn or writer.closing
         if not is_paused and writer.transport is not None:
             writer.transport.resume_reading()
@@ -194,14 +197,14 @@ class Http2Connection(asyncio.Protocol):
         if opened > 0:
             self._memory.grew(opened * STREAM_BYTES)
         if writer.closing:
-            self._held = b""
-            self._handled = 0
+            self._buffer = b""
+            self._parsed_offset = 0
         elif self._awaits_turn or writer.is_congested:
-            self._held = data
-            self._handled = position
+            self._buffer = data
+            self._parsed_offset = position
         else:
-            self._held = data[position:]
-            self._handled = 0
+            self._buffer = data[position:]
+            self._parsed_offset = 0
         if not flush_was_due:
             writer.flush()
 
@@ -221,7 +224,8 @@ class Http2Connection(asyncio.Protocol):
             start = position + frames.HEADER_BYTES
             if length > frames.FRAME_BYTES_DEFAULT:
                 raise ConnectionFault(
-                    FRAME_SIZE_ERROR, f"a frame must not exceed {frames.FRAME_BYTES_DEFAULT} bytes"
+                    FRAME_SIZE_ERROR,
+                    f"a frame has {length} bytes; the limit is {frames.FRAME_BYTES_DEFAULT}",
                 )
             if start + length > size:
                 break
@@ -252,19 +256,19 @@ class Http2Connection(asyncio.Protocol):
         return position
 
     def measure(self) -> Usage:
-        """Return the memory that the connection holds, after emptying its caches."""
+        """Empty the connection's header caches, and return its remaining memory usage."""
         self.requests.decoder.trim()
         writer = self.writer
         block = self.requests.continued_block
         if writer.transport is None:
-            return Usage(0)  # its calls are being cancelled
+            return Usage(0)  # the connection is lost, and its calls are being cancelled
         heads = {stream.head for stream in self.table.streams.values()}
         requests = sum(head.memory_bytes for head in heads) + self.remote.request_bytes
-        requests += len(self._held)
+        requests += len(self._buffer)
         if block is not None:
             requests += block.held_bytes
         requests += self.requests.decoder.memory_bytes + getsizeof(self.table.half_open)
-        requests += STREAM_TABLES * getsizeof(self.table.streams)
+        requests += STREAM_TABLES_FACTOR * getsizeof(self.table.streams)
         largest_response = 0
         largest_stream = 0
         streamed = 0
@@ -347,7 +351,7 @@ class Http2Connection(asyncio.Protocol):
         if transport is not None:
             if not self.writer.is_thread_sending:
                 transport.close()
-            # A client that reads nothing would keep the socket and its buffer for ever.
+            # Abort after a delay, because a client that doesn't read would keep the socket open.
             self._linger = self._context.loop.call_later(
                 self._context.limits.linger_seconds, transport.abort
             )

@@ -19,7 +19,7 @@ class ContinuedBlock:
         self._bytes_left = limits.header_block_bytes_max
         self._fields_left = 2 * limits.header_fields_max
         self._plain = bytearray()
-        self._rest = b""
+        self._partial_integer = b""
         """The first bytes of an HPACK integer that continues in the next frame."""
         self._strings_left = 0
         """How many strings (name, value) of the current header field are still to be read."""
@@ -34,7 +34,7 @@ class ContinuedBlock:
 
     def feed(self, fragment: bytes) -> None:
         """Decode the header block's fragment from the next frame. Raises ConnectionFault."""
-        data = self._rest + fragment
+        data = self._partial_integer + fragment
         position = 0
         try:
             while position < len(data):
@@ -48,14 +48,14 @@ class ContinuedBlock:
             pass  # the integer at `position` continues in the next fragment
         except huffman.HuffmanError as error:
             raise ConnectionFault(COMPRESSION_ERROR, "malformed header block") from error
-        self._rest = data[position:]
+        self._partial_integer = data[position:]
         self._bytes_left -= len(fragment)
         if self._bytes_left < 0 or self._fields_left < 0:
             raise ConnectionFault(ENHANCE_YOUR_CALM, "header block too long")
 
     def finish(self) -> bytes:
         """Return the whole header block without Huffman coding. Raises ConnectionFault."""
-        if self._rest or self._strings_left:
+        if self._partial_integer or self._strings_left:
             raise ConnectionFault(COMPRESSION_ERROR, "malformed header block")
         return bytes(self._plain)
 

@@ -16,9 +16,11 @@ from kvserver.transport.http2.keepalive import DRAIN_PAYLOAD, PingPolicy
 from kvserver.transport.http2.stream_table import StreamTable
 
 PING_ACK_DELAY_SECONDS: Final = 0.05
-"""How long the acknowledgement of a ping that follows a response is delayed. grpc-go measures the
-bandwidth with a ping after every response, unless its last one is still unacknowledged. There is no
-delay while responses wait for the client, because the measurement enlarges its window."""
+"""How long the server waits before it acknowledges a ping that follows a response.
+
+grpc-go sends a ping after every response to measure the bandwidth, but not while an earlier ping is
+unacknowledged. So the delay reduces the number of pings. There is no delay while responses are
+queued, because the client needs the measurement to enlarge its flow-control window."""
 
 
 class ControlFrames:
@@ -80,7 +82,7 @@ class ControlFrames:
             raise ConnectionFault(
                 FRAME_SIZE_ERROR, "SETTINGS payload must be a multiple of 6 bytes"
             )
-        # A new initial window walks over all streams, so it costs more if there are many.
+        # The frame's cost grows with the number of streams, because it may change all windows.
         self._table.count_control_frame(1 + len(self._table.streams) // 100)
         # The peer uses the new window after the acknowledgement, so send that first.
         self._writer.emit(frames.SETTINGS_ACK)

@@ -41,6 +41,8 @@ _pack_tail: Final = _REPLY_TAIL.pack
 
 
 class FrameWriter:
+    """Collects the outgoing frames of one connection, and writes them to the socket."""
+
     def __init__(
         self,
         transport: asyncio.Transport,
@@ -81,11 +83,13 @@ class FrameWriter:
         self._sendable = SendOrder()
         self._output_at_pause = 0
         self.is_streaming = True
-        """Whether the output that last left a queue belonged to a stream of messages."""
+        """Whether the DATA that was dequeued last belonged to a streaming response. This decides
+        which share of the memory budget is charged for the socket's buffer."""
 
     # Frames out
 
     def emit(self, data: bytes) -> None:
+        """Add encoded frames to the pending output, and schedule a flush."""
         self._out.append(data)
         self.pending_bytes += len(data)
         if not self.is_flush_due:
@@ -250,15 +254,17 @@ class FrameWriter:
             self.pump()
 
     def pump(self) -> None:
-        """Send queued DATA as flow control allows. Large responses get one write in each iteration
-        of the event loop: a fast client never fills the socket, and other calls must run too."""
+        """Send as much queued DATA as flow control allows.
+
+        Large responses are limited to one write per iteration of the event loop. Otherwise a fast
+        client, whose socket never fills, would keep other calls from running."""
         sendable = self._sendable
         limits = self.limits
         frame_bytes = self.frame_bytes_max
         if self.unsent_bytes < limits.thread_bytes_min:
             flush_bytes = limits.flush_bytes
         elif self._threads is None:
-            flush_bytes = limits.thread_bytes_min  # about 2 ms with TLS
+            flush_bytes = limits.thread_bytes_min  # sending this much with TLS takes about 2 ms
         else:
             flush_bytes = limits.thread_bytes_max
         while self.send_window > 0 and not self.write_paused:
@@ -318,7 +324,8 @@ class FrameWriter:
             room -= length - at
 
     def change_initial_window(self, streams: dict[int, Http2Stream], size: int) -> bool:
-        """Apply a new initial window size to all streams (RFC 9113 §6.9.2). False on overflow."""
+        """Apply a new initial window size to all streams (RFC 9113 §6.9.2). Return False if a
+        stream's window exceeds the protocol's maximum."""
         delta = size - self.initial_window
         self.initial_window = size
         for stream in streams.values():
@@ -343,8 +350,11 @@ class FrameWriter:
 
     @property
     def is_congested(self) -> bool:
-        """Whether input must wait, because its answers pile up behind a full socket. A full socket
-        alone doesn't stop the input: lease renewals must not wait for large responses."""
+        """Whether the connection must stop reading requests, because too much output has
+        accumulated since the socket became full.
+
+        A full socket alone doesn't stop the reading, because lease renewals must not wait for large
+        responses."""
         if not self.write_paused:
             return False
         bytes_since_pause = self.bytes_sent + self.pending_bytes - self._output_at_pause

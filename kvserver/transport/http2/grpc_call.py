@@ -24,7 +24,7 @@ class GrpcCall(Http2Stream):
     """A callback that runs if a stream reset, a disconnect or the deadline ends the call early."""
     response_copies = 1
     """The memory that the call needs for a response, as a multiple of the response's size."""
-    _slot: set[Expiring] | None = None
+    _deadline_slot: set[Expiring] | None = None
     _task: asyncio.Task[Any] | None = None
 
     def __init__(
@@ -60,13 +60,13 @@ class GrpcCall(Http2Stream):
         wheel = self.context.deadlines
         now = wheel.clock()
         self.deadline = now + seconds
-        self._slot = wheel.add(now + expiry_seconds(self.method, seconds), self)
+        self._deadline_slot = wheel.add(now + expiry_seconds(self.method, seconds), self)
 
     def fail(self, code: int, message: str) -> None:
         """Ends the call with this status. Nothing happens if it has already ended."""
         if self.done:
             return
-        self._settle(code)
+        self._mark_done(code)
         if self.headers_sent:
             self.table.finish(self, hpack_encoder.grpc_trailers(code, message))
         else:
@@ -74,7 +74,7 @@ class GrpcCall(Http2Stream):
 
     def expire(self) -> None:
         """End the call because its deadline has passed."""
-        self._slot = None
+        self._deadline_slot = None
         self.table.writer.discard_queue(self)
         code, message = expiry_status(self.method)
         self._cancel_with(code, message)
@@ -85,7 +85,7 @@ class GrpcCall(Http2Stream):
             return
         on_cancel = self.on_cancel
         task = self._task
-        self._settle(CANCELLED)
+        self._mark_done(CANCELLED)
         self._stop_handler(on_cancel, task)
 
     def _cancel_with(self, code: int, message: str) -> None:
@@ -114,12 +114,13 @@ class GrpcCall(Http2Stream):
             code, message = self.context.status_of(error, self.method.path)
             self.fail(code, message)
 
-    def _settle(self, code: int) -> None:
-        """Count the ended call's status `code` in the metrics, and cancel its deadline timer."""
+    def _mark_done(self, code: int) -> None:
+        """Mark the call as done, cancel its deadline, and count its status `code` in the
+        metrics."""
         self.done = True
-        if self._slot is not None:
-            self._slot.discard(self)
-            self._slot = None
+        if self._deadline_slot is not None:
+            self._deadline_slot.discard(self)
+            self._deadline_slot = None
         self.on_cancel = None
         self._task = None
         self.method.counters.ended(code)
@@ -134,14 +135,15 @@ class GrpcCall(Http2Stream):
     def _task_done(self, task: asyncio.Task[Any]) -> None:
         self._task = None
         if task.cancelled():
-            # If the call is still open, the server cancelled it. Clients retry after CANCELLED.
+            # If the call is still open, the server has cancelled the handler. Don't send the status
+            # CANCELLED, because clients would repeat the call.
             self.fail(UNAVAILABLE, "the server interrupted the call")
             return
         error = task.exception()
         if error is not None:
             self.fail_with(error)
         elif not self.done:
-            self._returned(task.result())
+            self._on_handler_returned(task.result())
 
-    def _returned(self, result: Any) -> None:
+    def _on_handler_returned(self, result: Any) -> None:
         raise NotImplementedError

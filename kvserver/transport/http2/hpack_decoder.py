@@ -41,7 +41,7 @@ _STATIC: Final[list[Field]] = [(b"", b""), *HeaderTable.STATIC_TABLE]
 _FIRST_DYNAMIC: Final = _STATIC_LENGTH + 1
 EVICTED_MAX: Final = 64
 """Entries that are evicted from the HPACK table are freed together when there are this many."""
-EVICTING_BYTES: Final = 256
+LARGE_BLOCK_BYTES: Final = 256
 """After a header block larger than this, evicted HPACK table entries are freed at once."""
 _TIMEOUT: Final = b"grpc-timeout"
 _VARINT_SHIFT_MAX: Final = 21
@@ -71,7 +71,9 @@ def long_integer(block: bytes, position: int, value: int) -> tuple[int, int]:
             return value, position
         shift += 7
         if shift > _VARINT_SHIFT_MAX:
-            raise ConnectionFault(COMPRESSION_ERROR, "integer too long in header block")
+            raise ConnectionFault(
+                COMPRESSION_ERROR, "malformed header block: an HPACK integer is longer than 5 bytes"
+            )
 
 
 def _string(block: bytes, position: int) -> tuple[bytes, int]:
@@ -83,7 +85,9 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
         length, position = long_integer(block, position, 0x7F)
     end = position + length
     if end > len(block):
-        raise ConnectionFault(COMPRESSION_ERROR, "string runs past the header block")
+        raise ConnectionFault(
+            COMPRESSION_ERROR, "malformed header block: it ends in the middle of a string"
+        )
     data = block[position:end]
     if first & 0x80:
         data = huffman.decode(data)
@@ -91,16 +95,18 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
 
 
 class HeaderDecoder:
+    """Decodes the request headers of one connection, and maintains its HPACK dynamic table."""
+
     __slots__ = (
         "_blocks",
         "_build",
         "_bytes",
         "_bytes_max",
         "_entries",
-        "_first",
+        "_first_live",
+        "_first_stored",
         "_grew",
         "_heads",
-        "_oldest",
         "_sizes",
     )
 
@@ -112,10 +118,10 @@ class HeaderDecoder:
         """The HPACK dynamic table, preceded by evicted entries that haven't been freed yet."""
         self._sizes: list[int] = []
         """The size of each table entry in `_entries`; a separate list is faster to scan."""
-        self._first = _FIRST_DYNAMIC
+        self._first_stored = _FIRST_DYNAMIC
         """The sequence number of the oldest stored HPACK table entry. Entries are numbered as they
         are added."""
-        self._oldest = _FIRST_DYNAMIC
+        self._first_live = _FIRST_DYNAMIC
         """The sequence number of the oldest HPACK table entry that hasn't been evicted."""
         self._bytes = 0
         self._bytes_max = TABLE_BYTES
@@ -134,13 +140,15 @@ class HeaderDecoder:
 
     @property
     def memory_bytes(self) -> int:
-        """The memory of the HPACK table and of the head that `trim` keeps."""
+        """The estimated memory of the HPACK table and of the most recently cached request
+        headers."""
         head = self.newest_head
         size = sum(self._sizes) + len(self._sizes) * ENTRY_BYTES
         return size if head is None else size + head.memory_bytes
 
     def trim(self) -> None:
-        """Empty the caches, except for the newest head."""
+        """Empty the caches to free memory. Only the most recently cached request headers are
+        kept."""
         self._blocks.clear()
         if len(self._heads) > 1:
             self._heads = dict([self._heads.popitem()])
@@ -153,30 +161,30 @@ class HeaderDecoder:
         entries_before = len(self._entries)
         bytes_max_before = self._bytes_max
         try:
-            numbers, timeout = self._walk(block)
+            numbers, timeout = self._parse_fields(block)
         except (IndexError, KeyError, huffman.HuffmanError) as error:
             raise ConnectionFault(COMPRESSION_ERROR, "malformed header block") from error
-        is_cached = len(block) <= BLOCK_BYTES_MAX and len(numbers) <= FIELDS_CACHED_MAX
-        decoded = self._resolve(tuple(numbers), is_cached)
+        is_cacheable = len(block) <= BLOCK_BYTES_MAX and len(numbers) <= FIELDS_CACHED_MAX
+        decoded = self._resolve(tuple(numbers), is_cacheable)
         if timeout is not None:
             head, _ = decoded
             decoded = (head, parse_timeout(timeout))
         has_new_entries = len(self._entries) != entries_before
         if has_new_entries or self._bytes_max != bytes_max_before:
             self._blocks.clear()
-            evicted = self._oldest - self._first
-            if evicted >= EVICTED_MAX or len(block) > EVICTING_BYTES:
+            evicted = self._first_live - self._first_stored
+            if evicted >= EVICTED_MAX or len(block) > LARGE_BLOCK_BYTES:
                 del self._entries[:evicted]
                 del self._sizes[:evicted]
-                self._first = self._oldest
-        elif is_cached:
+                self._first_stored = self._first_live
+        elif is_cacheable:
             if len(self._blocks) >= BLOCKS_MAX:
                 self._blocks.clear()
             self._blocks[block] = decoded
             self._grew(len(block) + ENTRY_BYTES)
         return decoded
 
-    def _walk(self, block: bytes) -> tuple[list[int | Field], bytes | None]:
+    def _parse_fields(self, block: bytes) -> tuple[list[int | Field], bytes | None]:
         """Parse a block, and update the dynamic table. Return the block's fields, and separately
         the value of a literal `grpc-timeout`. A field that is in a table is returned as its entry
         number, and any other field as (name, value)."""
@@ -187,8 +195,8 @@ class HeaderDecoder:
         size = len(block)
         append = numbers.append
         # An index into the dynamic table refers to the entry with the number `base - index`.
-        base = self._first + len(self._entries) + _STATIC_LENGTH
-        oldest = self._oldest
+        base = self._first_stored + len(self._entries) + _STATIC_LENGTH
+        oldest = self._first_live
         while position < size:
             first = block[position]
             position += 1
@@ -211,7 +219,7 @@ class HeaderDecoder:
             else:
                 follows_field = bool(numbers or timeout)
                 position = self._resize(block, position, first & _SIZE_UPDATE_MASK, follows_field)
-                oldest = self._oldest
+                oldest = self._first_live
                 continue
             # A literal field. Its name is in a table, or follows as a string if the index is 0.
             index = first & mask
@@ -230,7 +238,7 @@ class HeaderDecoder:
             if first >= _INSERTED_LITERAL:
                 number = self._insert(name, value)
                 base += 1
-                oldest = self._oldest
+                oldest = self._first_live
             if name == _TIMEOUT:
                 timeout = value
             else:
@@ -238,12 +246,16 @@ class HeaderDecoder:
         return numbers, timeout
 
     def _field(self, number: int) -> Field:
-        return _STATIC[number] if number <= _STATIC_LENGTH else self._entries[number - self._first]
+        return (
+            _STATIC[number]
+            if number <= _STATIC_LENGTH
+            else self._entries[number - self._first_stored]
+        )
 
     def _insert(self, name: bytes, value: bytes) -> int | Field:
         size = len(name) + len(value) + FIELD_OVERHEAD_BYTES
         self._bytes += size
-        number = self._first + len(self._entries)
+        number = self._first_stored + len(self._entries)
         self._entries.append((name, value))
         self._sizes.append(size)
         if self._bytes > self._bytes_max:
@@ -252,8 +264,8 @@ class HeaderDecoder:
 
     def _evict(self) -> None:
         while self._bytes > self._bytes_max:
-            self._bytes -= self._sizes[self._oldest - self._first]
-            self._oldest += 1
+            self._bytes -= self._sizes[self._first_live - self._first_stored]
+            self._first_live += 1
 
     def _resize(self, block: bytes, position: int, size: int, follows_field: bool) -> int:
         """Apply an update of the dynamic table's size, and return the position after it."""
@@ -270,7 +282,8 @@ class HeaderDecoder:
         return position
 
     def _resolve(self, numbers: tuple[int | Field, ...], remember: bool) -> Decoded:
-        """Return the head for the fields from `_walk`. With `remember`, cache a new head."""
+        """Convert the fields that `_parse_fields` returned into a `RequestHead` and a timeout. If
+        `remember` is true, cache the result."""
         known = self._heads.get(numbers)
         if known is not None:
             return known

@@ -23,11 +23,13 @@ from kvserver.transport.memory_share import ORDINARY_BYTES, SMALL_BYTES
 
 
 class HttpExchange(Http2Stream):
+    """One plain HTTP request and its response on an HTTP/2 stream."""
+
     _task: asyncio.Task[None] | None = None
     _chunks: BodyStream | None = None
-    _is_large = False
+    _uses_memory_budget = False
     """Whether the request's body has memory reserved, or waits for it."""
-    _is_waiting = False
+    _is_waiting_for_memory = False
 
     def __init__(self, table: StreamTable, stream_id: int, head: RequestHead) -> None:
         super().__init__(stream_id, head, table.writer.initial_window)
@@ -63,19 +65,21 @@ class HttpExchange(Http2Stream):
         if len(self._body) > limits.http_body_bytes_max:
             self._send_whole(text_response(413, "Request Entity Too Large"))
             return
-        if self._is_waiting:
+        if self._is_waiting_for_memory:
             if len(self._body) > frames.WINDOW_BYTES_DEFAULT:
                 self.table.reset(self, FLOW_CONTROL_ERROR)
-        elif not self._is_large and len(self._body) > SMALL_BYTES:
-            self._is_large = True
-            self._is_waiting = True
+        elif not self._uses_memory_budget and len(self._body) > SMALL_BYTES:
+            self._uses_memory_budget = True
+            self._is_waiting_for_memory = True
             size = self.head.content_length or ORDINARY_BYTES
-            self.table.reserve(self, min(size, limits.http_body_bytes_max), self._admitted)
+            self.table.reserve(
+                self, min(size, limits.http_body_bytes_max), self._on_memory_reserved
+            )
         elif ended:
             self._run(bytes(self._body))
 
-    def _admitted(self) -> None:
-        self._is_waiting = False
+    def _on_memory_reserved(self) -> None:
+        self._is_waiting_for_memory = False
         if self.ended:
             self._run(bytes(self._body))
         else:
@@ -90,10 +94,10 @@ class HttpExchange(Http2Stream):
     def closed(self) -> None:
         self.cancelled = True
         self.done = True
-        self._settle()
+        self._release_request()
         if self._task is not None:
             self._task.cancel()
-            self._task = None  # its traceback will refer to this object
+            self._task = None  # avoid a reference cycle through the task's traceback
 
     def take(self, size: int) -> list[bytes | memoryview]:
         parts = super().take(size)
@@ -105,7 +109,7 @@ class HttpExchange(Http2Stream):
         if self.trailers is not None:
             self.table.finish(self, self.trailers)
 
-    def _settle(self) -> None:
+    def _release_request(self) -> None:
         self.table.end_reservation(self)
         self._body = bytearray()
         if self._chunks is not None:
@@ -130,7 +134,8 @@ class HttpExchange(Http2Stream):
 
     async def _serve(self, request: HttpRequest) -> None:
         await self.table.handlers.begin(request.body)
-        self.table.end_reservation(self)  # the handler counts what it keeps
+        # Release the body's reservation, because the handler counts its own memory.
+        self.table.end_reservation(self)
         response = await self.context.respond(request)
         if isinstance(response.body, bytes):
             self._send_whole(response)
@@ -152,7 +157,7 @@ class HttpExchange(Http2Stream):
         async for piece in body:
             if piece:
                 self.table.writer.enqueue(self, [piece])
-            del piece  # no longer counted once it is sent
+            del piece  # free it once it is sent, because the memory budget then stops counting it
             if self.queued_bytes > self.table.high_water_bytes:
                 self._drained.clear()
                 await self._drained.wait()
@@ -180,5 +185,5 @@ class HttpExchange(Http2Stream):
     def _end(self) -> None:
         if not self.done:
             self.done = True
-            self._settle()
+            self._release_request()
             self.table.finish(self, b"")

@@ -18,6 +18,8 @@ DRAIN_PAYLOAD: Final = b"drain\x00\x00\x00"
 
 
 class PingPolicy:
+    """Detects a client that sends pings too often."""
+
     __slots__ = ("_interval_min", "_last", "_strikes", "_without_stream")
 
     def __init__(self, interval_seconds_min: float, without_stream: bool) -> None:

@@ -34,6 +34,8 @@ _ACCEPTED: Final = (b"grpc-accept-encoding", b",".join(ENCODINGS))
 
 
 class RequestHead:
+    """The validated headers of a request. `kind` says how the request must be handled."""
+
     __slots__ = (
         "_metadata",
         "content_length",
@@ -61,7 +63,7 @@ class RequestHead:
         self.refusal = refusal
         self.encoding = encoding
         self.content_length = content_length
-        # Repeated references to an entry of the HPACK table share their strings.
+        # Count repeated references to an HPACK table entry once, because they share their strings.
         distinct = {(id(name), id(value)): (name, value) for name, value in fields}
         kept = list(distinct.values()) if kind == "grpc" else fields
         self.memory_bytes = 2 * list_bytes(kept) + 16 * len(fields) + len(refusal)
@@ -85,7 +87,7 @@ def _metadata(fields: Sequence[Field]) -> dict[str, MetadataValue]:
             continue
         key = name.decode("ascii", "replace")
         if key.endswith("-bin"):
-            # Several values of one name may come joined; the first counts.
+            # A header may contain several comma-separated values. Use the first value.
             binary = value.split(b",", 1)[0]
             padded = binary + b"=" * (-len(binary) % 4)
             try:
@@ -98,20 +100,21 @@ def _metadata(fields: Sequence[Field]) -> dict[str, MetadataValue]:
 
 
 def list_bytes(fields: Sequence[Field]) -> int:
+    """Return the size of a header list as HTTP/2 defines it (RFC 9113 §6.5.2)."""
     return sum(len(name) + len(value) + _FIELD_OVERHEAD_BYTES for name, value in fields)
 
 
 def _pseudo_fields(fields: Sequence[Field]) -> dict[bytes, bytes] | None:
     """Return the pseudo-headers, such as `:path`, or None if the header list is malformed."""
     pseudo: dict[bytes, bytes] = {}
-    regular = False
+    has_regular_field = False
     for name, value in fields:
         if name[:1] == b":":
-            if regular or name in pseudo or name not in _PSEUDO_FIELDS:
+            if has_regular_field or name in pseudo or name not in _PSEUDO_FIELDS:
                 return None
             pseudo[name] = value
             continue
-        regular = True
+        has_regular_field = True
         if not name or name != name.lower() or name in _CONNECTION_FIELDS:
             return None
         if name == b"te" and value != b"trailers":
@@ -123,7 +126,7 @@ def _pseudo_fields(fields: Sequence[Field]) -> dict[bytes, bytes] | None:
     return pseudo
 
 
-def _first(fields: Sequence[Field], field_name: bytes, default: bytes = b"") -> bytes:
+def _first_value(fields: Sequence[Field], field_name: bytes, default: bytes = b"") -> bytes:
     return next((value for name, value in fields if name == field_name), default)
 
 
@@ -165,7 +168,7 @@ class HeadFactory:
         for name, actual, limit in (
             ("header list", size, limits.header_list_bytes_max),
             ("number of header fields", len(fields), limits.header_fields_max),
-            ("path", len(_first(fields, b":path")), limits.target_bytes_max),
+            ("path", len(_first_value(fields, b":path")), limits.target_bytes_max),
         ):
             if actual > limit:
                 message = f"{name} larger than max ({actual} vs. {limit})"
@@ -174,13 +177,13 @@ class HeadFactory:
 
     def _head(self, fields: Sequence[Field]) -> RequestHead:
         pseudo = _pseudo_fields(fields)
-        length = _first(fields, b"content-length")
+        length = _first_value(fields, b"content-length")
         if pseudo is None:
             return RequestHead("malformed")
         if length and (not length.isdigit() or len(length) > _LENGTH_DIGITS_MAX):
             return RequestHead("malformed")
         content_length = int(length) if length else None
-        content_type = _first(fields, b"content-type")
+        content_type = _first_value(fields, b"content-type")
         if self._serve_http and not (self._serve_grpc and is_grpc(content_type)):
             return RequestHead("http", fields, content_length=content_length)
         return self._grpc(fields, pseudo, content_type, content_length)
@@ -201,8 +204,8 @@ class HeadFactory:
         path = pseudo[b":path"].decode("utf-8", "replace")
         method = self._methods.get(path)
         if method is None or not self._serve_grpc:
-            return _refused(UNIMPLEMENTED, self._unknown(path))
-        encoding = _first(fields, b"grpc-encoding", b"identity")
+            return _refused(UNIMPLEMENTED, self._unknown_method_message(path))
+        encoding = _first_value(fields, b"grpc-encoding", b"identity")
         if encoding not in ENCODINGS:
             text = encoding[:_ECHOED_BYTES_MAX].decode("latin-1")
             return _refused(
@@ -212,7 +215,7 @@ class HeadFactory:
             )
         return RequestHead("grpc", fields, method, b"", encoding, content_length)
 
-    def _unknown(self, path: str) -> str:
+    def _unknown_method_message(self, path: str) -> str:
         """Return the error message for an unknown gRPC method (spec/wire-api.md §1.1)."""
         service, _, name = path.rpartition("/")
         if not path.startswith("/") or not service:

@@ -68,8 +68,10 @@ class RequestReader:
         """Handle a CONTINUATION frame. Raises `ConnectionFault` for a protocol error."""
         block = self.continued_block
         if block is None or block.stream_id != stream_id:
-            raise ConnectionFault(PROTOCOL_ERROR, "CONTINUATION without HEADERS")
-        if len(payload) < 64:
+            raise ConnectionFault(
+                PROTOCOL_ERROR, "CONTINUATION must follow an incomplete header block on its stream"
+            )
+        if len(payload) < 64:  # count tiny fragments, so that a flood of them is detected
             self._table.count_control_frame()
         block.feed(payload)
         if flags & frames.END_HEADERS:

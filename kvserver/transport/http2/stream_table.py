@@ -23,8 +23,9 @@ from kvserver.transport.remote import Remote
 HALF_OPEN_STREAMS_MAX: Final = 1000
 WAITING_REQUESTS_MAX: Final = 8
 NARROW_WINDOW_BYTES: Final = SMALL_BYTES + 1024
-"""A request that waits for memory still fills its initial window. If more than
-`WAITING_REQUESTS_MAX` wait, that window is reduced to what a small request needs."""
+"""The initial stream window while more than `WAITING_REQUESTS_MAX` requests wait for memory. It is
+just large enough for a small request. The window is reduced because the server must buffer a whole
+window of data for each waiting request."""
 
 
 class StreamTable:
@@ -90,7 +91,8 @@ class StreamTable:
             self._announce_window(min(NARROW_WINDOW_BYTES, self.initial_window))
 
     def identify(self, stream: Http2Stream) -> None:
-        """Check the token of a request that has to wait (`ServerContext.identify`)."""
+        """Mark the connection as authenticated if the request has a valid token, so that the
+        request doesn't wait for memory behind anonymous clients."""
         fields = dict(stream.head.fields)
         token = fields.get(b"token") or fields.get(b"authorization", b"")
         self.context.identify(self.remote, token.decode("latin-1"))

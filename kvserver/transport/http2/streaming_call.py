@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvserver.transport.body_stream import PIECE_BYTES
+from kvserver.transport.body_stream import PIECE_OVERHEAD_BYTES
 from kvserver.transport.errors import FLOW_CONTROL_ERROR, INTERNAL, OK, RpcError
 from kvserver.transport.grpc.framing import (
     PREFIX_BYTES,
@@ -32,7 +32,7 @@ COMPRESSION_RATIO_MAX: Final = 1000
 HANDLED_COPIES: Final = 4
 """The memory that a handler needs for a message, as a multiple of the message's size. The handler
 holds the encoded message, the parsed message and copies of its fields."""
-UNJOINED_BYTES_MIN: Final = 1024
+JOIN_PARTS_BELOW_BYTES: Final = 1024
 """A response given as several byte strings is concatenated before sending if their average size is
 below this."""
 _MESSAGE_END: Final = 2
@@ -45,17 +45,17 @@ class StreamingCall(GrpcCall):
     _reader: MessageReader | None = None
     _waiter: asyncio.Future[None] | None = None
     _drained: asyncio.Future[None] | None = None
-    _uncredited = 0
+    _used_window_bytes = 0
     """Received bytes that haven't been given back to the client's flow-control window yet."""
     _held_bytes = 0
     _handled_bytes = 0
     """The size of the messages that the handler has read last, and probably still refers to."""
-    _full = False
+    _is_queue_full = False
     _enqueued_bytes = 0
     """The size of all output that has ever been queued."""
     _uncopied: tuple[tuple[int, int, int], ...] = ()
-    """For recent messages of `send_parts`: the `id` of the longest part, the size, and where the
-    message ends in `_enqueued_bytes`."""
+    """One tuple for each message that `send_parts` has recently queued. It holds the `id` of the
+    message's longest part, the message's size, and the value of `_enqueued_bytes` at its end."""
     _turn_end = 0.0
     """The time after which the handler must pause for other connections before it reads on."""
     _messages: deque[bytes | Compressed]
@@ -87,12 +87,13 @@ class StreamingCall(GrpcCall):
         size = held_size(received)
         ratio = COMPRESSION_RATIO_MAX if isinstance(received, Compressed) else 1
         seconds = size * ratio * SECONDS_PER_BYTE
-        if seconds > TASK_SECONDS:  # many streams can get such a message at the same moment
+        # Pause before a large message, because many streams may receive one at the same moment.
+        if seconds > TASK_SECONDS:
             await self.next_turn(seconds)
             if self.done:
                 raise StopAsyncIteration
         self._messages.popleft()
-        self._release(1, size)
+        self._on_messages_read(1, size)
         body = self._decompress(received.data) if isinstance(received, Compressed) else received
         self._handled_bytes = len(body)
         self.context.memory.grew(HANDLED_COPIES * len(body))
@@ -118,17 +119,17 @@ class StreamingCall(GrpcCall):
             size += len(body)
         if bodies:
             self.method.counters.received(len(bodies), size)
-            self._release(len(bodies), size)
+            self._on_messages_read(len(bodies), size)
             self._handled_bytes += size
         return bodies
 
-    def _release(self, count: int, size: int) -> None:
+    def _on_messages_read(self, count: int, size: int) -> None:
         """Let the client send more, after the handler has read `count` messages of `size` bytes."""
         self._held_bytes -= size
-        credit = self._uncredited
+        credit = self._used_window_bytes
         if self._messages:
             credit = min(credit, size + count * PREFIX_BYTES)
-        self._credit(credit)
+        self._restore_window(credit)
 
     def data(self, payload: bytes, ended: bool) -> None:
         reader = self._reader
@@ -148,13 +149,16 @@ class StreamingCall(GrpcCall):
             size += held_size(received)
         self.table.writer.stream_messages += len(messages)
         self._messages.extend(messages)
-        self._uncredited += len(payload)
-        if self._uncredited + self.unacknowledged_bytes > self.table.limits.stream_window_bytes:
+        self._used_window_bytes += len(payload)
+        if (
+            self._used_window_bytes + self.unacknowledged_bytes
+            > self.table.limits.stream_window_bytes
+        ):
             self.table.reset(self, FLOW_CONTROL_ERROR)
             return
         if not self._messages:
             # The handler can't read an incomplete message, so let the client send the rest.
-            self._credit(self._uncredited)
+            self._restore_window(self._used_window_bytes)
         self._held_bytes += size + reader.held_bytes - before
         if messages or ended:
             self._wake()
@@ -162,12 +166,12 @@ class StreamingCall(GrpcCall):
     def request_bytes(self) -> int:
         return (
             self._held_bytes
-            + len(self._messages) * PIECE_BYTES
+            + len(self._messages) * PIECE_OVERHEAD_BYTES
             + HANDLED_COPIES * self._handled_bytes
         )
 
-    def _credit(self, size: int) -> None:
-        self._uncredited -= size
+    def _restore_window(self, size: int) -> None:
+        self._used_window_bytes -= size
         self.table.consumed(self, size)
 
     def _wake(self) -> None:
@@ -181,11 +185,11 @@ class StreamingCall(GrpcCall):
     @property
     def writable(self) -> bool:
         """Whether the output queue is short enough for the handler to send more."""
-        return not self._full
+        return not self._is_queue_full
 
     @property
     def batch_bytes_max(self) -> int:
-        """The size that a message should have at most, if the handler can choose."""
+        """The recommended maximum size of the next message. It shrinks when memory is short."""
         return self.remote.streams.batch_bytes_max
 
     def admit(self, size: int) -> bool:
@@ -211,7 +215,7 @@ class StreamingCall(GrpcCall):
     def send_parts(self, parts: list[bytes]) -> None:
         """Send the concatenation of `parts` as one message, without copying long parts."""
         size = sum(map(len, parts))
-        if size < UNJOINED_BYTES_MIN * len(parts):
+        if size < JOIN_PARTS_BELOW_BYTES * len(parts):
             self.send(b"".join(parts))
         elif not self.done:
             self.method.counters.sent(1, size)
@@ -224,7 +228,8 @@ class StreamingCall(GrpcCall):
             self._uncopied = (*queued, (id(longest_part), size, end))
 
     def uncopied_messages(self) -> list[tuple[int, int]]:
-        """Return the queued messages whose parts other streams may share, as `Usage.shared`."""
+        """Return (content ID, unsent bytes) for each message that was queued without copying. Other
+        streams may have queued the same content, which the memory budget must count only once."""
         sent = self._enqueued_bytes - self.queued_bytes
         return [(part, min(size, end - sent)) for part, size, end in self._uncopied if end > sent]
 
@@ -232,7 +237,7 @@ class StreamingCall(GrpcCall):
         self._enqueued_bytes += sum(map(len, parts))
         self.table.writer.enqueue(self, parts)
         if self.queued_bytes >= self.table.high_water_bytes:
-            self._full = True
+            self._is_queue_full = True
 
     def send_many(self, bodies: list[bytes]) -> None:
         if self.done:
@@ -254,7 +259,7 @@ class StreamingCall(GrpcCall):
 
     async def drain(self) -> None:
         """Wait until the handler may send more, or the call has ended."""
-        if not self._full or self.done:
+        if not self._is_queue_full or self.done:
             return
         if self._drained is None:
             self._drained = self.context.loop.create_future()
@@ -262,9 +267,9 @@ class StreamingCall(GrpcCall):
 
     def take(self, size: int) -> list[bytes | memoryview]:
         parts = super().take(size)
-        if self._full and self.queued_bytes <= self.table.high_water_bytes // 4:
-            self._full = False
-            self._release_drain()
+        if self._is_queue_full and self.queued_bytes <= self.table.high_water_bytes // 4:
+            self._is_queue_full = False
+            self._wake_drain_waiters()
             if self.on_writable is not None and not self.done:
                 self.context.loop.call_soon(self._notify_writable)
         return parts
@@ -277,7 +282,7 @@ class StreamingCall(GrpcCall):
             except Exception as error:
                 self._cancel_with(*self.context.status_of(error, self.method.path))
 
-    def _release_drain(self) -> None:
+    def _wake_drain_waiters(self) -> None:
         drained = self._drained
         self._drained = None
         if drained is not None and not drained.done():
@@ -285,19 +290,19 @@ class StreamingCall(GrpcCall):
 
     # Completion
 
-    def _returned(self, result: Any) -> None:
-        self._settle(OK)
+    def _on_handler_returned(self, result: Any) -> None:
+        self._mark_done(OK)
         if self.headers_sent:
             self.table.finish(self, hpack_encoder.GRPC_OK_TRAILERS)
         else:
             self.table.finish(self, hpack_encoder.GRPC_RESPONSE + hpack_encoder.GRPC_OK_TRAILERS)
 
-    def _settle(self, code: int) -> None:
-        super()._settle(code)
+    def _mark_done(self, code: int) -> None:
+        super()._mark_done(code)
         self._held_bytes = 0
         self._messages.clear()
         self._reader = None
         self.on_writable = None
         self.remote.streams.release(self)
         self._wake()
-        self._release_drain()
+        self._wake_drain_waiters()

@@ -23,9 +23,9 @@ class UnaryCall(GrpcCall):
     _body: bytes | None = None
     _is_compressed = False
     request = b""
-    _is_large = False
+    _uses_memory_budget = False
     """Whether the request has memory reserved, or waits for it."""
-    _is_waiting = False
+    _is_waiting_for_memory = False
     _parsed_bytes = 0
     is_monitored = False
     """Whether the call will be reported when it ends, usually because it is slow
@@ -47,7 +47,7 @@ class UnaryCall(GrpcCall):
         if method.is_task:
             # A task may wait for a later request, as Campaign waits for Resign. So it must not
             # hold memory that the later request could need.
-            if self._is_large:
+            if self._uses_memory_budget:
                 self.remote.requests.release(self)
             self._run(body)
             return
@@ -64,8 +64,8 @@ class UnaryCall(GrpcCall):
         `more`. Does nothing if the call has already ended."""
         if self.done:
             return
-        super()._settle(OK)
-        if self._is_large:
+        super()._mark_done(OK)
+        if self._uses_memory_budget:
             self._release_memory()
         size = len(body)
         if more:
@@ -77,7 +77,7 @@ class UnaryCall(GrpcCall):
         if not more and writer.emit_reply(self, body):
             self.table.release(self)
             return
-        self.request = b""  # the response may be queued for long
+        self.request = b""  # free the request, because the response may stay queued for long
         self.headers_sent = True
         writer.emit_headers(self.stream_id, hpack_encoder.GRPC_RESPONSE, end_stream=False)
         parts = [body, *more]
@@ -98,37 +98,40 @@ class UnaryCall(GrpcCall):
         try:
             for body in reader.feed(payload):
                 if self._body is not None:
-                    raise RpcError(INTERNAL, "more than one message in a unary request")
+                    raise RpcError(
+                        INTERNAL, "a unary request must have one message, but has several"
+                    )
                 self._is_compressed = isinstance(body, Compressed)
                 self._body = body.data if isinstance(body, Compressed) else body
             if ended and reader.held_bytes:
                 raise RpcError(INTERNAL, "unexpected EOF")
             if self._body is not None and reader.held_bytes:
-                raise RpcError(INTERNAL, "more than one message in a unary request")
+                raise RpcError(INTERNAL, "a unary request must have one message, but has several")
             if ended and self._body is None:
-                raise RpcError(INTERNAL, "no message in a unary request")
+                raise RpcError(INTERNAL, "a unary request must have one message, but has none")
         except RpcError as error:
             self.fail(error.code, error.message)
             return
-        if self._is_waiting:
+        if self._is_waiting_for_memory:
             if self.request_bytes() > frames.WINDOW_BYTES_DEFAULT:
                 self.table.reset(self, FLOW_CONTROL_ERROR)
         elif ended:
             self._dispatch_received()
-        elif not self._is_large and reader.bytes_needed > SMALL_BYTES:
-            self._is_large = True
-            self._is_waiting = True
-            self.table.reserve(self, reader.bytes_needed, self._admitted)
+        elif not self._uses_memory_budget and reader.bytes_needed > SMALL_BYTES:
+            self._uses_memory_budget = True
+            self._is_waiting_for_memory = True
+            self.table.reserve(self, reader.bytes_needed, self._on_memory_reserved)
 
-    def _admitted(self) -> None:
-        self._is_waiting = False
+    def _on_memory_reserved(self) -> None:
+        self._is_waiting_for_memory = False
         if self.ended:
             self._dispatch_received()
         elif self._reader is not None:
             self.table.writer.emit(frames.window_update(self.stream_id, self._reader.bytes_needed))
 
     def _dispatch_received(self) -> None:
-        """Dispatch the complete request. If it has to wait for memory, it stays compressed."""
+        """Pass the completely received request to its handler, or wait for memory first. A
+        compressed request stays compressed while it waits."""
         body = self._body
         assert body is not None
         try:
@@ -138,9 +141,9 @@ class UnaryCall(GrpcCall):
             self.fail(error.code, error.message)
         else:
             account = self.remote.requests
-            self._is_large = self._is_large or len(body) > SMALL_BYTES
+            self._uses_memory_budget = self._uses_memory_budget or len(body) > SMALL_BYTES
             if self in account.holds or account.has_room(len(body)):
-                if self._is_large:
+                if self._uses_memory_budget:
                     self.table.end_reservation(self)
                     account.hold(self, len(body))
                 self._body = None
@@ -149,15 +152,16 @@ class UnaryCall(GrpcCall):
             else:
                 self.table.identify(self)
                 account.wait(self, len(body), self._dispatch_received)
-        self.context.turns.check_clock()  # this may have taken long, even if the frame was short
+        # Check the time budget, because even a short frame can complete a slow request.
+        self.context.turns.check_clock()
 
     def _release_memory(self) -> None:
         self.table.end_reservation(self)
         self.remote.requests.release(self)
 
     def count_parsed(self, size: int) -> None:
-        """Count `size` bytes that the parsed request takes beyond its encoding, until the call
-        ends."""
+        """Report to the memory budget that the parsed request takes `size` bytes in addition to the
+        encoded request. The bytes are counted until the call ends."""
         self._parsed_bytes = size
         self.context.memory.grew(size)
 
@@ -165,16 +169,16 @@ class UnaryCall(GrpcCall):
         size = len(self.request) + len(self._body or b"") + self._parsed_bytes
         return size if self._reader is None else size + self._reader.held_bytes
 
-    def _settle(self, code: int) -> None:
-        super()._settle(code)
+    def _mark_done(self, code: int) -> None:
+        super()._mark_done(code)
         self._reader = None
         self._body = None
-        if self._is_large:
+        if self._uses_memory_budget:
             self._release_memory()
         if self.on_end is not None:
             self.on_end(code, ())
 
-    def _returned(self, result: Any) -> None:
+    def _on_handler_returned(self, result: Any) -> None:
         self.reply(result)
 
 
