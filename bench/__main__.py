@@ -10,7 +10,7 @@ from functools import partial
 from bench import apiserver, bystander, operations, size, sizing, throughput
 from bench.clusters import WrongResult
 from bench.throughput import Setup
-from kvserver.platform.compiled import SWITCH, compiled_directory
+from kvserver.platform.compiled import COMPILED_VARIABLE, compiled_directory
 from tests.support.programs.etcd_binaries import etcd_release
 
 TABLES: dict[str, tuple[str, Callable[[int, float], str]]] = {
@@ -48,7 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     if options.rounds < 1 or options.scale <= 0:
         parser.error("--rounds and --scale must be positive")
-    is_compiled = os.environ.get(SWITCH) != "0" and compiled_directory()
+    is_compiled = os.environ.get(COMPILED_VARIABLE) != "0" and compiled_directory()
     print(
         f"Keydeck ({'compiled' if is_compiled else 'not compiled'}) and etcd "
         f"{etcd_release().version}, {len(os.sched_getaffinity(0))} cores, {options.rounds} rounds. "

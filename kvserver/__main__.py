@@ -15,11 +15,17 @@ def main() -> None:
     (`platform/compiled.py`)."""
     name = sys.argv[1] if len(sys.argv) > 1 else ""
     if name in ETCD_PROXIES:
-        sys.exit(f"kvserver has no {name}; etcd's own `etcd {name}` works in front of Keydeck.")
-    if os.getpid() == 1:  # in a container, a signal that has no handler yet would be discarded
+        sys.exit(
+            f"kvserver has no `{name}` command; etcd's own `etcd {name}` works in front of Keydeck."
+        )
+    # In a container, this process has PID 1, and the kernel discards its signals unless they have a
+    # handler. Install a handler now, so that SIGTERM works during startup.
+    if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     use_compiled_modules()
-    gc.disable()  # collections would take a tenth of the import time and find nothing
+    # Turn off garbage collection during the import, because it would take a tenth of the time and
+    # free nothing.
+    gc.disable()
     from kvserver.app.command import main  # imports the modules that may be compiled
 
     gc.freeze()

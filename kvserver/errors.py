@@ -67,7 +67,8 @@ class BackupError(KeydeckError):
 
 
 class ComparesUnfinished(KeydeckError):
-    """A transaction can't be applied yet, because its compares need more steps."""
+    """A transaction can't be applied yet, because its compares cover so much data that they are
+    evaluated over several iterations of the event loop."""
 
 
 class RequestError(KeydeckError):

@@ -67,5 +67,6 @@ def command(link: str) -> str:
 
 
 def for_finding(finding_id: str) -> str:
-    """Return the link for a problem that the diagnosis or an alert reports."""
+    """Return the link to the guide section that explains a problem. `finding_id` is the ID under
+    which the diagnosis or an alert reports the problem."""
     return f"alerts#{finding_id}"

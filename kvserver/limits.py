@@ -53,7 +53,8 @@ FLUSH_SLICE_RECORDS: Final = 1000
 """The number of records that the flush thread writes while the event loop pauses once to let it
 have the GIL (about 0.3 ms)."""
 FLUSH_SLICE_REMOVALS: Final = 200
-"""Compacted records that the flush thread removes per pause of the event loop (5 us each)."""
+"""The number of compacted records that the flush thread removes while the event loop pauses once.
+Each removal takes about 5 us."""
 FLUSH_SLICE_BYTES: Final = 1024 * 1024
 """Bytes that the flush thread writes per pause of the event loop, rounded up to a whole record."""
 LOOP_PAUSE_SECONDS_MAX: Final = 0.01
@@ -88,7 +89,7 @@ lease (spec/lease.md K7)."""
 
 # Auth (spec/auth.md)
 HASH_THREADS: Final = 2
-JWT_CHECKED_MAX: Final = 4096
+JWT_CACHE_TOKENS_MAX: Final = 4096
 """Maximum number of JWTs whose valid signature is cached. A full cache is cleared."""
 
 # Raft (spec/raft.md §1)
@@ -123,7 +124,7 @@ PEER_DIAL_SECONDS_BASE: Final = 1.0
 """The timeout for connecting to another member is this value plus the election timeout."""
 PEER_HANDSHAKE_SECONDS: Final = 10.0
 """The timeout for a TLS handshake with another member, once the connection is open."""
-PEER_FALLBACK_SECONDS: Final = 0.3
+PEER_LOOKUP_DELAY_SECONDS: Final = 0.3
 """How long to wait for the DNS lookup of a name in a member's certificate before the next name is
 looked up too."""
 PEER_DIALS_MAX: Final = 8
@@ -140,10 +141,12 @@ READ_RETRY_SECONDS: Final = 0.5
 JOIN_SECONDS_MAX: Final = 10.0
 """The timeout of a joining member's requests, and how long it retries the first one."""
 JOIN_RETRY_SECONDS: Final = 0.5
-PRESENCE_SECONDS_MAX: Final = 1.0
+BOOTSTRAP_CHECK_SECONDS_MAX: Final = 1.0
+"""The timeout of the requests with which a member without data asks its peers whether it has
+already been started before."""
 QUORUM_CHECK_SECONDS_MAX: Final = 3.0
 """The timeout of the requests with which `--force-new-cluster` looks for a quorum."""
-LEADER_ASK_SECONDS: Final = 0.05
+LEADER_RETRY_SECONDS: Final = 0.05
 """Interval between two attempts to send an HTTP request to the leader."""
 SNAPSHOT_ENVELOPE_BYTES_MAX: Final = 64 * 1024 * 1024
 PEER_SNAPSHOTS_MAX: Final = 16
@@ -181,8 +184,8 @@ CATCH_UP_MEMORY_SHARE: Final = 0.125
 """The share of a member's memory that may permanently hold large log entries, in case a follower
 falls behind."""
 LOG_HELD_ENTRY_BYTES: Final = 1024
-"""The overhead that is added to the size of each kept log entry. It limits the number of entries,
-and so the time for freeing them."""
+"""The bytes that are added to each entry's size when the kept raft log is measured. This limits the
+number of small entries, because freeing very many of them takes long."""
 PEER_APPLIED_WAIT_SECONDS: Final = 1.0
 """How long a forwarded lease request waits for this member to apply its committed entries."""
 REMOVED_STOP_SECONDS: Final = 1.0
@@ -252,21 +255,23 @@ class WorkLimits:
     """A past revision with more events is encoded in steps (`LongRevision`)."""
     revision_step_events: int = 100
     first_read_events: int = 8
-    """How many past events are read first, to estimate the size of the following ones."""
+    """The number of past events in the first read from the store. Their size is used to estimate
+    the size of later events."""
     sent_bytes_max: int = 32 * 1024 * 1024
     """When the responses for a revision exceed this size, further watchers get it in steps, because
     sending more at once would block the event loop."""
     read_events_max: int = 250
-    """The past events in one read from the store, which takes a millisecond or less."""
+    """Maximum number of past events in one read from the store. Such a read takes a millisecond or
+    less."""
     batch_events_max: int = 10_000
-    """The past events that are loaded together for watchers that are catching up."""
+    """Maximum number of past events that are loaded together for watchers that are catching up."""
     batch_bytes_max: int = 8 * 1024 * 1024
     recent_revisions_max: int = 1000
     """Watchers that are at most this many revisions behind get extra batches. Otherwise a client
     that reads a key and then watches it, as a lock does, would wait for watchers that read the
     whole history."""
     watch_step_microseconds: int = 1500
-    """The estimated work in one step of sending past events."""
+    """The estimated processor time that one step of sending past events may use."""
     matches_max: int = 100_000
     """Maximum number of matches between the events of a revision and the watched ranges. With more
     matches, the revision is sent in steps, like past events."""
@@ -275,19 +280,21 @@ class WorkLimits:
 
     # Ranges
     range_step_microseconds: int = 2000
-    """The estimated work after which a Range lets other requests run."""
+    """The estimated processor time after which a Range lets other requests run."""
     page_keys_max: int = 2000
-    """The keys that a Range reads from the key index at a time."""
+    """Maximum number of keys that a Range reads from the key index at a time."""
     page_keys_min: int = 200
-    """The keys to examine at a time even if fewer are needed. At a past revision, many of them may
-    not have existed."""
+    """Minimum number of keys that a Range reads from the key index at a time. It may read more keys
+    than it needs, because many of them may not have existed at the requested revision."""
     first_fetch_records: int = 250
     """How many records are read first, to estimate the size of the following ones."""
     records_at_once: int = 50
-    """The records to read between two checks of their size. A record can have megabytes."""
+    """The number of records that a Range reads before it checks their total size again. The number
+    is small, because one record can have several megabytes."""
     sorted_at_once: int = 10_000
     chunk_keys_max: int = 4096
-    """The keys in one RangeStream response, which is built without a pause."""
+    """Maximum number of keys in one RangeStream response. It is limited because a response is built
+    without yielding to the event loop."""
     repeated_response_bytes_max: int = 64 * 1024 * 1024
     """How much of a transaction's response may come from key ranges that it has already read."""
 
@@ -295,18 +302,19 @@ class WorkLimits:
     leaf_keys_max: int = 256
     """A leaf of the key tree that shrinks to a quarter of this is merged with a neighbour."""
     index_changes_max: int = 32_768
-    """The recent creations and deletions that the index remembers, to count the keys at a past
-    revision without a scan."""
+    """The number of recent key creations and deletions that the index remembers. With them, it can
+    count the keys at a past revision without a scan."""
     skipped_keys: int = 4000
-    """The keys of an unfinished long deletion that `Index.keys` passes over at a time."""
+    """How many deleted keys `Index.keys` skips at a time. The keys of a large deletion stay in the
+    index until that deletion has finished."""
 
     # One step of a compaction or a hash
     compaction_step_records: int = 1000
     compaction_step_keys: int = 10_000
-    """The keys that are examined, `compaction_page_keys` at a time."""
+    """The number of keys that one compaction step examines, in pages of `compaction_page_keys`."""
     compaction_page_keys: int = 250
     compaction_step_histories: int = 250
-    """The keys whose revision history is searched."""
+    """The number of keys whose list of revisions one compaction step searches."""
     hash_step_records: int = 500
 
     # Other work of a member
@@ -314,8 +322,8 @@ class WorkLimits:
     """Writes are checked against the quota only if less space is left. A batch of entries must be
     smaller than this."""
     log_bytes_per_entry: int = 4096
-    """Converts `SNAPSHOT_ENTRIES` and `SNAPSHOT_CATCH_UP_ENTRIES`, or larger values of their flags,
-    to limits in bytes."""
+    """The assumed size of a log entry. `SNAPSHOT_ENTRIES` and `SNAPSHOT_CATCH_UP_ENTRIES`, or
+    larger values of their flags, are multiplied by it to get limits in bytes."""
     lease_revokes_per_round_max: int = 500
     version_poll_seconds: float = 4.0
 
@@ -324,7 +332,8 @@ class WorkLimits:
     defrag_free_bytes_min: int = 100 * 1024 * 1024
     """A defragmentation that isn't urgent starts only if it frees at least this many bytes."""
     defrag_reserve_bytes: int = 4 * WAL_SEGMENT_BYTES
-    """The disk space that the copy must leave free, because the WAL grows meanwhile."""
+    """The disk space that a defragmentation's copy of the database must leave free, because the WAL
+    grows meanwhile."""
     defrag_turn_seconds_min: float = 60.0
     defrag_bytes_per_second: int = 20 * 1024 * 1024
     """The assumed speed of a defragmentation on a slow disk. After a compaction, all members need
@@ -348,7 +357,7 @@ WORK_LIMITS: Final = WorkLimits()
 BACKEND_LIMITS: Final = BackendLimits()
 
 CERTIFICATE_DAYS_MIN: Final = 21
-"""A certificate is reported if it expires in fewer than this many days."""
+"""A certificate causes a warning if it expires in fewer than this many days."""
 REVISIONS_PER_SECOND: Final = 100_000
 """A restore derives its revision from the clock, at this rate. The rate is higher than a cluster
 can write. The revision still stays below 10^14 until 2056, because some clients, such as those in

@@ -34,7 +34,7 @@ from console.serving.first_start import (
 from kvserver.client import ClientConfig, Endpoint
 from kvserver.client.tls import tls_context
 from kvserver.platform.memory import return_freed_memory
-from kvserver.platform.process_limits import raise_limit
+from kvserver.platform.process_limits import raise_open_files_limit
 
 EXIT_SECONDS_MAX = 10.0
 """Enough for a write in progress to end and be recorded in the audit log."""
@@ -48,7 +48,7 @@ def prepare(name: str = "", endpoints: Sequence[str] = ()) -> None:
     """Migrate the database, and create the first admin if there are no accounts. `name` and
     `endpoints` describe the first cluster, if any. Raises CommandError."""
     return_freed_memory()
-    raise_limit()
+    raise_open_files_limit()
     with setup_lock():
         migrate()
         check_keys()

@@ -42,7 +42,7 @@ from kvserver.platform.process_limits import (
     available_cores,
     available_memory_bytes,
     connections_max,
-    raise_limit,
+    raise_open_files_limit,
 )
 from kvserver.rafthttp.server import RaftHttp, wants_body_stream
 from kvserver.rafthttp.snapshot_receiver import SnapshotReceiver
@@ -151,7 +151,7 @@ class Services:
             deps.log.warn("--enable-pprof has no effect; profile this member with py-spy")
         self.monitoring_app = self._make_monitoring_app()
 
-        self._connection_limits = connections_max(raise_limit())
+        self._connection_limits = connections_max(raise_open_files_limit())
         limits = self._shared_limits()
         self._tracing = Tracing(config, deps.log) if config.enable_distributed_tracing else None
         methods = list(self._methods())

@@ -17,7 +17,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from kvserver import errors
 from kvserver.auth.identity import Identity
 from kvserver.auth.tokens import RevisionAhead
-from kvserver.limits import JWT_CHECKED_MAX
+from kvserver.limits import JWT_CACHE_TOKENS_MAX
 
 METHODS = frozenset(
     f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)
@@ -73,7 +73,7 @@ class JwtTokens:
         checked = self._checked.get(token)
         if checked is None:
             checked = self._verify(token)
-            if len(self._checked) >= JWT_CHECKED_MAX:
+            if len(self._checked) >= JWT_CACHE_TOKENS_MAX:
                 self._checked.clear()
             self._checked[token] = checked  # a signature is checked once, not for every request
         identity, expires = checked

@@ -19,7 +19,8 @@ DEFAULT_NAME = "default"
 
 
 def complete(given: Mapping[str, Any], default_host: Callable[[], str] = str) -> Config:
-    """Build a `Config` from the `given` values, by flag name. Raises `ConfigError`.
+    """Build a `Config` from `given`, which maps flag names to the values that the user has set. The
+    other flags get their defaults. Raises `ConfigError` if the result is invalid.
 
     `default_host` returns the address of this machine's default route, or "".
     """
@@ -32,7 +33,7 @@ def complete(given: Mapping[str, Any], default_host: Callable[[], str] = str) ->
     _advertise_default_host(values, given, default_host)
     values["initial-cluster"] = _initial_cluster(values, given)
     fields = {FLAGS[name].field: value for name, value in values.items()}
-    fields["auto_compaction_seconds"], fields["auto_compaction_revisions"] = _compaction(
+    fields["auto_compaction_seconds"], fields["auto_compaction_revisions"] = _parse_auto_compaction(
         values["auto-compaction-mode"], values["auto-compaction-retention"]
     )
     config = Config(explicit=frozenset(given) - {"config-file"}, **fields)
@@ -86,7 +87,7 @@ def parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
     return {name: tuple(sorted(urls)) for name, urls in urls_by_name.items()}
 
 
-def _compaction(mode: str, retention: str) -> tuple[float, int]:
+def _parse_auto_compaction(mode: str, retention: str) -> tuple[float, int]:
     """Parse the auto-compaction flags. Return how much history to keep, as (seconds, number of
     revisions) (spec/config.md §2.7)."""
     if mode not in ("periodic", "revision"):
@@ -104,7 +105,7 @@ def _compaction(mode: str, retention: str) -> tuple[float, int]:
         raise ConfigError(f"error parsing CompactionRetention: {error}") from None
     if seconds < 0:
         raise ConfigError(f'error parsing CompactionRetention: negative value "{retention}"')
-    # etcd would keep as many revisions as the duration has nanoseconds.
+    # Reject a duration in this mode. etcd accepts it, and keeps one revision per nanosecond.
     if mode == "revision":
         raise ConfigError(
             "error parsing CompactionRetention: --auto-compaction-mode=revision needs a number "

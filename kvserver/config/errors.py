@@ -1,4 +1,5 @@
-"""Errors for invalid configurations, by exit code (spec/config.md §1 rules 6-9)."""
+"""The two errors for an invalid configuration. They differ in the exit code of the process
+(spec/config.md §1 rules 6-9)."""
 
 from __future__ import annotations
 

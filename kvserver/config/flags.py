@@ -73,7 +73,9 @@ def environment_name(flag: str) -> str:
     return ENVIRONMENT_PREFIX + flag.upper().replace("-", "_")
 
 
-def _group(group: str, *rows: tuple[str, Kind, str, str] | tuple[str, Kind, str, str, str]) -> None:
+def _define_flags(
+    group: str, *rows: tuple[str, Kind, str, str] | tuple[str, Kind, str, str, str]
+) -> None:
     """Add flags to `FLAGS`. A row has the name, the type, the default, the help text and,
     optionally, the key in the config file."""
     for name, kind, default, text, *key in rows:
@@ -83,13 +85,13 @@ def _group(group: str, *rows: tuple[str, Kind, str, str] | tuple[str, Kind, str,
         FLAGS[name] = flag
 
 
-def _gates(default: bool) -> str:
+def _gates_with_default(default: bool) -> str:
     return ", ".join(name for name, gate_default in GATES.items() if gate_default is default)
 
 
 FLAGS: dict[str, Flag] = {}
 
-_group(
+_define_flags(
     MEMBER,
     ("name", STRING, "default", "Human-readable name of this member."),
     ("data-dir", STRING, "", "Data directory, created with mode 0700. [${name}.etcd]"),
@@ -149,12 +151,12 @@ _group(
      "Write timeout of peer connections, at least 5s.", NO_FILE_KEY),
     ("memory-mlock", BOOL, "false", "Lock the memory of the process. (no effect)"),
     ("feature-gates", FEATURE_GATES, "",
-     f"Feature gates, A=true,B=false. Enabled by default: {_gates(True)}. "
-     f"Disabled by default: {_gates(False)}."),
+     f"Feature gates, A=true,B=false. Enabled by default: {_gates_with_default(True)}. "
+     f"Disabled by default: {_gates_with_default(False)}."),
 )  # fmt: skip
 
 _DISCOVERY = "discovery-config.client."
-_group(
+_define_flags(
     CLUSTERING,
     ("initial-advertise-peer-urls", URLS, "http://localhost:2380",
      "Peer URLs that this member advertises to the other members."),
@@ -162,7 +164,8 @@ _group(
      "Initial members, name=url,name=url. [${name}=<initial-advertise-peer-urls>]"),
     ("initial-cluster-state", one_of("new", "existing"), "new",
      "Start a new cluster or join an existing one."),
-    ("initial-cluster-token", STRING, "etcd-cluster", "Distinguishes clusters with the same URLs."),
+    ("initial-cluster-token", STRING, "etcd-cluster",
+     "Text that gives a new cluster its own ID, even if another cluster had the same URLs."),
     ("advertise-client-urls", URLS, "http://localhost:2379",
      "Client URLs that this member advertises."),
     ("discovery-token", STRING, "", "Identifies the new cluster at the discovery endpoints.",
@@ -194,7 +197,8 @@ _group(
     ("discovery-password", STRING, "", "Password for discovery.", _DISCOVERY + "auth.password"),
     ("discovery-fallback", one_of("exit", "proxy"), "exit", "Removed. (no effect)", NO_FILE_KEY),
     ("discovery-srv", STRING, "", "DNS domain whose SRV records name the initial members."),
-    ("discovery-srv-name", STRING, "", "Suffix of the SRV service label."),
+    ("discovery-srv-name", STRING, "",
+     "Suffix of the service name in SRV records, as in _etcd-server-SUFFIX._tcp."),
     ("strict-reconfig-check", BOOL, "true",
      "Reject membership changes that would lose the quorum."),
     ("pre-vote", BOOL, "true", "Run a pre-vote before an election."),
@@ -214,7 +218,7 @@ _group(
 
 _CLIENT = "client-transport-security."
 _PEER = "peer-transport-security."
-_group(
+_define_flags(
     SECURITY,
     ("cert-file", STRING, "", "Server certificate for clients.", _CLIENT + "cert-file"),
     ("key-file", STRING, "", "Key of the server certificate.", _CLIENT + "key-file"),
@@ -270,14 +274,14 @@ _group(
     ("host-whitelist", STRINGS, "*", "Host names accepted in HTTP requests without TLS."),
 )  # fmt: skip
 
-_group(
+_define_flags(
     AUTH,
     ("auth-token", STRING, "simple", "Type of auth tokens: simple, or jwt,option=value,…"),
     ("bcrypt-cost", UINT, "10", "Cost of password hashes, 4 to 31."),
     ("auth-token-ttl", UINT, "300", "Seconds until an unused simple token expires."),
 )
 
-_group(
+_define_flags(
     OBSERVABILITY,
     ("enable-pprof", BOOL, "false",
      "Has no effect. Profile a member with py-spy."),
@@ -305,10 +309,11 @@ _group(
      "Address of the collector, OTLP over gRPC."),
     ("distributed-tracing-service-name", STRING, "etcd", "Service name in traces."),
     ("distributed-tracing-instance-id", STRING, "", "Instance ID in traces."),
-    ("distributed-tracing-sampling-rate", INT, "0", "Traced requests per million."),
+    ("distributed-tracing-sampling-rate", INT, "0",
+     "Number of requests out of a million that are traced."),
 )  # fmt: skip
 
-_group(
+_define_flags(
     OPERATIONS,
     ("corrupt-check-time", DURATION, "0s",
      "Interval between comparisons of all members' data; 0 disables them."),
@@ -328,7 +333,7 @@ _group(
     ("version", BOOL, "false", "Print the version and exit.", NO_FILE_KEY),
 )  # fmt: skip
 
-_group(
+_define_flags(
     UNSAFE,
     ("force-new-cluster", BOOL, "false",
      "Start a new one-member cluster with the data of this member."),

@@ -34,13 +34,16 @@ USAGE_INDENT = " " * 8
 
 
 def load(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[Config, Logger]:
-    """Return the configuration and the logger, or exit: with 0 after --help and --version, with 2
-    if the command line is invalid, with 1 if a value is invalid (spec/config.md §1)."""
-    detected: list[str] = []
+    """Read the configuration from the command line, the environment or a config file. Return it
+    together with the logger.
 
-    def detect() -> str:
-        detected.append(default_route_host())
-        return detected[-1]
+    This function may end the process instead. The exit code is 0 after --help or --version, 1 for
+    an invalid value, and 2 for an invalid command line (spec/config.md §1)."""
+    detected_hosts: list[str] = []
+
+    def detect_default_host() -> str:
+        detected_hosts.append(default_route_host())
+        return detected_hosts[-1]
 
     try:
         options = read_arguments(arguments)
@@ -49,7 +52,7 @@ def load(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[Conf
         if options.values.get("version"):
             _exit(0, version_text())
         options = add_other_sources(options, environment)
-        config = complete(resolve_older_names(options), detect)
+        config = complete(resolve_older_names(options), detect_default_host)
         log = make_logger(config)
     except UsageError as error:
         print(f"{error}\n\n{usage_text()}", end="", file=sys.stderr)
@@ -60,8 +63,8 @@ def load(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[Conf
         raise SystemExit(EXIT_INVALID) from None
     for level, message, extra in options.log_lines:
         getattr(log, level)(message, **extra)
-    if any(detected):
-        log.info("detected default host for advertise", host=detected[-1])
+    if any(detected_hosts):
+        log.info("detected default host for advertise", host=detected_hosts[-1])
     for message, extra in warnings(config):
         log.warn(message, **extra)
     return config, log

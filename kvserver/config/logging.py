@@ -10,10 +10,10 @@ from kvserver.config.errors import ConfigError
 from kvserver.observability.log_rotation import FileSink, Rotation
 from kvserver.observability.logs import FORMATS, LEVELS, JournalSink, Logger, Sink, StreamSink
 
-STREAMS = {"default": 2, "stderr": 2, "stdout": 1}
-NOTHING = "/dev/null"
+DESCRIPTORS_BY_OUTPUT = {"default": 2, "stderr": 2, "stdout": 1}
+NULL_DEVICE = "/dev/null"
 JOURNAL = "systemd/journal"
-MEGABYTES_MAX = 100
+MAXSIZE_MEGABYTES_DEFAULT = 100
 """The default of `maxsize`, the log file size that triggers rotation."""
 _MEGABYTE = 1 << 20
 _ROTATION_TYPES = {
@@ -29,14 +29,14 @@ def make_logger(config: Config) -> Logger:
     """Create the logger. Raises `ConfigError` for invalid outputs or rotation settings."""
     rotation = _rotation(config)
     sinks: tuple[Sink, ...] = ()
-    if NOTHING not in config.log_outputs:
-        sinks = tuple(_sink(output, rotation) for output in dict.fromkeys(config.log_outputs))
+    if NULL_DEVICE not in config.log_outputs:
+        sinks = tuple(_open_sink(output, rotation) for output in dict.fromkeys(config.log_outputs))
     return Logger(sinks, LEVELS[config.log_level], FORMATS[config.log_format])
 
 
-def _sink(output: str, rotation: Rotation) -> Sink:
-    if output in STREAMS:
-        return StreamSink(STREAMS[output])
+def _open_sink(output: str, rotation: Rotation) -> Sink:
+    if output in DESCRIPTORS_BY_OUTPUT:
+        return StreamSink(DESCRIPTORS_BY_OUTPUT[output])
     if output == JOURNAL:
         return JournalSink()
     try:
@@ -51,7 +51,7 @@ def _rotation(config: Config) -> Rotation:
     files = [
         output
         for output in config.log_outputs
-        if output not in STREAMS and output not in (NOTHING, JOURNAL)
+        if output not in DESCRIPTORS_BY_OUTPUT and output not in (NULL_DEVICE, JOURNAL)
     ]
     if len(files) != 1:
         raise ConfigError(
@@ -72,7 +72,7 @@ def _rotation(config: Config) -> Rotation:
                 value, f"struct field logRotationConfig.Logger.{name} of type {expected.__name__}"
             )
     return Rotation(
-        bytes_max=(settings.get("maxsize") or MEGABYTES_MAX) * _MEGABYTE,
+        bytes_max=(settings.get("maxsize") or MAXSIZE_MEGABYTES_DEFAULT) * _MEGABYTE,
         days_max=max(settings.get("maxage", 0), 0),
         backups_max=max(settings.get("maxbackups", 0), 0),
         is_local_time=settings.get("localtime", False),

@@ -25,7 +25,7 @@ from kvserver.config.flags import (
 )
 from kvserver.config.values import BOOL, DURATION, INT, STRING, STRINGS
 
-NO_OPTIONS = ("ETCD_CONFIG_FILE", "ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH")
+NON_FLAG_VARIABLES = ("ETCD_CONFIG_FILE", "ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH")
 """The `ETCD_*` environment variables that are not read as flag values."""
 
 
@@ -75,14 +75,16 @@ def read_arguments(arguments: Sequence[str]) -> Options:
         if flag is None:
             raise UsageError(f"flag provided but not defined: -{name}")
         if not separator:
-            text = _implied_value(flag, rest)
+            text = _take_value(flag, rest)
         options.values[name] = _parse_argument(flag, text)
     if rest:
         raise ConfigError(f'"{rest[0]}" is not a valid flag')
     return options
 
 
-def _implied_value(flag: Flag, rest: list[str]) -> str:
+def _take_value(flag: Flag, rest: list[str]) -> str:
+    """Return the value of a flag that was written without `=`. A switch means "true". For other
+    flags, remove the next argument from `rest` and return it."""
     if flag.kind.is_switch:
         return "true"
     if not rest:
@@ -109,7 +111,7 @@ def add_environment(options: Options, environment: Mapping[str, str]) -> None:
         if not variable.startswith(ENVIRONMENT_PREFIX) or not text:
             continue
         name = names.get(variable)
-        if variable in NO_OPTIONS or name is None:
+        if variable in NON_FLAG_VARIABLES or name is None:
             options.log("warn", "unrecognized environment variable", environment_variable=variable)
             continue
         if name in options.values:
@@ -156,7 +158,8 @@ def _is_password_flag(argument: str) -> bool:
 def read_file(path: str) -> Options:
     """Read a YAML or JSON file. Unknown keys cause a warning. Raises `ConfigError` if the file
     can't be read or has an invalid value."""
-    import yaml  # takes a while, and few members have a file
+    # Imported here, because the import is slow and few members have a config file.
+    import yaml
 
     from kvserver.platform.yaml_values import YamlLoader
 
@@ -229,10 +232,10 @@ def _file_value(flag: Flag, value: Any) -> Any:
             return INT.parse(str(value)) / 1e9
         return kind.parse(str(value))
     except ValueError as error:
-        raise ConfigError(_message(flag, str(value), error)) from None
+        raise ConfigError(_invalid_value_message(flag, str(value), error)) from None
 
 
-def _message(flag: Flag, text: str, error: ValueError) -> str:
+def _invalid_value_message(flag: Flag, text: str, error: ValueError) -> str:
     if flag.name == "initial-cluster-state":
         return f'unexpected clusterState "{text}"'
     if flag.kind.name == "urls":

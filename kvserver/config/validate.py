@@ -60,19 +60,19 @@ def _check_urls(config: Config) -> None:
         for url in urls:
             _check_binding(url)
     for url in config.initial_advertise_peer_urls:
-        reason = _empty_host(url)
+        reason = _empty_host_message(url)
         _reject_if(
             reason,
             f'--initial-advertise-peer-urls "{url}" must be "host:port" ({reason})',
         )
     for url in config.advertise_client_urls:
-        reason = _empty_host(url)
+        reason = _empty_host_message(url)
         _reject_if(
             reason,
             f'--advertise-client-urls "{url}" must be in the format "host:port", '
             f'"unix:/path/to/socket" or "unixs:/path/to/socket" ({reason})',
         )
-    # With a config file, etcd uses the default.
+    # This rule has an exception, as in etcd: a config file may omit the advertised URLs.
     _reject_if(
         config.is_explicit("listen-client-urls")
         and not config.config_file
@@ -91,7 +91,7 @@ def _check_binding(url: str) -> None:
         raise ConfigError(f"expected IP in URL for binding ({url})") from None
 
 
-def _empty_host(url: str) -> str:
+def _empty_host_message(url: str) -> str:
     """Return an error message if the URL needs a host but has none, otherwise ""."""
     parts = urlsplit(url)
     if parts.scheme in ("unix", "unixs") or parts.hostname:
@@ -244,7 +244,8 @@ def _check_tracing(config: Config) -> None:
 
 
 def warnings(config: Config) -> Iterator[tuple[str, dict[str, object]]]:
-    """Warnings about valid but probably unintended values: (message, fields) for the log."""
+    """Yield a warning for each value that is valid but probably unintended. A warning consists of a
+    log message and its fields."""
     if config.max_request_bytes > 10 * 1024 * 1024:
         yield "exceeded recommended request limit", {"max_request_bytes": config.max_request_bytes}
     if config.bcrypt_cost not in BCRYPT_COSTS:
@@ -252,19 +253,19 @@ def warnings(config: Config) -> Iterator[tuple[str, dict[str, object]]]:
         yield "--bcrypt-cost must be between 4 and 31; using the default", fields
     if not config.is_explicit("data-dir"):
         yield "'data-dir' was empty; using default", {"data_dir": config.data_dir}
-    yield from _ignored_tls(
+    yield from _ignored_tls_warnings(
         config.listen_client_urls,
         bool(config.cert_file or config.key_file),
         "--client-cert-auth" if config.client_cert_auth else "",
     )
-    yield from _ignored_tls(
+    yield from _ignored_tls_warnings(
         config.listen_peer_urls,
         bool(config.peer_cert_file or config.peer_key_file),
         "--peer-client-cert-auth" if config.peer_client_cert_auth else "",
     )
 
 
-def _ignored_tls(
+def _ignored_tls_warnings(
     urls: tuple[str, ...], has_files: bool, auth_flag: str
 ) -> Iterator[tuple[str, dict[str, object]]]:
     for url in urls:

@@ -1,5 +1,7 @@
-"""Implements the options that skip TLS verification. gRPC's client can't disable it, so the
-servers' certificates are fetched and trusted. An expired one is still rejected."""
+"""Implements the options that skip TLS verification.
+
+gRPC's client always verifies certificates. As a workaround, this module fetches the servers'
+certificates, so that the client can trust them. An expired certificate is still rejected."""
 
 from __future__ import annotations
 
@@ -15,9 +17,14 @@ from kvserver.client.tls import connect_tls
 from kvserver.errors import FatalError
 
 
-def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple[bytes, str | None]:
-    """Fetch the endpoints' certificates. Return them as PEM, and the server name that matches the
-    most certificates. The name is None if it is best to use each endpoint's own host.
+def fetch_certificates_to_trust(
+    endpoints: Iterable[Endpoint], seconds: float
+) -> tuple[bytes, str | None]:
+    """Fetch the endpoints' certificates without verifying them. Return the certificates as PEM, and
+    the server name that the client should expect in them.
+
+    That name is the one that occurs in the most certificates. It is None if the client should
+    expect each endpoint's own host instead.
 
     Raises `FatalError` if no endpoint responds."""
     certificates = ""
@@ -34,7 +41,7 @@ def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple
             failure = error
             continue
         certificates += pem
-        names = _names(pem)
+        names = _host_names(pem)
         matches_by_name.update(names)
         if endpoint.host.removesuffix(".") in names:
             matches_by_name[None] += 1
@@ -44,7 +51,7 @@ def disable_verification(endpoints: Iterable[Endpoint], seconds: float) -> tuple
     return certificates.encode(), server_name
 
 
-def _names(pem: str) -> list[str]:
+def _host_names(pem: str) -> list[str]:
     certificate = x509.load_pem_x509_certificate(pem.encode())
     try:
         alt_names = certificate.extensions.get_extension_for_class(

@@ -1,9 +1,9 @@
 """Finds the initial members with the help of another cluster (v3 discovery, spec/cluster.md §8.2).
 
-An operator has stored the size of the new cluster there. Every member registers itself and waits
-for the others. The first ones by create revision form the cluster; later ones get an error.
-Registering always writes the same bytes, so it can be repeated if the outcome is unknown.
-"""
+An administrator first stores the size of the new cluster in that discovery cluster. Every member
+then registers itself there and waits for the others. The members that register first form the
+cluster, and any further member gets an error. A registration can be retried safely, because it
+always writes the same bytes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvserver.client.key_ranges import prefix_end
 from kvserver.client.resumable_watch import Events, ResumableWatch, Resuming
 from kvserver.config import Config, ConfigError
 from kvserver.config.complete import parse_initial_cluster
-from kvserver.discovery.insecure_tls import disable_verification
+from kvserver.discovery.insecure_tls import fetch_certificates_to_trust
 from kvserver.errors import FatalError
 from kvserver.membership.ids import format_id, member_id
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -176,7 +176,7 @@ def client_config(config: Config) -> ClientConfig:
     authority = _read(config.discovery_cacert)
     name: str | None = None
     if config.discovery_insecure_skip_tls_verify:
-        authority, name = disable_verification(endpoints, config.discovery_dial_timeout)
+        authority, name = fetch_certificates_to_trust(endpoints, config.discovery_dial_timeout)
     try:
         return ClientConfig(
             endpoints,

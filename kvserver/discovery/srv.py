@@ -45,8 +45,9 @@ class SystemDns:
 
 
 def _search(resolver: dns.resolver.Resolver, name: str) -> dns.resolver.Answer:
-    """Look up a name with the search domains, in Go's order. dnspython's search would end at a
-    domain that has a wildcard record or a failing server."""
+    """Look up the SRV records of `name`, trying this machine's DNS search domains in the same order
+    as Go. dnspython's own search isn't used, because it stops at a domain that has a wildcard
+    record or a failing server."""
     names = [] if name.endswith(".") else [f"{name}.{domain}" for domain in resolver.search]
     if name.count(".") >= (resolver.ndots or 1):
         names.insert(0, name)
@@ -66,9 +67,10 @@ def _search(resolver: dns.resolver.Resolver, name: str) -> dns.resolver.Answer:
 def client_endpoints(
     domain: str, suffix: str, lookup: SrvLookup, *, accepts_http: bool, warn: Callable[[str], None]
 ) -> list[str]:
-    """Return the client URLs of a domain. Raises `LookupError` if there is none."""
+    """Look up a cluster's client URLs in the SRV records of `domain`. URLs without TLS are skipped
+    unless `accepts_http` is set. Raises `LookupError` if no URL remains."""
     urls: list[str] = []
-    reason = f"no usable records for {domain}"
+    reason = f"the SRV records of {domain} contain no usable client endpoint"
     for scheme, service in CLIENT_SERVICES:
         label = f"{service}-{suffix}" if suffix else service
         try:

@@ -51,7 +51,7 @@ class Deadlines:
         ]
         heapify(self._heap)
 
-    def due(self, now: float, count_max: int, retry_seconds: float) -> list[int]:
+    def take_due(self, now: float, count_max: int, retry_seconds: float) -> list[int]:
         """Return the IDs of up to `count_max` expired leases, earliest first. A lease that still
         exists after `retry_seconds` is returned again."""
         heap = self._heap
@@ -66,7 +66,8 @@ class Deadlines:
             else:
                 expired.append(lease_id)
                 self.queue(lease_id, lease, now + retry_seconds)
-            heap = self._heap  # queueing may have rebuilt it
+            # Read the attribute again, because `queue` may have replaced the heap.
+            heap = self._heap
         return expired
 
 

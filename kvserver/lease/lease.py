@@ -50,12 +50,13 @@ class Lease:
         self._keys = SortedList(keys)
 
     def keys(self) -> Sequence[bytes]:
-        """The attached keys in ascending order (spec/lease.md V2). Not a copy."""
+        """Return the attached keys in ascending order (spec/lease.md V2). The caller must not
+        change the result, because it may be the lease's own list."""
         if self._keys is None:
             return []
         return [self._keys] if isinstance(self._keys, bytes) else self._keys
 
     def seconds_after_promotion(self) -> int:
-        """The TTL that a new leader gives this lease: the checkpointed one, or else the full
-        TTL."""
+        """Return the TTL that this lease gets after a leader change. That is the remaining time at
+        its last checkpoint, or the full TTL if it has no checkpoint."""
         return self.remaining_seconds or self.ttl_seconds

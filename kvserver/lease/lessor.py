@@ -1,9 +1,9 @@
 """The lessor: leases, their keys and, on the leader, their deadlines (spec/lease.md).
 
 Grants, revocations and checkpoints come from the log and are the same on all members. Deadlines
-aren't replicated: only the primary (the leader) has them. Nothing expires here: the primary
-proposes to revoke the leases that are `due`, and until that is applied they and their keys remain.
-A lease past its deadline can't be renewed (spec/lease.md K4).
+aren't replicated: only the primary (the leader) has them. The lessor doesn't remove expired leases
+itself. The leader gets them from `take_due` and proposes to revoke them. A lease and its keys
+remain until that revocation is applied, but the lease can't be renewed (spec/lease.md K4).
 
 Used only on the event loop. The lessor reads no clock: `now` is a monotonic time in seconds."""
 
@@ -55,7 +55,7 @@ class Lessor:
         self._leases: dict[int, Lease] = {}
         self._deadlines = Deadlines(self._leases)
         self._checkpoints = Checkpoints(self._leases) if checkpoints else None
-        self._waiting: dict[int, list[Callable[[], None]]] = {}
+        self._waiting_for_end: dict[int, list[Callable[[], None]]] = {}
         self._waiting_for_promotion: list[Callable[[], None]] = []
 
     def __len__(self) -> int:
@@ -65,7 +65,7 @@ class Lessor:
     def waiting_count(self) -> int:
         """Return the number of callbacks that wait for a lease to end or for this member to become
         the leader."""
-        return sum(map(len, self._waiting.values())) + len(self._waiting_for_promotion)
+        return sum(map(len, self._waiting_for_end.values())) + len(self._waiting_for_promotion)
 
     # -- changes that come from the log
 
@@ -100,7 +100,8 @@ class Lessor:
         return cast(list[bytes], lease.keys()[:])
 
     def checkpoint(self, lease_id: int, remaining_seconds: int, now: float) -> bool:
-        """Store the remaining time of a lease. False if there is no such lease."""
+        """Store the remaining time of a lease, so that a new leader continues from that time.
+        Return False if there is no such lease."""
         if self._checkpoints is not None:
             self._checkpoints.proposed.discard(lease_id)
         lease = self._leases.get(lease_id)
@@ -203,7 +204,7 @@ class Lessor:
         """Call `callback` once, when the lease is revoked or this member stops being the leader. If
         that has happened already, call it at once."""
         if self.is_primary and lease_id in self._leases:
-            self._waiting.setdefault(lease_id, []).append(callback)
+            self._waiting_for_end.setdefault(lease_id, []).append(callback)
         else:
             callback()
 
@@ -230,12 +231,13 @@ class Lessor:
             return list(self._leases)
         return sorted(self._leases, key=lambda lease_id: self._leases[lease_id].deadline)
 
-    def due(self, now: float, count_max: int) -> list[int]:
-        """Return the expired leases whose revocation should be proposed, earliest first
-        (spec/lease.md E1, E2)."""
+    def take_due(self, now: float, count_max: int) -> list[int]:
+        """Return the IDs of the expired leases whose revocation should be proposed, earliest first.
+        These leases aren't returned again until the retry time has passed (spec/lease.md E1,
+        E2)."""
         if not self.is_primary:
             return []
-        return self._deadlines.due(now, count_max, self._retry_seconds)
+        return self._deadlines.take_due(now, count_max, self._retry_seconds)
 
     def take_if_due(self, lease_id: int, now: float) -> bool:
         """Whether the revocation of this lease should be proposed now, even if other leases expired
@@ -246,16 +248,17 @@ class Lessor:
         self._deadlines.queue(lease_id, lease, now + self._retry_seconds)
         return True
 
-    def due_checkpoints(self, now: float, count_max: int) -> list[tuple[int, int]]:
-        """Return (ID, remaining seconds) of the leases whose TTL should be written to the raft
-        log."""
+    def take_due_checkpoints(self, now: float, count_max: int) -> list[tuple[int, int]]:
+        """Return (ID, remaining seconds) for each lease whose remaining time should now be written
+        to the raft log, and schedule its next checkpoint."""
         if not self.is_primary or self._checkpoints is None:
             return []
-        return self._checkpoints.due(now, count_max)
+        return self._checkpoints.take_due(now, count_max)
 
     def promote(self, now: float, extend_seconds: float) -> None:
-        """Start expiring leases, as the new leader. Each lease gets its checkpointed or else its
-        full TTL, plus `extend_seconds` (spec/lease.md P1, P2)."""
+        """Start expiring leases, because this member has become the leader. Each lease gets the
+        remaining time of its last checkpoint, or its full TTL if it has no checkpoint.
+        `extend_seconds` is added to that time (spec/lease.md P1, P2)."""
         self.is_primary = True
         begin = now + extend_seconds
         times = sorted(
@@ -285,9 +288,9 @@ class Lessor:
             self._checkpoints.clear()
         for lease in self._leases.values():
             lease.deadline = lease.queued_at = inf
-        for lease_id in list(self._waiting):
+        for lease_id in list(self._waiting_for_end):
             self._notify_ended(lease_id)
 
     def _notify_ended(self, lease_id: int) -> None:
-        for callback in self._waiting.pop(lease_id, ()):
+        for callback in self._waiting_for_end.pop(lease_id, ()):
             callback()

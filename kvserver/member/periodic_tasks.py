@@ -153,13 +153,13 @@ class PeriodicTasks:
         # Take only as many leases as can be revoked now. If a lease waited in a queue, a new term
         # could extend it meanwhile, and it would then be revoked too early.
         count_max = self._revokes_max - self._revoker.revokes_in_flight
-        for lease_id in self._lessor.due(self._clock.monotonic(), count_max):
+        for lease_id in self._lessor.take_due(self._clock.monotonic(), count_max):
             self._revoker.revoke_expired(lease_id)
 
     def _checkpoint_leases(self) -> None:
         """Write the remaining TTLs of leases to the raft log, so that a new leader doesn't reset
         the leases to their full TTL (spec/lease.md §9)."""
-        due = self._lessor.due_checkpoints(self._clock.monotonic(), CHECKPOINTS_PER_ENTRY_MAX)
+        due = self._lessor.take_due_checkpoints(self._clock.monotonic(), CHECKPOINTS_PER_ENTRY_MAX)
         if not due or not self._leadership.is_leader or self._runtime.scheduler.is_stopped:
             return
         request = internal_pb2.LeaseCheckpointRequest()

@@ -1,8 +1,8 @@
 """Encodes members as JSON, for conf changes in the log and for the backend (spec/raft-wire.md §4).
 
-Written as Go's encoder does it, because etcd members compare and parse it: no spaces, a fixed key
-order, `<`, `>`, `&`, U+2028 and U+2029 escaped, ids as plain integers.
-"""
+The output must equal that of Go's encoder, because etcd members compare and parse it. So it has no
+spaces, a fixed key order and IDs as plain integers. The characters `<`, `>`, `&`, U+2028 and U+2029
+are escaped."""
 
 from __future__ import annotations
 
@@ -47,8 +47,10 @@ def encode_conf_context(
     peer_urls: Sequence[str] | None = (),
     learners_max: int | None = None,
 ) -> bytes:
-    """Encode the context of a conf change. `peer_urls=None` is written as null, as in a
-    promotion. etcd ignores `learners_max` (see `decode_learners_max`)."""
+    """Encode `member` as the JSON that a raft configuration change carries in its `context` field.
+
+    If `peer_urls` isn't empty, it replaces the member's URLs. None is written as null, as etcd does
+    for a promotion. Only Keydeck reads `learners_max` (see `decode_learners_max`)."""
     fields = member_fields(member)
     if peer_urls is None:
         fields["peerURLs"] = None
@@ -78,7 +80,7 @@ def decode_learners_max(context: bytes) -> int | None:
 def member_of(fields: JsonObject) -> Member:
     """Convert a JSON object to a member. Raises ValueError."""
     if "id" not in fields:
-        raise ValueError("a member has no ID")
+        raise ValueError("the JSON object of a member lacks the field 'id'")
     return Member(
         id=fields.number("id", UINT64),
         name=fields.text("name"),

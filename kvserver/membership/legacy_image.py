@@ -64,7 +64,7 @@ def decode_legacy_image(image: bytes) -> LegacyMembership:
     try:
         root = _children(JsonObject.parse(image), "Root")
         if "0" not in root:
-            raise ValueError("it has no directory /0")
+            raise ValueError("the v2 store lacks the directory /0, which lists the members")
         cluster = _children(root, "0")
         nodes = _children(cluster, "members")
         return LegacyMembership(

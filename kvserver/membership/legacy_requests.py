@@ -22,8 +22,10 @@ KEYS_DIRECTORY = "/1"
 
 
 def apply_legacy(request: legacy_pb2.Request, membership: Membership) -> None:
-    """Apply a v2 request that sets member attributes or the cluster version. For a key of the v2
-    API, record only its name. Conditions and TTLs are ignored, so a recorded key may not exist."""
+    """Apply a request of etcd's v2 API that sets member attributes or the cluster version.
+
+    If the request writes a user's v2 key, only the name of that key is recorded. Conditions and
+    TTLs are ignored, so a recorded key may not really exist."""
     raw: str | bytes = request.Path  # bytes if it isn't UTF-8
     path = raw if isinstance(raw, str) else raw.decode(errors="replace")
     is_put = request.Method == "PUT"

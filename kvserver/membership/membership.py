@@ -53,7 +53,8 @@ class Membership:
         self._members: dict[int, Member] = {}
         self._removed: set[int] = set()
         self.is_unconfirmed = False
-        """Whether the member list may differ from the cluster's (`assume_learners_max`)."""
+        """Whether this member's list of members may differ from the cluster's, because it had to
+        guess the learner limit (see `assume_learners_max`)."""
         self.version: str | None = None
         self.downgrade_target = ""
         """The target version of the current downgrade, or "" (spec/cluster.md §6.4)."""
@@ -129,7 +130,8 @@ class Membership:
             raise errors.MemberNotFound
         elif kind == UPDATE:
             self._check_urls(member)
-        elif self.voters() == [known]:  # concurrent removals would leave no voter; etcd crashes
+        elif self.voters() == [known]:
+            # Keep the last voter. Concurrent removals can lead here, and make etcd crash.
             raise errors.MemberNotEnoughStarted
 
     def _check_promote(self, known: Member | None) -> None:
@@ -142,7 +144,9 @@ class Membership:
         if known is not None:
             raise errors.MemberExist
         if self.is_unconfirmed and any(member.id == listed.id for listed in self.joined_members):
-            return  # the cluster has accepted it, perhaps under another limit
+            # Skip the other checks, because the cluster has already accepted this member, perhaps
+            # under another learner limit.
+            return
         self._check_urls(member)
         if member.is_learner:
             learners = sum(1 for other in self._members.values() if other.is_learner)
@@ -190,7 +194,9 @@ class Membership:
             if not own or (own.peer_urls, own.is_learner) != (member.peer_urls, member.is_learner):
                 self._save(member)
                 changes.append((ADD_LEARNER if member.is_learner else ADD_VOTER, member.id))
-        for member_id in unlisted:  # not marked as removed: the cluster can still add these IDs
+        # Drop these members without marking them as removed, because the cluster can still add
+        # their IDs.
+        for member_id in unlisted:
             del self._members[member_id]
             self._tables.delete("members", format_id(member_id).encode())
             changes.append((REMOVE, member_id))

@@ -25,7 +25,7 @@ def _voters(members: Iterable[Member]) -> list[Member]:
     return [member for member in members if not member.is_learner]
 
 
-def _started(voters: Iterable[Member]) -> int:
+def _started_count(voters: Iterable[Member]) -> int:
     return sum(1 for voter in voters if voter.is_started)
 
 
@@ -34,7 +34,7 @@ def check_add(members: Iterable[Member], is_learner: bool, connected: Set[int]) 
     or `Unhealthy`."""
     voters = _voters(members)
     is_alone = len(voters) == 1 and voters[0].is_started
-    if not is_learner and not is_alone and _started(voters) < quorum(len(voters) + 1):
+    if not is_learner and not is_alone and _started_count(voters) < quorum(len(voters) + 1):
         raise errors.MemberNotEnoughStarted
     connected_voters = sum(1 for voter in voters if voter.id in connected)
     if len(voters) != 1 and connected_voters < quorum(len(voters) + 1):
@@ -51,7 +51,7 @@ def check_remove(
     if target not in {voter.id for voter in voters}:
         return
     remaining = [voter for voter in voters if voter.id != target]
-    if _started(remaining) < quorum(len(remaining)):
+    if _started_count(remaining) < quorum(len(remaining)):
         raise errors.MemberNotEnoughStarted
     if target != local_id and not is_target_up:
         return
@@ -64,7 +64,7 @@ def check_promote(members: Iterable[Member]) -> None:
     """Raise `MemberNotEnoughStarted` if too few voters have started to form a quorum after a
     learner is promoted. The learner counts as started."""
     voters = _voters(members)
-    if _started(voters) + 1 < quorum(len(voters) + 1):
+    if _started_count(voters) + 1 < quorum(len(voters) + 1):
         raise errors.MemberNotEnoughStarted
 
 

@@ -49,7 +49,7 @@ class FileSink:
         directory, name = os.path.split(path)
         self._directory = directory or "."
         self._stem, self._suffix = os.path.splitext(name)
-        self._backup = re.compile(
+        self._backup_name_pattern = re.compile(
             re.escape(self._stem)
             + f"-(?P<stamp>{_STAMP})"
             + re.escape(self._suffix)
@@ -66,7 +66,7 @@ class FileSink:
             try:
                 self._size += os.write(self._descriptor, data)
             except OSError:
-                # A full disk must not stop the server.
+                # Drop the line, because a full disk must not stop the server.
                 return
 
     def close(self) -> None:
@@ -80,7 +80,7 @@ class FileSink:
         self._size = os.fstat(self._descriptor).st_size
 
     def _rotate(self) -> None:
-        former = self._descriptor
+        old_descriptor = self._descriptor
         backup = f"{self._stem}-{self._stamp(self._clock.wall())}{self._suffix}"
         try:
             os.rename(self._path, os.path.join(self._directory, backup))
@@ -89,7 +89,7 @@ class FileSink:
             # Keep writing to the open file, whatever its name is now.
             self._size = 0
             return
-        os.close(former)
+        os.close(old_descriptor)
         with contextlib.suppress(OSError):
             self._remove_old()
         is_compressing = self._compressor is not None and self._compressor.is_alive()
@@ -107,7 +107,7 @@ class FileSink:
         """Return (time, path) of this log's rotated files, oldest first."""
         backups = []
         for name in os.listdir(self._directory):
-            match = self._backup.fullmatch(name)
+            match = self._backup_name_pattern.fullmatch(name)
             if match is not None:
                 backups.append((match["stamp"], os.path.join(self._directory, name)))
         return sorted(backups)
@@ -130,7 +130,10 @@ class FileSink:
                 continue
             partial = f"{path}.partial"
             with contextlib.suppress(OSError):
-                with open(path, "rb") as source, open(partial, "wb", opener=_private) as target:
+                with (
+                    open(path, "rb") as source,
+                    open(partial, "wb", opener=_open_private) as target,
+                ):
                     with gzip.GzipFile(filename="", mode="wb", fileobj=target) as compressed:
                         shutil.copyfileobj(source, compressed)
                     target.flush()
@@ -139,5 +142,5 @@ class FileSink:
                 os.unlink(path)
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_CLOEXEC, 0o600)

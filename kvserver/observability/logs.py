@@ -71,20 +71,20 @@ Format = Callable[[Level, str, str, str, dict[str, Any]], str]
 
 def json_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str, Any]) -> str:
     record = {"level": level.name.lower(), "ts": ts, "caller": caller, "msg": msg, **fields}
-    return json.dumps(record, default=_plain, separators=(",", ":"), ensure_ascii=False) + "\n"
+    return json.dumps(record, default=_json_value, separators=(",", ":"), ensure_ascii=False) + "\n"
 
 
 def console_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str, Any]) -> str:
     parts = [ts, level.name.lower(), caller, msg]
     if fields:
-        parts.append(json.dumps(fields, default=_plain, ensure_ascii=False))
+        parts.append(json.dumps(fields, default=_json_value, ensure_ascii=False))
     return "\t".join(parts).replace("\n", "\\n") + "\n"
 
 
 FORMATS: dict[str, Format] = {"json": json_line, "console": console_line}
 
 
-def _plain(value: object) -> object:
+def _json_value(value: object) -> object:
     if isinstance(value, bytes):
         return value.decode("utf-8", "backslashreplace")
     if isinstance(value, set | frozenset):
@@ -130,8 +130,9 @@ class Logger:
         self._emit(Level.FATAL, msg, fields)
 
     def summarize_if_due(self) -> None:
-        """Report the omitted warnings, at most once in `SUMMARY_SECONDS`. Every new line does this
-        too, so only a program that may fall silent needs to call it."""
+        """Log how often each warning was omitted as a repetition. This happens at most once in
+        `SUMMARY_SECONDS`. Every log call does it too, so only a program that may log nothing for a
+        long time needs this method."""
         if abs(self._clock.wall() - self._summarized_at) >= SUMMARY_SECONDS:
             self._summarize()
 
@@ -192,7 +193,8 @@ class _Warning:
     omitted_count: int = 0
 
     def admit(self, fields: dict[str, Any]) -> bool:
-        """Count an occurrence, and return whether to write it."""
+        """Count one occurrence of the warning. Return False if the warning has been logged too
+        often, so that this occurrence must be omitted."""
         if len(self.written) < WARNINGS_MAX and self.written.count(fields) < EQUAL_WARNINGS_MAX:
             self.written.append(fields)
             return True
@@ -212,7 +214,7 @@ def seconds_of(text: str) -> float:
 
 def _caller(depth: int) -> str:
     frame = sys._getframe(depth)
-    return _place(frame, frame.f_lineno)
+    return _file_and_line(frame, frame.f_lineno)
 
 
 def _stack(depth: int) -> str:
@@ -223,11 +225,11 @@ def _stack(depth: int) -> str:
     else:
         calls = list(traceback.walk_tb(error.__traceback__))[::-1]
     return "\n".join(
-        f"{frame.f_code.co_qualname}\n\t{_place(frame, line)}" for frame, line in calls
+        f"{frame.f_code.co_qualname}\n\t{_file_and_line(frame, line)}" for frame, line in calls
     )
 
 
-def _place(frame: FrameType, line: int) -> str:
+def _file_and_line(frame: FrameType, line: int) -> str:
     path = frame.f_code.co_filename
     if path.startswith(PACKAGE_DIRECTORY):
         path = path[len(PACKAGE_DIRECTORY) :]
@@ -251,7 +253,8 @@ class StreamSink:
         self._is_journal = is_journal(descriptor)
 
     def write(self, line: str, level: Level) -> None:
-        if self._is_journal:  # journald removes the prefix
+        # Start the line with its priority. journald reads this prefix and removes it.
+        if self._is_journal:
             line = f"<{SYSLOG_PRIORITIES[level]}>{line}"
         data = line.encode("utf-8", "backslashreplace")
         while data:
@@ -259,7 +262,7 @@ class StreamSink:
                 written = os.write(self._descriptor, data)
                 data = data[written:]
             except OSError:
-                # A closed pipe must not end the server.
+                # Drop the line, because a closed pipe must not stop the server.
                 return
 
     def close(self) -> None:

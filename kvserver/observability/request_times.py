@@ -26,7 +26,7 @@ class RequestTimes:
         """Number of reads faster than QUICK_SECONDS that aren't in the histograms yet."""
         self.quick_read_seconds = 0.0
 
-    def settle(self) -> None:
+    def flush_quick_reads(self) -> None:
         """Add the fast reads to the duration histograms. For speed, such reads only increment a
         counter, so this must be called before the histograms are read."""
         count = self.quick_reads

@@ -20,15 +20,15 @@ class WatchTimes:
         """Time to respond to watch creations and cancellations."""
         self.progress = Histogram(SEND_BOUNDS)
 
-    def sent(self, began: float, responses: int, events: int) -> None:
+    def record_events(self, began: float, responses: int, events: int) -> None:
         """Record the time to send a batch of responses with `events` events in total."""
         if responses:
             took = self.now() - began
             self.responses.observe(took / responses, responses)
             self.events.observe(took / events, responses)
 
-    def answered(self, began: float) -> None:
+    def record_control(self, began: float) -> None:
         self.control.observe(self.now() - began)
 
-    def progressed(self, began: float) -> None:
+    def record_progress(self, began: float) -> None:
         self.progress.observe(self.now() - began)

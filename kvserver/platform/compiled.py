@@ -33,7 +33,7 @@ from pathlib import Path
 from types import ModuleType
 
 PACKAGE = Path(__file__).parent.parent
-SWITCH = "KEYDECK_COMPILED"
+COMPILED_VARIABLE = "KEYDECK_COMPILED"
 """The environment variable that disables compiled modules if it is 0."""
 QUICK = "-quick"
 """The name suffix of a directory of modules that were compiled without optimization, for tests."""
@@ -110,7 +110,8 @@ def cache_directory() -> Path:
     of all sources that these modules may import, because imported constants are compiled in."""
     digest = hashlib.sha256(EXTENSION_SUFFIXES[0].encode())
     digest.update((PACKAGE / "tools" / "compile.py").read_bytes())
-    for folder, folders, names in os.walk(PACKAGE):  # half of the time that Path.rglob takes
+    # `os.walk` is twice as fast as `Path.rglob`.
+    for folder, folders, names in os.walk(PACKAGE):
         if folder == str(PACKAGE):
             folders[:] = set(folders) - INDEPENDENT
         folders.sort()
@@ -155,7 +156,7 @@ class CompiledModuleFinder:
 def use_compiled_modules() -> None:
     """Import compiled modules from now on, if this checkout has been compiled."""
     is_compiled_wheel = (PACKAGE.parent / f"{SHARED_LIBRARY}{EXTENSION_SUFFIXES[0]}").exists()
-    if is_compiled_wheel or os.environ.get(SWITCH) == "0":
+    if is_compiled_wheel or os.environ.get(COMPILED_VARIABLE) == "0":
         return
     try:
         directory = compiled_directory()

@@ -5,13 +5,13 @@ no failpoint is armed. The terms and the HTTP surface are those of etcd's failpo
 same scripts drive both: `panic`, `sleep("1s")` or `sleep(100)` (milliseconds), `return("text")`,
 `off`, each with an optional `N*` in front (only the first N hits).
 
-A `sleep` only delays the code at the failpoint. On the event loop the caller must take care of
-that: `pause` returns the seconds, and `wait` is for coroutines.
+A `sleep` must delay only the code at the failpoint, but `hit` blocks the whole thread. So code on
+the event loop uses `pause`, which returns the delay, or `wait` in a coroutine.
 
 A test in the same process can also register a callback (`arm_call`).
 
-Armed only by tests: through the variable `GOFAIL_FAILPOINTS` (`name=term;name=term`) or the
-endpoint that `GOFAIL_HTTP` opens, which `handle_request` serves.
+Only tests arm failpoints. They set the variable `GOFAIL_FAILPOINTS` (`name=term;name=term`), or
+call the HTTP endpoint at the address in `GOFAIL_HTTP` (see `handle_request`).
 
 Any thread may hit a failpoint, because a term is a dictionary value that is replaced atomically.
 """
@@ -77,7 +77,7 @@ _DURATION: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|us|s|m|h)")
 _UNIT_SECONDS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 
-def _die() -> None:
+def _kill_process() -> None:
     """End the process as a power failure would: nothing is flushed, and no handler runs."""
     os.kill(os.getpid(), signal.SIGKILL)
 
@@ -88,6 +88,9 @@ def _sleep(seconds: float) -> None:
 
 @dataclass(slots=True)
 class _Term:
+    """The action that a test has set for a failpoint, such as `2*sleep(100)`, and its hit
+    counts."""
+
     text: str
     action: str
     argument: str
@@ -115,7 +118,7 @@ def hit(name: str) -> str | None:
     `return("text")`, return that text."""
     if not _armed:
         return None
-    return _act(name)
+    return _trigger(name)
 
 
 def is_armed(name: str) -> bool:
@@ -129,7 +132,7 @@ def pause(name: str) -> float:
     if not _armed:
         return 0.0
     seconds: list[float] = []
-    _act(name, sleep=seconds.append)
+    _trigger(name, sleep=seconds.append)
     return sum(seconds)
 
 
@@ -140,20 +143,21 @@ async def wait(name: str) -> None:
 
 
 def fires(name: str) -> bool:
-    """Whether a test has activated the failpoint `name`, so that a fault must be simulated."""
-    term = _take(name)
+    """Trigger the failpoint `name`, without sleeping. Return True if a test has activated it; the
+    caller then simulates a fault."""
+    term = _count_hit(name)
     if term is None:
         return False
     _run(term, lambda seconds: None)
     return True
 
 
-def _act(name: str, sleep: Callable[[float], None] = _sleep) -> str | None:
-    term = _take(name)
+def _trigger(name: str, sleep: Callable[[float], None] = _sleep) -> str | None:
+    term = _count_hit(name)
     return None if term is None else _run(term, sleep)
 
 
-def _take(name: str) -> _Term | None:
+def _count_hit(name: str) -> _Term | None:
     term = _armed.get(name)
     return term if term is not None and term.take() else None
 
@@ -162,7 +166,7 @@ def _run(term: _Term, sleep: Callable[[float], None]) -> str | None:
     if term.call is not None:
         term.call()
     elif term.action == "panic":
-        _die()
+        _kill_process()
     elif term.action == "sleep":
         sleep(_seconds(term.argument))
     elif term.action == "return":
@@ -183,11 +187,13 @@ def arm(name: str, text: str) -> None:
         raise ValueError(f"failpoint: unknown failpoint {name!r}")
     match = _TERM.match(text)
     if match is None:
-        raise ValueError(f"failpoint: could not parse {text!r}")
+        raise ValueError(
+            f"failpoint: could not parse {text!r}; expected panic, sleep, return or off"
+        )
     action = match["action"]
     argument = match["text"] or match["number"] or ""
     if action == "sleep" and not (argument.isdigit() or _DURATION.fullmatch(argument)):
-        raise ValueError(f"failpoint: could not parse {text!r}")
+        raise ValueError(f"failpoint: could not parse {text!r}; expected a time, as in sleep(100)")
     if action == "off":
         disarm(name)
         return

@@ -28,11 +28,11 @@ def keep_freed_memory() -> None:
 
 
 def return_freed_memory() -> None:
-    """Return large blocks to the operating system when they are freed, and let all threads reuse
-    the small ones. Call this before starting threads.
+    """Configure the allocator to return large freed blocks to the operating system, and to use one
+    heap for all threads. Call this before starting threads.
 
-    By default, glibc has up to eight heaps per core, and each keeps the most that it ever held. So
-    a process with many threads and rare large jobs grows for a long time."""
+    By default, glibc has up to eight heaps per core, and each heap stays at its peak size. A
+    process with many threads that occasionally need much memory would therefore keep growing."""
     _mallopt(M_MMAP_THRESHOLD, 128 * 1024)
     _mallopt(M_ARENA_MAX, 1)
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from kvserver.errors import FatalError
 from kvserver.platform import system
 
-RESERVED = 150
+RESERVED_DESCRIPTORS = 150
 
 CGROUPS = "/sys/fs/cgroup"
 CPU_LIMITS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
@@ -22,7 +22,7 @@ CPU_LIMITS = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
 MEMORY_LIMITS = ("memory.max", "memory/memory.limit_in_bytes")
 
 
-def raise_limit() -> int:
+def raise_open_files_limit() -> int:
     """Try to raise the soft limit on open files to the hard limit. Return the new soft limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):
@@ -45,12 +45,12 @@ class ConnectionsMax(NamedTuple):
 
 def connections_max(limit: int) -> ConnectionsMax:
     """Divide the open file limit among the listeners. Raises `FatalError` if it is too low."""
-    if limit <= RESERVED:
+    if limit <= RESERVED_DESCRIPTORS:
         raise FatalError(
             "file descriptor limit of etcd process is too low; please set higher: "
-            f"limit {limit}, recommended more than {RESERVED}"
+            f"limit {limit}, recommended more than {RESERVED_DESCRIPTORS}"
         )
-    total = limit - RESERVED
+    total = limit - RESERVED_DESCRIPTORS
     peers = max(1, total // 8)
     metrics = forwarded = max(1, total // 32)
     clients = max(1, total - peers - metrics - forwarded)
@@ -65,7 +65,8 @@ def available_cores() -> int:
             text = " ".join(Path(CGROUPS, name).read_text() for name in names)
             quota, period = map(int, text.split())
         except (OSError, ValueError):
-            continue  # another version of control groups, or "max"
+            # The files belong to the other cgroup version, or the quota is "max" (no limit).
+            continue
         if quota > 0:
             cores = min(cores, max(1, quota // period))
     return cores
@@ -75,6 +76,7 @@ def available_memory_bytes() -> int:
     """The memory that this process may use, within the limit of its container."""
     size = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     for name in MEMORY_LIMITS:
-        with contextlib.suppress(OSError, ValueError):  # another version of cgroups, or "max"
+        # Skip the file if it belongs to the other cgroup version, or says "max" (no limit).
+        with contextlib.suppress(OSError, ValueError):
             size = min(size, int(Path(CGROUPS, name).read_text()))
     return size

@@ -35,12 +35,12 @@ class SystemResolver:
         self._running: dict[tuple[Lookup, str], asyncio.Future[Outcome]] = {}
 
     async def addresses_of(self, name: str) -> list[str]:
-        return [name] if is_address(name) else await self._share(_addresses_of, name)
+        return [name] if is_address(name) else await self._start_or_join(_addresses_of, name)
 
     async def names_of(self, address: str) -> list[str]:
-        return await self._share(_names_of, address)
+        return await self._start_or_join(_names_of, address)
 
-    async def _share(self, lookup: Lookup, host: str) -> list[str]:
+    async def _start_or_join(self, lookup: Lookup, host: str) -> list[str]:
         if (lookup, host) not in self._running:
             self._start(lookup, host)
         outcome = await asyncio.shield(self._running[lookup, host])

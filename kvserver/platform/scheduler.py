@@ -26,8 +26,10 @@ def do_nothing() -> None:
 
 
 def cancelled_future(loop: asyncio.AbstractEventLoop) -> asyncio.Future[Any]:
-    """Return a replacement for an object's failed future. The exception's traceback refers to the
-    object, so keeping that future would form a reference cycle."""
+    """Return a future that is already cancelled.
+
+    An object stores it in place of a future that has failed. Keeping the failed future would form a
+    reference cycle, because the traceback of its exception refers to the object."""
     future: asyncio.Future[Any] = loop.create_future()
     future.cancel()
     return future
@@ -56,7 +58,8 @@ class Scheduler:
         self.requests = WorkQueue(self, SLICE_SECONDS_MAX)
         """The work queue for long-running client requests."""
         self.gateway = WorkQueue(self, SLICE_SECONDS_MAX)
-        """The work queue for converting JSON, which anonymous clients can fill."""
+        """The work queue for the JSON gateway's conversions. It is separate from `requests`,
+        because clients can fill it without being authenticated."""
 
     def slice_end(self, now: float) -> float:
         """Return the time at which work that starts at `now` must yield to the event loop."""
@@ -116,8 +119,10 @@ class WorkQueue:
             turn.set_result(None)
 
     def check_clock(self) -> bool:
-        """Return whether the queue's current time budget is used up. Outside the queue's turn, the
-        first call starts a separate budget for work that is done without queueing."""
+        """Read the clock, update `is_over`, and return whether the queue's time budget is used up.
+
+        Code that works without queueing a step may call this too. If no budget is running, the call
+        starts a new one."""
         now = self.clock()
         if self._end is None:
             self._end = now + self._budget_seconds

@@ -20,7 +20,8 @@ NOT_SUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, er
 
 
 def flock(handle: int, *, is_shared: bool) -> bool:
-    """Lock a whole file with flock(2), as bbolt does. Return False if that would have to wait."""
+    """Lock a whole file with flock(2), as bbolt does. Return False at once if another handle holds
+    a conflicting lock."""
     try:
         fcntl.flock(handle, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -40,7 +41,8 @@ if sys.platform == "linux":
     OPEN_FILES_DIRECTORY = "/proc/self/fd"
     """Has an entry for each of this process's file descriptors."""
     THREAD_USAGE = resource.RUSAGE_THREAD
-    """The argument of `getrusage` that comes closest to the calling thread."""
+    """The argument with which `getrusage` measures the calling thread. On macOS, it measures the
+    whole process."""
 
     _LIBC = ctypes.CDLL(None)
     _PUNCH_HOLE = 0x03  # FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE
@@ -62,7 +64,8 @@ if sys.platform == "linux":
         except OSError as error:
             if error.errno not in NOT_SUPPORTED:
                 raise
-            os.ftruncate(handle, size_bytes)  # unlike glibc, musl has no fallback
+            # Extend the file without reserving space. glibc has its own fallback, but musl doesn't.
+            os.ftruncate(handle, size_bytes)
 
     def deallocate(handle: int, offset: int, size_bytes: int) -> bool:
         """Free the space of a part of a file. Return False if that isn't possible."""
@@ -70,8 +73,11 @@ if sys.platform == "linux":
         return not _LIBC.fallocate(handle, _PUNCH_HOLE, *span)
 
     def lock(handle: int, *, is_shared: bool = False, offset: int = 0) -> bool:
-        """Lock a file, at least from `offset` on, until the handle is closed. Return False if that
-        would have to wait. The lock excludes etcd, and also other handles of this process."""
+        """Lock a file until `handle` is closed. Return False if the file is already locked, whether
+        by etcd, by Keydeck or through another handle of this process.
+
+        The lock covers the bytes from `offset` on. On macOS and old Linux kernels, it covers the
+        whole file."""
         kind = fcntl.F_RDLCK if is_shared else fcntl.F_WRLCK
         request = struct.pack("hhqqi4x", kind, os.SEEK_SET, offset, 0, 0)
         try:
@@ -115,7 +121,8 @@ else:
 
     def sync(handle: int) -> None:
         try:
-            fcntl.fcntl(handle, fcntl.F_FULLFSYNC)  # fsync leaves the data in the drive's cache
+            # Use F_FULLFSYNC, because fsync on macOS leaves the data in the drive's cache.
+            fcntl.fcntl(handle, fcntl.F_FULLFSYNC)
         except OSError as error:
             if error.errno not in NOT_SUPPORTED:
                 raise
@@ -144,4 +151,4 @@ else:
         return range(49_152, 65_536)
 
     def end_with_parent() -> None:
-        """macOS has no such request, so a child outlives a parent that is killed."""
+        """Do nothing, because macOS can't signal a process when its parent exits."""

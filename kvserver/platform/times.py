@@ -19,11 +19,12 @@ UNIT_SECONDS = {
     **dict.fromkeys(("w", "week", "weeks"), 7 * 86400),
 }
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-AT_UTC = ("UTC", "GMT", "WET")
-"""Zones at UTC whose abbreviation is their name."""
+UTC_ZONE_NAMES = ("UTC", "GMT", "WET")
+"""Valid values of TZ that `_check_machine_zone` would otherwise mistake for unknown zones, because
+their offset is zero and their abbreviation equals their name."""
 LENGTH_MAX = 60
 OUT_OF_RANGE = "it isn't between the years 1970 and 2999"
-END = datetime(3000, 1, 1, tzinfo=UTC)
+TIME_LIMIT = datetime(3000, 1, 1, tzinfo=UTC)
 
 # Patterns for text in lower case. `re` compiles them on first use, not while kvctl starts.
 AMOUNT = r"([0-9]+) ?([a-z]+)"
@@ -31,14 +32,14 @@ DAY = rf"today|yesterday|\d{{4}}-\d\d-\d\d|\d\d? (?:{'|'.join(MONTHS)})(?: \d{{4
 CLOCK = r"(\d\d?):(\d\d)(?::(\d\d)(?:[.,](\d+))?)?"
 OFFSET = r"[+-](?:0\d|1[0-4])(?::?[0-5]\d)?"
 DAY_AND_CLOCK = rf"(?:({DAY})(?:t|,? | at ))?{CLOCK} ?({OFFSET}|[a-z]{{1,5}})?"
-IN_FILE_NAME = r"\d{8}t\d{6}z"
+FILE_NAME_TIMESTAMP = r"\d{8}t\d{6}z"
 CLOCK_OR_DURATION = r"([01]?\d|2[0-4]) ?h( ?[0-5]?\d ?(m|min)( ?\d\d? ?s)?)?"  # such as 17h30m
 AMBIGUOUS = {
     r"\d+": "the number has no unit (write Unix seconds as `@1772470980`)",
     r"\d\d?\.\d\d?\.?": "it could be a date or a time of day",
     r"\d\d?([/-]\d\d?|[/.-]\d\d?[/.-]\d*)( .*)?": "the order of day and month is ambiguous",
     r".*\d ?(months?|years?)( ago)?": "months and years differ in length",
-    r"(.* )?\d\d?:\d\d-\d\d(:\d\d)?": "it can be a period (put a space before an offset)",
+    r"(.* )?\d\d?:\d\d-\d\d(:\d\d)?": "it can be a period; a UTC offset needs a space before it",
     r".*\d ?[ap]m": "it must use the 24-hour clock",
 }
 
@@ -61,7 +62,7 @@ def parse_time(
             raise ValueError("M can mean minutes or months")
         normalized = " ".join(text.lower().split())
         moment = _parse(normalized, now, zone, is_since).astimezone(UTC)
-        if moment.timestamp() >= 0 and moment < END:
+        if moment.timestamp() >= 0 and moment < TIME_LIMIT:
             return moment
         reason = OUT_OF_RANGE
     except OverflowError:
@@ -72,7 +73,8 @@ def parse_time(
 
 
 def format_time(moment: datetime, zone: tzinfo | None) -> str:
-    """Format a time for `parse_time`: with its offset only if the local time occurs twice."""
+    """Format a time so that `parse_time` can read it back. The UTC offset is included only if the
+    local time occurs twice, as it does when daylight saving time ends."""
     local = moment.astimezone(zone).replace(microsecond=0)
     is_repeated = len(_occurrences(local.replace(tzinfo=None), zone)) > 1
     if not is_repeated:
@@ -90,7 +92,7 @@ def _parse(text: str, now: datetime, zone: tzinfo | None, is_since: bool) -> dat
         return now
     if re.fullmatch(r"@\d+", text):
         return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=int(text[1:]))
-    if re.fullmatch(IN_FILE_NAME, text):
+    if re.fullmatch(FILE_NAME_TIMESTAMP, text):
         return datetime.fromisoformat(text.upper())
     if re.fullmatch(DAY, text):
         if not is_since:
@@ -116,7 +118,7 @@ def _day_and_clock(match: re.Match[str], now: datetime, zone: tzinfo | None) -> 
     microsecond = int(fraction[:6].ljust(6, "0"))
     clock = time(int(hour), int(minute), int(second or 0), microsecond)
     day = _day(day_text, now.astimezone(zone).date())
-    if not 1969 <= day.year <= END.year:
+    if not 1969 <= day.year <= TIME_LIMIT.year:
         raise ValueError(OUT_OF_RANGE)
     if fixed_zone := _fixed_zone(zone_text):
         if day != _day(day_text, now.astimezone(fixed_zone).date()):
@@ -124,9 +126,10 @@ def _day_and_clock(match: re.Match[str], now: datetime, zone: tzinfo | None) -> 
         moment = datetime.combine(day, clock, fixed_zone)
     else:
         moment = _local_time(datetime.combine(day, clock), zone, zone_text.upper())
-    # Taking yesterday instead would turn a typo or a wrong zone into an error of a whole day.
+    # Refuse a time later today instead of assuming yesterday. That guess would turn a typo or a
+    # wrong zone into an error of a whole day.
     if not day_text and moment.timestamp() > now.timestamp():
-        raise ValueError("it is in the future today, so it needs a day")
+        raise ValueError("it is in the future today; add a date or `yesterday`")
     return moment
 
 
@@ -163,7 +166,7 @@ def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> date
     that `zone` has at that time is accepted, because the console prints it."""
     moments = _occurrences(naive, zone)
     if not moments:
-        raise ValueError("the clocks skipped it in your zone, so it needs an offset such as +01:00")
+        raise ValueError("the clocks skipped it in your zone; add a UTC offset such as +01:00")
     if zone is None:
         _check_machine_zone(moments[0])
     moments = [
@@ -171,12 +174,12 @@ def _local_time(naive: datetime, zone: tzinfo | None, abbreviation: str) -> date
     ]
     if not moments:
         raise ValueError(
-            f"{abbreviation} isn't your zone at that time, and abbreviations aren't unique, so it "
-            "needs UTC or an offset such as +01:00"
+            f"{abbreviation} isn't your zone at that time, and could mean several other zones; "
+            "write UTC or an offset such as +01:00"
         )
     if len(moments) > 1:
         choices = " or ".join(f"`{moment.isoformat(' ')}`" for moment in moments)
-        raise ValueError(f"it occurs twice in your zone, so it needs an offset: {choices}")
+        raise ValueError(f"it occurs twice in your zone; add a UTC offset: {choices}")
     return moments[0]
 
 
@@ -189,8 +192,8 @@ def _check_machine_zone(local: datetime) -> None:
     if not re.fullmatch(r":?[A-Za-z_/ -]+|[+-][0-9:]+", name) or local.utcoffset():
         return
     fallback_names = ("", *re.findall(r"^:?([A-Za-z]+)", name))
-    if local.tzname() in fallback_names and name.lstrip(":") not in AT_UTC:
-        raise ValueError(f"this machine doesn't know the zone TZ={name}, so it needs an offset")
+    if local.tzname() in fallback_names and name.lstrip(":") not in UTC_ZONE_NAMES:
+        raise ValueError(f"this machine doesn't know the zone TZ={name}; add a UTC offset")
 
 
 def _occurrences(naive: datetime, zone: tzinfo | None) -> list[datetime]:

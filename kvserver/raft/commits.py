@@ -17,22 +17,22 @@ from kvserver.raft.state import Raft
 from kvserver.raft.types import EARLY_COMMIT, Message, MessageType, Role
 
 
-def min_sent(raft: Raft) -> int:
+def min_sent_commit(raft: Raft) -> int:
     """Return the highest commit index that this leader has sent to all followers. Followers to
     which replication is paused are ignored."""
     committed = raft.log.committed
-    lacking = [
+    sent_commits = [
         progress.sent_commit
         for member, progress in raft.tracker.progress.items()
         if member != raft.id and not progress.is_paused and progress.may_lack_commit(committed)
     ]
-    return min(lacking, default=committed)
+    return min(sent_commits, default=committed)
 
 
-def broadcast(raft: Raft, lacking: int = INFINITE_INDEX) -> None:
-    """Send the commit index to the followers that might not know it. If the index `lacking` is
-    given, send only to followers whose last known commit index is below it."""
-    index = min(lacking, raft.log.committed)
+def broadcast(raft: Raft, if_below: int = INFINITE_INDEX) -> None:
+    """Send the commit index to the followers that might not know it. With `if_below`, send it only
+    to followers whose last known commit index is below that number."""
+    index = min(if_below, raft.log.committed)
     for member, progress in raft.tracker.progress.items():
         if member != raft.id and progress.may_lack_commit(index):
             replication.maybe_send_append(raft, member, progress)
@@ -47,15 +47,17 @@ def send(raft: Raft, member: int) -> None:
 
 
 def early_commit_hint(raft: Raft, to: int) -> Message | None:
-    """Return a message that tells follower `to` the last index that the leader has synced to disk.
-    The follower can then commit those entries once it has synced them too, so later reads wait for
-    them. Return None if the message would be unsafe or tell nothing new (spec/raft.md §6.6)."""
+    """Build a message that tells follower `to` the last index that the leader has synced to disk.
+    Return None if the message would be unsafe or contain nothing new (spec/raft.md §6.6).
+
+    The follower can commit the entries up to that index once it has synced them too. So this
+    function also records the index as sent, and later reads on the leader wait for it."""
     log = raft.log
     index = log.persisted
     configuration = raft.configuration
     voters = configuration.voters
     progress = raft.tracker.progress.get(to)
-    if progress is None or progress.state is not ProgressState.REPLICATE or progress.is_paused_flow:
+    if progress is None or progress.state is not ProgressState.REPLICATE or progress.is_flow_paused:
         return None
     is_new = index > max(log.committed, progress.sent_commit)
     is_entry_sent = index < progress.next

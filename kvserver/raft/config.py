@@ -24,8 +24,9 @@ class Config:
     """Whether a leader sends each new commit index to its followers at once. If False, the index
     goes out with the next entries or heartbeat, or when `RawNode.send_commit` is called."""
     supports_early_commit: bool = False
-    """Whether this member asks the leader, in the proposals that it forwards, for hints that let it
-    commit entries as soon as both have synced them (spec/raft.md §6.6)."""
+    """Whether this member, as a follower, asks the leader for early commit hints. With such a hint,
+    it can commit an entry as soon as both it and the leader have synced the entry. The request is
+    sent with each forwarded proposal (spec/raft.md §6.6)."""
     append_bytes_max: int = limits.APPEND_BYTES_MAX
     """The maximum total size of the entries in one append message. A larger entry is sent alone."""
     inflight_appends_max: int = limits.INFLIGHT_APPENDS_MAX

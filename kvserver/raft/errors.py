@@ -18,8 +18,8 @@ class AcknowledgedEntriesLost(InvariantViolation, DamagedLog):
 
 
 def check(holds: bool, message: str, *values: object) -> None:
-    """Raise `InvariantViolation` unless `holds`. `message` is a %-format, which is only evaluated
-    in case of failure."""
+    """Raise `InvariantViolation` if the condition `holds` is false. The error text is `message %
+    values`, which is only formatted in that case."""
     if not holds:
         raise violation(message, *values)
 

@@ -48,7 +48,9 @@ def handle_append(raft: Raft, message: Message) -> None:
     for entry in entries:
         index += 1
         if entry.index != index or not term <= entry.term <= message.term:
-            return  # Malformed. The WAL would refuse such entries at the next start.
+            # Ignore this malformed append, because the WAL would refuse its entries at the next
+            # start.
+            return
         term = entry.term
     if message.index < log.committed:
         _check_committed(raft, index, term)

@@ -92,7 +92,7 @@ def _handle_append_response(raft: Raft, message: Message, progress: Progress) ->
         term = raft.term
         raft.send(Message(MessageType.APPEND, to, raft.id, term, term + 1, message.index))
         return
-    has_advanced = progress.acknowledged(message.index)
+    has_advanced = progress.record_match(message.index)
     confirms_probe = progress.state is ProgressState.PROBE and progress.match == message.index
     if not has_advanced and not confirms_probe:
         return
@@ -131,7 +131,7 @@ def _handle_heartbeat_response(raft: Raft, message: Message, progress: Progress)
     progress.recent_active = True
     progress.resume()
     if message.context:
-        raft.read_only.echoed(message.from_, message.context)
+        raft.read_only.record_echo(message.from_, message.context)
         replication.confirm_reads(raft)
     if progress.match < raft.log.last_index or progress.state is ProgressState.PROBE:
         replication.maybe_send_append(raft, message.from_, progress)
@@ -144,7 +144,7 @@ def _handle_unreachable(raft: Raft, message: Message, progress: Progress) -> Non
 
 def _handle_snapshot_status(raft: Raft, message: Message, progress: Progress) -> None:
     if progress.state is ProgressState.SNAPSHOT:
-        progress.snapshot_reported(is_success=not message.reject)
+        progress.record_snapshot_result(is_success=not message.reject)
 
 
 # -- reads and transfers

@@ -59,8 +59,9 @@ class RaftLog:
         self.last_index = last
         """A copy of `storage.last_index`, which is read very often."""
         self.history_index = last
-        """The index up to which entries may be old: they were in the log when the member started,
-        or were already committed when they arrived. It can be higher than `last_index`."""
+        """The index of the last entry that may have been proposed long ago. Such entries were in
+        the log when the member started, or were already committed when they arrived. This index can
+        be higher than `last_index`."""
         self.persisted = last
         self.persisting = last
         self.applied = self.applying = max(applied, storage.offset)
@@ -101,14 +102,15 @@ class RaftLog:
         """Whether a candidate's log that ends at (index, term) is at least as up to date as this
         log (thesis §3.6.1).
 
-        Unlike in etcd, a log that ends before this member's commit index never is. A member that
-        was restarted from an earlier copy of its data can have such a log with a later term. It
-        would become a leader that lacks committed entries (spec/raft.md §5)."""
+        Unlike in etcd, a log that ends before this member's commit index never counts as up to
+        date, even if its term is later. A member that was restarted from an earlier copy of its
+        data can have such a log. As the leader, it would lack committed entries (spec/raft.md
+        §5)."""
         return index >= self.committed and (term, index) >= (self.last_term, self.last_index)
 
     def entries_from(self, index: int, bytes_max: int, last: int | None = None) -> list[Entry]:
-        """Return entries from `index` on, up to `bytes_max` in total. A larger entry is returned
-        alone."""
+        """Return the entries from `index` on whose total size fits into `bytes_max`. If the first
+        entry alone is larger than that, return only that entry."""
         entries = self.storage.slice(index, self.last_index if last is None else last)
         if len(entries) < 2 or entries_bytes(entries) <= bytes_max:
             return entries
@@ -277,7 +279,7 @@ class RaftLog:
         The write covers the log up to its current end, and stores `term` and `vote`."""
         self.pending_writes.append(PendingWrite(number, self.last_index, term, vote))
 
-    def persisted_up_to(self, number: int) -> PendingWrite | None:
+    def finish_writes_up_to(self, number: int) -> PendingWrite | None:
         """Record that the disk writes of every `Ready` up to the sequence number `number` have
         finished. Return the newest of those writes, if any."""
         finished = None

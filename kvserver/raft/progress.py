@@ -25,8 +25,8 @@ class ProgressState(Enum):
 class Progress:
     __slots__ = (
         "inflights",
+        "is_flow_paused",
         "is_learner",
-        "is_paused_flow",
         "match",
         "next",
         "pending_snapshot",
@@ -40,7 +40,7 @@ class Progress:
         self.match = match
         self.next = next_index
         self.state = ProgressState.PROBE
-        self.is_paused_flow = False
+        self.is_flow_paused = False
         self.pending_snapshot = 0
         self.probe_bytes = 0
         """The size of the entries that were sent since the PROBE state began."""
@@ -70,16 +70,16 @@ class Progress:
         self.next = snapshot_index + 1
         self.sent_commit = snapshot_index
 
-    def snapshot_reported(self, is_success: bool) -> None:
+    def record_snapshot_result(self, is_success: bool) -> None:
         """Record whether the transport has sent the snapshot, and pause appends until the member
         responds."""
         if not is_success:
             self.pending_snapshot = 0
         self.become_probe()
-        self.is_paused_flow = True
+        self.is_flow_paused = True
 
     def _reset(self, state: ProgressState) -> None:
-        self.is_paused_flow = False
+        self.is_flow_paused = False
         self.pending_snapshot = 0
         self.probe_bytes = 0
         self.state = state
@@ -89,18 +89,19 @@ class Progress:
 
     @property
     def is_paused(self) -> bool:
-        return self.state is ProgressState.SNAPSHOT or self.is_paused_flow
+        return self.state is ProgressState.SNAPSHOT or self.is_flow_paused
 
     @property
     def may_carry_entries(self) -> bool:
-        """Whether an append may contain entries: False if too much is unacknowledged.
+        """Whether the next append message to this follower may contain entries. It may not while
+        too many earlier entries are unacknowledged.
 
         A probe is repeated after each heartbeat response, and every read can cause a heartbeat.
         Without a limit, the copies of a large probe would fill the send queue
         (spec/raft.md §6.3)."""
         return not self.inflights.is_full and self.probe_bytes < APPEND_BYTES_MAX
 
-    def sent(self, count: int, commit: int, size_bytes: int = 0) -> None:
+    def record_sent_append(self, count: int, commit: int, size_bytes: int = 0) -> None:
         """Record that an append was sent, with `count` entries and the commit index `commit`."""
         if commit > self.sent_commit:
             self.sent_commit = commit
@@ -108,10 +109,10 @@ class Progress:
             if count:
                 self.next += count
                 self.inflights.add(self.next - 1, size_bytes)
-            self.is_paused_flow = self.inflights.is_full
+            self.is_flow_paused = self.inflights.is_full
         elif count or not self.may_carry_entries:
             self.probe_bytes += size_bytes
-            self.is_paused_flow = True
+            self.is_flow_paused = True
 
     def record_sent_commit(self, commit: int) -> None:
         if commit > self.sent_commit:
@@ -124,14 +125,14 @@ class Progress:
 
     # -- responses
 
-    def acknowledged(self, index: int) -> bool:
+    def record_match(self, index: int) -> bool:
         """Record that the follower's log matches the leader's up to `index`. Return whether `index`
         is higher than any that the follower acknowledged before."""
         if index <= self.match:
             return False
         self.match = index
         self.next = max(self.next, index + 1)
-        self.is_paused_flow = False
+        self.is_flow_paused = False
         return True
 
     def maybe_step_back(self, rejected: int, hint: int) -> bool:
@@ -148,10 +149,10 @@ class Progress:
             if rejected != self.next - 1:
                 return False
             self.next = max(min(rejected, hint + 1), self.match + 1)
-            self.is_paused_flow = False
+            self.is_flow_paused = False
         self.sent_commit = min(self.sent_commit, self.next - 1)
         return True
 
     def resume(self) -> None:
         """Allow another append, because the member has responded to a heartbeat."""
-        self.is_paused_flow = False
+        self.is_flow_paused = False

@@ -75,13 +75,13 @@ class RawNode:
     """One raft member. It starts from the state in `storage`; `applied` is the index that the state
     machine has reached."""
 
-    __slots__ = ("_hard_state", "_number", "_raft", "_soft_state")
+    __slots__ = ("_hard_state", "_raft", "_ready_number", "_soft_state")
 
     def __init__(self, config: Config, storage: MemoryStorage, applied: int = 0) -> None:
         self._raft = Raft(config, storage, applied)
         self._hard_state = self._raft.hard_state
         self._soft_state = self._raft.soft_state
-        self._number = 0
+        self._ready_number = 0
 
     # -- views
 
@@ -108,12 +108,14 @@ class RawNode:
 
     @property
     def is_repairing(self) -> bool:
-        """See `Raft.is_repairing`."""
+        """Whether this member has discarded its log to repair itself, and hasn't yet applied an
+        entry of a later term. Until then, it doesn't campaign."""
         return self._raft.is_repairing
 
     @property
     def history_index(self) -> int:
-        """See `RaftLog.history_index`."""
+        """The index of the last entry that may have been proposed long ago. Such entries were in
+        the log when this member started, or were already committed when they arrived."""
         return self._raft.log.history_index
 
     @property
@@ -206,12 +208,13 @@ class RawNode:
         (spec/raft.md §7)."""
         raft = self._raft
         entry = Entry(0, 0, EntryType.NORMAL, context)
-        # etcd requires the field `term` to be 0, and ignores `log_term`.
+        # Send this member's term in `log_term`, which etcd ignores, because etcd requires the field
+        # `term` to be 0.
         kind = MessageType.READ_INDEX
         step(raft, Message(kind, from_=raft.id, log_term=raft.term, entries=(entry,)))
 
     def is_read_index_applied(self) -> bool:
-        """Whether `read_index` would at once return an index that is already applied.
+        """Whether a linearizable read may be served right now, without calling `read_index`.
 
         A sole voter needs no confirmation, but it must have applied all committed entries. These
         may include a learner's promotion. The promoted member may then already have shown those
@@ -256,13 +259,13 @@ class RawNode:
     def min_known_commit(self) -> int:
         """Return the minimum of the commit indexes that this leader has sent to its followers.
         Followers to which replication is paused are ignored."""
-        return commits.min_sent(self._raft)
+        return commits.min_sent_commit(self._raft)
 
-    def broadcast_commit(self, lacking: int = INFINITE_INDEX) -> None:
-        """Send the commit index to the followers that might not know it. If the index `lacking` is
-        given, send only to followers whose last known commit index is below it."""
+    def broadcast_commit(self, if_below: int = INFINITE_INDEX) -> None:
+        """Send the commit index to the followers that might not know it. With `if_below`, send it
+        only to followers whose last known commit index is below that number."""
         if self._raft.role is Role.LEADER:
-            commits.broadcast(self._raft, lacking)
+            commits.broadcast(self._raft, if_below)
 
     def send_commit(self, member: int) -> None:
         """Send the commit index to one follower, unless the follower already knows the index or can
@@ -312,7 +315,7 @@ class RawNode:
         raft = self._raft
         log = raft.log
         invariants.check_state(raft)
-        self._number += 1
+        self._ready_number += 1
         # Hot path: the conditions avoid calls, which cost 1 us each with cold caches.
         entries = log.take_unpersisted() if log.persisting < log.last_index else []
         snapshot = log.take_snapshot() if log.pending_snapshot is not None else None
@@ -332,12 +335,12 @@ class RawNode:
         if raft.leader != self._soft_state.leader or raft.role is not self._soft_state.role:
             soft_state = self._soft_state = raft.soft_state
         if must_sync:
-            log.record_pending_write(self._number, raft.term, raft.vote)
+            log.record_pending_write(self._ready_number, raft.term, raft.vote)
         committed: list[Entry] = []
         if log.committed > log.applying:
             committed = log.take_committed(raft.config.apply_bytes_max)
         ready = Ready(  # positional, because keyword arguments cost 1 us
-            self._number,
+            self._ready_number,
             raft.role,
             soft_state,
             hard_state,
@@ -359,7 +362,7 @@ class RawNode:
     def persisted(self, number: int) -> None:
         """Report that every `Ready` up to the sequence number `number` is on the local disk."""
         raft = self._raft
-        finished = raft.log.persisted_up_to(number)
+        finished = raft.log.finish_writes_up_to(number)
         if finished is None:
             return
         raft.persisted_term = finished.term

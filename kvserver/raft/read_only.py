@@ -47,12 +47,13 @@ class ReadOnly:
 
     @property
     def heartbeat_context(self) -> bytes:
-        """Return the newest waiting read's sequence number for a heartbeat; empty if none."""
+        """Return the `context` for the next heartbeat: the sequence number of the newest waiting
+        read. It is empty if no read is waiting."""
         if not self._pending:
             return b""
         return self.requested.to_bytes(_CONTEXT_BYTES, "little")
 
-    def echoed(self, from_: int, context: bytes) -> None:
+    def record_echo(self, from_: int, context: bytes) -> None:
         """Record a heartbeat response from member `from_`. Its `context` holds the sequence number
         of the newest read for which that member confirms the leader."""
         if len(context) == _CONTEXT_BYTES:
@@ -61,7 +62,8 @@ class ReadOnly:
                 self._echoed[from_] = number
 
     def take_confirmed(self, configuration: Configuration, self_id: int) -> list[PendingRead]:
-        """Reads that a majority of the voters has confirmed, oldest first."""
+        """Remove and return the reads for which a majority of the voters has confirmed the leader,
+        oldest first."""
         self._echoed[self_id] = self.requested
         confirmed = joint_index(
             configuration.voters,

@@ -16,7 +16,7 @@ def apply_conf_change(raft: Raft, change: ConfChangeV2) -> None:
     if local is None or local.is_learner:
         # A removed leader continues until it is stopped. It doesn't count its own vote and takes no
         # proposals, but the others must learn of the commit (spec/raft.md S20).
-        _abandon_transfer(raft)
+        _cancel_transfer_to_non_voter(raft)
         return
     # With one voter fewer, an entry or a read may now have a majority.
     if replication.maybe_commit(raft):
@@ -26,10 +26,10 @@ def apply_conf_change(raft: Raft, change: ConfChangeV2) -> None:
             if member != raft.id:
                 replication.maybe_send_append(raft, member, progress, sends_empty=False)
     replication.confirm_reads(raft)
-    _abandon_transfer(raft)
+    _cancel_transfer_to_non_voter(raft)
 
 
-def _abandon_transfer(raft: Raft) -> None:
+def _cancel_transfer_to_non_voter(raft: Raft) -> None:
     if raft.transferee not in raft.configuration.all_voters:
         raft.transferee = NO_ID
 

@@ -44,7 +44,7 @@ def append_entries(raft: Raft, entries: Sequence[Entry]) -> None:
 def entries_persisted(raft: Raft) -> None:
     """Update the leader's own match index after a disk write, and commit if possible."""
     local = raft.tracker.progress.get(raft.id)
-    if local is not None and local.acknowledged(raft.log.persisted):
+    if local is not None and local.record_match(raft.log.persisted):
         maybe_commit_and_broadcast(raft)
 
 
@@ -76,8 +76,9 @@ def maybe_commit(raft: Raft) -> bool:
 
 
 def removed_of_two_voters(raft: Raft, after: int, last: int) -> int:
-    """Return the ID of the voter that an entry in (`after`, `last`] of the leader's log removes.
-    Return `NO_ID` if there is no such entry, or if there aren't exactly two voters.
+    """In a cluster with exactly two voters, search the leader's log for the removal of a voter, and
+    return that voter's ID. The search covers the indexes from `after + 1` to `last`. Return `NO_ID`
+    if there is no such removal, or if the cluster has another number of voters.
 
     This change needs care, because the removed member stops once it learns of the commit. If the
     remaining voter missed the commit, or lost it in a crash, it would still count two voters, and
@@ -129,7 +130,7 @@ def maybe_send_append(raft: Raft, to: int, progress: Progress, *, sends_empty: b
 
     With `sends_empty`, a message with the commit index is sent even if there are no entries."""
     # Hot path: this runs for every member whenever entries are proposed.
-    if progress.is_paused_flow or progress.state is ProgressState.SNAPSHOT:
+    if progress.is_flow_paused or progress.state is ProgressState.SNAPSHOT:
         return False
     log = raft.log
     first = progress.next
@@ -144,7 +145,7 @@ def maybe_send_append(raft: Raft, to: int, progress: Progress, *, sends_empty: b
     committed = log.committed
     kind = MessageType.APPEND
     raft.send(Message(kind, to, raft.id, raft.term, prev_term, first - 1, entries, committed))
-    progress.sent(len(entries), committed, entries_bytes(entries))
+    progress.record_sent_append(len(entries), committed, entries_bytes(entries))
     return True
 
 

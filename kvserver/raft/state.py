@@ -176,7 +176,7 @@ class Raft:
         self.role = Role.LEADER
         self.leader = self.id
         local = self.tracker.progress[self.id]
-        local.acknowledged(self.log.persisted)
+        local.record_match(self.log.persisted)
         local.become_replicate()
         local.recent_active = True
         # Assume that the log has an unapplied conf change, to avoid scanning it.

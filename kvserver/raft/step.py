@@ -34,15 +34,16 @@ def step(raft: Raft, message: Message) -> None:
 
     Raises ProposalDropped for a proposal that isn't accepted.
     """
-    if message.term != 0 and message.term != raft.term and not _check_term(raft, message):
+    if message.term != 0 and message.term != raft.term and not _handle_other_term(raft, message):
         return
     handler = _BY_ROLE[raft.role].get(message.type) or _ANY_ROLE.get(message.type)
     if handler is not None:
         handler(raft, message)
 
 
-def _check_term(raft: Raft, message: Message) -> bool:
-    """Adopt the message's term if it is newer. False if the message must not be processed."""
+def _handle_other_term(raft: Raft, message: Message) -> bool:
+    """Handle a message whose term differs from this member's term. A newer term usually makes this
+    member a follower. Return False if the message must be dropped."""
     if message.term < raft.term:
         _respond_to_stale(raft, message)
         return False

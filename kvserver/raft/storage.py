@@ -67,8 +67,8 @@ class MemoryStorage:
         return self.offset_term if position == 0 else None
 
     def term_starts(self, last: int) -> tuple[tuple[int, int], ...]:
-        """Return `Snapshot.term_starts` for the entries up to index `last`, which must not be
-        before the stored snapshot."""
+        """Return (term, index of its first entry) for the most recent terms of the log up to index
+        `last`. `last` must not be below the index of the stored snapshot."""
         starts = list(self.snapshot.term_starts)
         term = self.snapshot.term
         while term < (self.term(last) or 0):

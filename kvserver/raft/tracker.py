@@ -72,7 +72,8 @@ class ProgressTracker:
     # -- check quorum
 
     def take_quorum_active(self, self_id: int) -> bool:
-        """Whether a majority was active since the last call; resets the activity of all members."""
+        """Return whether a majority of the voters has responded since the last call. Then mark all
+        other members as inactive, for the next check."""
         active = {
             member: progress.recent_active or member == self_id
             for member, progress in self.progress.items()

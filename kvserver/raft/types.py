@@ -20,7 +20,8 @@ NO_ID: Final = 0
 """The ID that stands for no member."""
 
 CAMPAIGN_TRANSFER: Final = b"CampaignTransfer"
-"""Marks a vote request of a leader transfer, which voters consider despite an active leader."""
+"""Marks a vote request, as its `context`, to say that the leader has asked for this election.
+Voters normally ignore vote requests while they have an active leader, but they answer this one."""
 
 EARLY_COMMIT: Final = b"EarlyCommit"
 """Marks an empty append message, as its `context`, to say that the leader has synced its log up to

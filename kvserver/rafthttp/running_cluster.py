@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from kvserver.errors import FatalError
-from kvserver.limits import PRESENCE_SECONDS_MAX, QUORUM_CHECK_SECONDS_MAX
+from kvserver.limits import BOOTSTRAP_CHECK_SECONDS_MAX, QUORUM_CHECK_SECONDS_MAX
 from kvserver.membership import Member
 from kvserver.membership.ids import format_id
 from kvserver.rafthttp.http_client import PeerUnreachable
@@ -39,7 +39,7 @@ def refuse_if_bootstrapped(
     """Raise `FoundingRefused` if a peer at one of `urls` belongs to another cluster, or if this
     member has started before or was removed. `member_id` and `cluster_id` are the IDs that this
     member would get by creating a new cluster."""
-    for peer in _fetch_clusters(urls, PRESENCE_SECONDS_MAX, tls):
+    for peer in _fetch_clusters(urls, BOOTSTRAP_CHECK_SECONDS_MAX, tls):
         if peer.cluster_id != cluster_id:
             raise FoundingRefused(
                 f"this member has no data and would create the cluster {format_id(cluster_id)}, "

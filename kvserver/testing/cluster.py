@@ -25,7 +25,8 @@ from kvserver.testing.process import (
 from kvserver.testing.watchdog import watchdog
 
 COMMAND = (sys.executable, "-P", "-m", "kvserver", "--unsafe-no-fsync")
-"""With `-P`, modules in the working directory don't replace those that the server imports."""
+"""The command that starts a test server. Python's `-P` option keeps modules in the working
+directory from replacing the modules that the server imports."""
 PROBE_SECONDS_MAX = 5.0
 TLS_FLAGS = {"cert-file", "auto-tls"}
 RESERVED_FLAGS = {
@@ -44,7 +45,7 @@ class _KeydeckProcess(MemberProcess):
 
     @property
     def client_url(self) -> str:
-        scheme = "https" if TLS_FLAGS & _names(self.flags) else "http"
+        scheme = "https" if TLS_FLAGS & _flag_names(self.flags) else "http"
         return f"{scheme}://{self.host}:{self.client_port}"
 
     def arguments(self) -> list[str]:
@@ -125,7 +126,9 @@ class Member:
         self._process.is_paused = True
 
     def resume(self) -> None:
-        """Continue after `pause`, and wait as `start` does. Raises ServerFailed."""
+        """Let a paused member run again, and wait until all running members answer linearizable
+        reads. Doesn't wait if the running members are not a majority. Raises ServerFailed if a
+        member exits or doesn't become ready."""
         self._process.send(signal.SIGCONT)
         self._process.is_paused = False
         if _has_majority(self._cluster):
@@ -171,7 +174,7 @@ def running_cluster(size: int = 3, *, flags: Sequence[str] = ()) -> Iterator[Clu
     ValueError for a flag that sets a name, an address or a data directory, and ServerFailed if a
     member doesn't start.
     """
-    _check(size, flags)
+    _check_arguments(size, flags)
     if not find_spec("lmdb"):
         raise ServerFailed("To run a test server, install keydeck_client with the extra `testing`.")
     with ExitStack() as stack:
@@ -199,14 +202,16 @@ def _has_majority(processes: Sequence[_KeydeckProcess]) -> bool:
     return 2 * len(active) > len(processes)
 
 
-def _check(size: int, flags: Sequence[str]) -> None:
+def _check_arguments(size: int, flags: Sequence[str]) -> None:
     if size < 1:
         raise ValueError(f"A cluster needs at least one member, not {size}.")
     if isinstance(flags, str):
         raise ValueError(f"The flags must be a list, such as [{flags!r}].")
-    if reserved := RESERVED_FLAGS & _names(flags):
-        raise ValueError(f"--{min(reserved)} can't be set for a test server.")
+    if reserved := RESERVED_FLAGS & _flag_names(flags):
+        raise ValueError(
+            f"--{min(reserved)} can't be set for a test server, which manages that setting itself."
+        )
 
 
-def _names(flags: Sequence[str]) -> set[str]:
+def _flag_names(flags: Sequence[str]) -> set[str]:
     return {flag.lstrip("-").partition("=")[0] for flag in flags if flag.startswith("-")}

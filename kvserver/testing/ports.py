@@ -1,10 +1,9 @@
 """Allocates free ports for test servers. No two processes on a machine get the same port.
 
-A free port chosen by the kernel can be taken by another process, or by an outgoing connection,
-before its server starts or while its member is down and others try to connect to it. A connection
-could even connect to itself. Therefore ports come from below the range of outgoing connections, one
-after the other. The next one is stored in a file that all test processes of this user share.
-"""
+Letting the kernel choose a port isn't safe. While the server isn't running, another process or an
+outgoing connection could take that port. So this module hands out ports in sequence, from outside
+the range that the kernel uses for outgoing connections. The position in the sequence is stored in a
+file that all test processes of this user share."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ from kvserver.platform import system
 
 FIRST = 10_240
 """The lowest port that is allocated. System services may take lower ports at any time."""
-ROOM_MIN = 2_000
+PORT_COUNT_MIN = 2_000
 PORT_MAX = 65_535
 
 
@@ -62,7 +61,7 @@ def range_for_servers() -> range:
     too small, return all ports from `FIRST` on."""
     outgoing = system.ephemeral_ports()
     for ports in (range(FIRST, outgoing.start), range(max(outgoing.stop, FIRST), PORT_MAX + 1)):
-        if len(ports) >= ROOM_MIN:
+        if len(ports) >= PORT_COUNT_MIN:
             return ports
     return range(FIRST, PORT_MAX + 1)
 

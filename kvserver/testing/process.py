@@ -138,8 +138,8 @@ class MemberProcess(ABC):
                 self.client_port = self.peer_port = 0
 
     def wait_ready(self, seconds_max: float = READY_SECONDS_MAX) -> None:
-        """Wait until the member is ready. Raises ServerFailed if it exits, or if it isn't ready in
-        time; it is killed then."""
+        """Wait until the member is ready. Raises ServerFailed if the member exits. If the member
+        isn't ready within `seconds_max`, kills it and raises ServerFailed too."""
         for _ in polls(seconds_max):
             if not self.running():
                 raise self._failure("ended before it was ready")
@@ -155,7 +155,8 @@ class MemberProcess(ABC):
     def terminate(self, seconds_max: float = STOP_SECONDS_MAX) -> int:
         """Send SIGTERM and wait. Returns the exit status, -9 if the process had to be killed."""
         self.send(signal.SIGTERM)
-        self.send(signal.SIGCONT)  # a paused process doesn't handle signals
+        # Resume the process, because it can't handle SIGTERM while it is paused.
+        self.send(signal.SIGCONT)
         return self.wait_exit(seconds_max)
 
     def kill(self) -> int:
@@ -164,7 +165,8 @@ class MemberProcess(ABC):
         return self.process.wait(STOP_SECONDS_MAX) if self.process else 0
 
     def wait_exit(self, seconds_max: float) -> int:
-        """Return the exit status. A process that doesn't exit in time is killed."""
+        """Wait for the process to exit, and return its exit status. Kill the process if it is still
+        running after `seconds_max`."""
         try:
             return self.process.wait(seconds_max) if self.process else 0
         except subprocess.TimeoutExpired:

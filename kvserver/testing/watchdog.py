@@ -15,13 +15,15 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-# An orphaned process group gets SIGHUP if one of its processes is paused.
+# The script ignores SIGHUP, because the kernel sends that signal to an orphaned process group in
+# which a process is paused.
 SCRIPT = 'trap "" HUP; read -r line; command -p rm -rf -- "$1"; kill -s KILL 0'
 _open_pipes: list[int] = []
 
 
 class Watchdog(NamedTuple):
-    """The process group that is killed and the directory that is removed."""
+    """A running watchdog. When the test process ends, the watchdog removes `directory` and kills
+    all processes in `process_group`."""
 
     process_group: int
     directory: Path
@@ -44,11 +46,12 @@ def watchdog() -> Watchdog:
     return Watchdog(shell, Path(directory))
 
 
-def _leave_to_parent() -> None:
-    """Keep a forked child, such as a worker of a process pool, from holding the pipe open."""
+def _close_pipes_after_fork() -> None:
+    """Close the watchdog's pipe in a forked child, such as a worker of a process pool. Otherwise
+    the watchdog wouldn't notice when the parent process ends."""
     watchdog.cache_clear()
     while _open_pipes:
         os.close(_open_pipes.pop())
 
 
-os.register_at_fork(after_in_child=_leave_to_parent)
+os.register_at_fork(after_in_child=_close_pipes_after_fork)

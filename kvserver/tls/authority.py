@@ -60,8 +60,8 @@ def issue(
     """Create a client certificate that is valid for `ttl` seconds. If there are `hosts`, it is also
     a server certificate for them.
 
-    The certificate gets a new key, unless `renews` is given: then that pair's key is reused, and
-    must be intact."""
+    The certificate normally gets a new private key. To keep an existing key, pass the old
+    certificate and its key as `renews`. That key must be valid."""
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     issuer_key = _private_key(authority)
     key = _private_key(renews) if renews else ec.generate_private_key(ec.SECP256R1())

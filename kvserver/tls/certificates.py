@@ -1,8 +1,8 @@
 """Checks the certificates of a finished handshake (spec/config.md §5 rules 5-7).
 
-A leaf certificate has the form of `SSLObject.getpeercert()`; a chain is DER. `cryptography` is
-imported on demand, because that is slow and most members start without TLS.
-"""
+A `Leaf` is the other side's own certificate, as the dictionary that `SSLObject.getpeercert()`
+returns. The certificates of a chain are DER bytes. `cryptography` is imported on demand, because
+the import is slow and most members start without TLS."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def addresses(leaf: Leaf) -> list[str]:
     return [str(value) for kind, value in leaf.get("subjectAltName", ()) if kind == "IP Address"]
 
 
-def is_for(leaf: Leaf, host: str) -> bool:
+def is_valid_for(leaf: Leaf, host: str) -> bool:
     """Whether the certificate `leaf` is valid for `host`, a DNS name or an IP address. The
     certificate's common name is ignored."""
     host_address = parse_address(host)
@@ -64,7 +64,7 @@ def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | 
 def presented_serials(tls: ssl.SSLObject) -> list[int]:
     """Return the serial numbers of the peer's certificate chain, leaf first. Raises `TlsRefused`
     for a certificate that can't be parsed."""
-    return [_serial(der) for der in _presented(tls)]
+    return [_serial(der) for der in _presented_chain(tls)]
 
 
 def _serial(der: bytes) -> int:
@@ -73,7 +73,8 @@ def _serial(der: bytes) -> int:
     from cryptography.utils import CryptographyDeprecationWarning
 
     try:
-        with warnings.catch_warnings():  # about invalid serial numbers, checked below
+        # Suppress the warning about an invalid serial number, because the number is checked below.
+        with warnings.catch_warnings():
             warnings.simplefilter("ignore", CryptographyDeprecationWarning)
             number = x509.load_der_x509_certificate(der).serial_number
     except (ValueError, TypeError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
@@ -83,7 +84,7 @@ def _serial(der: bytes) -> int:
     return number
 
 
-def _presented(tls: ssl.SSLObject) -> list[bytes]:
+def _presented_chain(tls: ssl.SSLObject) -> list[bytes]:
     """Return the certificate chain that the peer has sent, in DER, leaf first."""
     public_getter = getattr(tls, "get_unverified_chain", None)  # from Python 3.13 on
     if public_getter is not None:
@@ -102,8 +103,9 @@ def serial_text(serial: int) -> str:
 
 
 def revoked_serials(path: str) -> frozenset[int]:
-    """The serial numbers in a file of revocation lists: several in PEM, or one in DER.
-    Raises `TlsError`."""
+    """Return the serial numbers of the revoked certificates in a CRL file. The file may contain
+    several lists in PEM format, or one list in DER format. Raises `TlsError` if it is unreadable or
+    invalid."""
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
 
@@ -130,4 +132,4 @@ def name_is_allowed(leaf: Leaf, names: Iterable[str], hosts: Iterable[str]) -> b
     hosts = tuple(hosts)
     if not names and not hosts:
         return True
-    return common_name(leaf) in names or any(is_for(leaf, host) for host in hosts)
+    return common_name(leaf) in names or any(is_valid_for(leaf, host) for host in hosts)

@@ -24,8 +24,9 @@ class ClientTls:
         self._context: Reloading[ssl.SSLContext] | None = None
         crl = "" if settings.is_empty else settings.crl_file
         self._revoked = Reloading((crl,), lambda: revoked_serials(crl), warn) if crl else None
-        # Default settings can't be invalid and are seldom used, and reading the machine's CAs
-        # takes a tenth of a member's start.
+        # Create the context now, so that invalid files are reported at startup. Skip this for the
+        # default settings: they can't be invalid, and loading the machine's CAs would take a tenth
+        # of the startup time.
         if settings != TlsSettings():
             self.context()
 

@@ -17,8 +17,9 @@ class _Certificate(NamedTuple):
 
 
 def certificate_ends(settings: TlsSettings) -> dict[str, float]:
-    """Return the Unix time at which each file of `settings` expires, by the name of its flag
-    without `peer-`. Auto-TLS certificates are omitted, because nothing verifies them."""
+    """Return the Unix time at which each certificate file in `settings` expires. The keys are flag
+    names without the prefix `peer-`, such as "cert-file". Auto-TLS certificates are omitted,
+    because nothing verifies them."""
     if settings.is_self_signed:
         return {}
     ends = {}
@@ -28,7 +29,8 @@ def certificate_ends(settings: TlsSettings) -> dict[str, float]:
     if client_chain := _read(settings.client_cert_file):
         ends["client-cert-file"] = min(cert.end_seconds for cert in client_chain)
     if authorities := _read(settings.trusted_ca_file):
-        # The file may also have a CA that is no longer used, or one that isn't used yet.
+        # Prefer the CAs that issued this member's certificate, because the file may also contain
+        # CAs that are no longer or not yet in use.
         issuers = {cert.issuer for cert in chain}
         used = [cert for cert in authorities if cert.subject in issuers]
         ends["trusted-ca-file"] = max(cert.end_seconds for cert in used or authorities)

@@ -9,20 +9,20 @@ import asyncio
 import json
 from contextlib import suppress
 
-from kvserver.limits import PEER_FALLBACK_SECONDS
+from kvserver.limits import PEER_LOOKUP_DELAY_SECONDS
 from kvserver.platform.resolver import Resolver
-from kvserver.tls.certificates import Leaf, addresses, dns_names, is_for, parse_address
+from kvserver.tls.certificates import Leaf, addresses, dns_names, is_valid_for, parse_address
 from kvserver.transport.tls import TlsRefused
 
 
 async def check_origin(leaf: Leaf, remote: str, resolver: Resolver) -> None:
-    """Raise `TlsRefused` unless the certificate matches the IP address `remote`. A Unix socket ("")
-    is always accepted."""
+    """Raise `TlsRefused` unless the certificate `leaf` matches the IP address `remote`. For a Unix
+    socket, `remote` is empty, and every certificate is accepted."""
     names = dns_names(leaf)
     listed = addresses(leaf)
     if not remote or (not names and not listed):
         return
-    if listed and is_for(leaf, remote):
+    if listed and is_valid_for(leaf, remote):
         return
     if not names:
         raise TlsRefused(f"x509: certificate is valid for {', '.join(listed)}, not {remote}")
@@ -45,7 +45,7 @@ async def _resolves_to(remote: str, names: list[str], resolver: Resolver) -> boo
             if waiting:
                 running.add(asyncio.create_task(_matches(remote, waiting.pop(0), resolver)))
             done, running = await asyncio.wait(
-                running, timeout=PEER_FALLBACK_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                running, timeout=PEER_LOOKUP_DELAY_SECONDS, return_when=asyncio.FIRST_COMPLETED
             )
             if any(task.result() for task in done):
                 return True
@@ -59,6 +59,6 @@ async def _matches(remote: str, name: str, resolver: Resolver) -> bool:
     with suppress(OSError):
         if name.startswith("*."):
             leaf = {"subjectAltName": [("DNS", name)]}
-            return any(is_for(leaf, host) for host in await resolver.names_of(remote))
+            return any(is_valid_for(leaf, host) for host in await resolver.names_of(remote))
         return parse_address(remote) in map(parse_address, await resolver.addresses_of(name))
     return False

@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 from kvserver.tls.settings import Warn
 
 T = TypeVar("T")
-Signature = tuple[tuple[int, int, int, int] | None, ...]
+FileStates = tuple[tuple[int, int, int, int] | None, ...]
 
 
 class Reloading(Generic[T]):
@@ -21,13 +21,14 @@ class Reloading(Generic[T]):
         self._paths = tuple(path for path in paths if path)
         self._load = load
         self._warn = warn
-        self._last_signature = self._signature()
+        self._last_file_states = self._read_file_states()
         self._value = load()
 
     def value(self) -> T:
-        signature = self._signature()
-        if signature != self._last_signature:
-            self._last_signature = signature
+        """Return the value, after reloading it if one of its files has changed."""
+        file_states = self._read_file_states()
+        if file_states != self._last_file_states:
+            self._last_file_states = file_states
             try:
                 self._value = self._load()
             except Exception as error:  # an invalid file must not stop a running member
@@ -38,11 +39,11 @@ class Reloading(Generic[T]):
                 )
         return self._value
 
-    def _signature(self) -> Signature:
-        return tuple(_signature_of(path) for path in self._paths)
+    def _read_file_states(self) -> FileStates:
+        return tuple(_file_state(path) for path in self._paths)
 
 
-def _signature_of(path: str) -> tuple[int, int, int, int] | None:
+def _file_state(path: str) -> tuple[int, int, int, int] | None:
     try:
         status = os.stat(path)
     except OSError:

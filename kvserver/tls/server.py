@@ -20,7 +20,7 @@ from kvserver.transport.tls import TlsRefused
 
 NOT_ALLOWED = "client certificate authentication failed"
 
-_REASONS = {
+_GO_HANDSHAKE_MESSAGES = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "tls: client didn't provide a certificate",
     "HTTP_REQUEST": "tls: first record does not look like a TLS handshake",
     "WRONG_VERSION_NUMBER": "tls: first record does not look like a TLS handshake",
@@ -30,7 +30,7 @@ _REASONS = {
         "tls: peer doesn't support any of the certificate's signature algorithms"
     ),
 }
-_VERIFY = {
+_GO_VERIFY_MESSAGES = {
     7: "certificate signed by unknown authority",
     10: "certificate has expired or is not yet valid",
     9: "certificate has expired or is not yet valid",
@@ -101,11 +101,12 @@ class ServerTls:
 
     @staticmethod
     def explain(error: BaseException) -> str:
-        """Describe a failed handshake in Go's words, which operators' alerts may match."""
+        """Return the message that etcd would log for this handshake error. The text is the same
+        because administrators' alerts may match it."""
         if isinstance(error, TimeoutError | ConnectionAbortedError):
             return "i/o timeout"
         if isinstance(error, ssl.SSLCertVerificationError):
-            known = _VERIFY.get(error.verify_code, error.verify_message)
+            known = _GO_VERIFY_MESSAGES.get(error.verify_code, error.verify_message)
             return f"tls: failed to verify certificate: x509: {known}"
         if isinstance(error, ssl.SSLEOFError | ConnectionResetError | EOFError):
             return "EOF"
@@ -115,5 +116,5 @@ class ServerTls:
                 _, _, alert_name = reason.partition(_ALERT)
                 alert = alert_name.replace("_", " ").lower()
                 return f"remote error: tls: {alert}"
-            return _REASONS.get(reason, f"tls: {reason.replace('_', ' ').lower()}")
+            return _GO_HANDSHAKE_MESSAGES.get(reason, f"tls: {reason.replace('_', ' ').lower()}")
         return str(error) or type(error).__name__

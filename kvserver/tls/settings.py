@@ -81,6 +81,7 @@ class TlsSettings(NamedTuple):
             # TLS 1.2 allows SHA-256 with that curve.
             context.maximum_version = ssl.TLSVersion.TLSv1_2
         if self.client_cert_file:
+            # Load these files into a temporary context, only to check that they are valid.
             load_pair(self._context(ssl.PROTOCOL_TLS_CLIENT), *self.client_pair)
         if self.demands_certificates:
             context.verify_mode = ssl.CERT_REQUIRED
@@ -154,7 +155,7 @@ def load_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
             raise TlsError(f"tls: failed to find any PEM data in {description} input ({path})")
 
     def no_password() -> str:
-        raise TlsError(f"the key {key_file!r} is encrypted; a server cannot ask for its password")
+        raise TlsError(f"the key {key_file!r} is encrypted; provide a key without a password")
 
     try:
         context.load_cert_chain(cert_file, key_file, no_password)

@@ -384,7 +384,7 @@ class WatchHub:
                     entry = with_prev
                 blocked += self._deliver(watchers, (entry,), len(entry), header)
         sent = self.events_sent - sent_before
-        self.timer.sent(began, sent, sent)
+        self.timer.record_events(began, sent, sent)
         return blocked
 
     def _send_events(self, events: Sequence[Event]) -> list[Watcher]:
@@ -412,7 +412,7 @@ class WatchHub:
                 if entries:
                     responses += len(watchers)
                     blocked += self._deliver(watchers, entries, sum(map(len, entries)), header)
-        self.timer.sent(began, responses, self.events_sent - sent_before)
+        self.timer.record_events(began, responses, self.events_sent - sent_before)
         return blocked
 
     def _deliver(
@@ -486,7 +486,7 @@ class WatchHub:
             return self._step_cost_max
         if events:
             self.events_sent += events
-            self.timer.sent(began, 1, events)
+            self.timer.record_events(began, 1, events)
         if not is_sent:
             del self._unsynced.ready[watcher]
             watcher.stream.blocked[watcher] = None

@@ -25,7 +25,8 @@ M = TypeVar("M", bound=Message)
 _PARSED_TXN_LEVELS: Final = 50
 """The deepest nesting of transactions that the protobuf library parses."""
 _SHORT_BYTES_MAX: Final = 128
-"""A request of this size takes a few kilobytes at most after it is parsed."""
+"""Requests up to this size are never parsed a second time to save memory, because they occupy only
+a few kilobytes."""
 _SUCCESS_TAG: Final = b"\x12"
 _NESTED_TXN_TAG: Final = b"\x22"
 

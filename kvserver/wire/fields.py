@@ -34,7 +34,7 @@ def parse_fields(data: bytes, fields_max: int = sys.maxsize) -> list[WireField]:
     parsed: list[WireField] = []
     for field in fields:  # type: ignore[attr-defined]
         if field.wire_type == GROUP:
-            raise DecodeError("groups are not supported")
+            raise DecodeError("the message has a field of the unsupported protobuf type `group`")
         parsed.append((field.field_number, field.wire_type, field.data))
     return parsed
 

@@ -24,25 +24,27 @@ class RequestHeaderEncoder:
     """Encodes the `RequestHeader` of Raft entries. It caches the encoded high bits of the request
     ID, which rarely change."""
 
-    __slots__ = ("_high", "_tail")
+    __slots__ = ("_encoded_high_bits", "_high_bits")
 
     def __init__(self) -> None:
-        self._high = -1
-        self._tail = b""
+        self._high_bits = -1
+        self._encoded_high_bits = b""
 
     def encode(self, request_id: int, username: str = "", auth_revision: int = 0) -> bytes:
         """Encode a header with its tag (spec/auth.md §2). `request_id` must be at least 2^14, which
         holds because IDs contain the time. Raises `PermissionDenied` if `username` isn't valid
         UTF-8."""
         high = request_id >> 14
-        if high != self._high:
-            self._high = high
-            self._tail = varint(high)
-        body = low_bits(request_id) + self._tail
+        if high != self._high_bits:
+            self._high_bits = high
+            self._encoded_high_bits = varint(high)
+        body = low_bits(request_id) + self._encoded_high_bits
         if username:
             try:
                 name = username.encode()
-            except UnicodeEncodeError:  # a user of etcd 3.6 or older; 3.7 can't parse the name
+            except UnicodeEncodeError:
+                # etcd 3.6 and older could create such a user. Refuse the request, because
+                # etcd 3.7 couldn't parse an entry with this name.
                 raise PermissionDenied from None
             body = b"%b\x12%b%b\x18%b" % (body, varint(len(name)), name, varint(auth_revision))
         return b"%b%b\x08%b" % (_HEADER_TAG, varint(len(body) + 1), body)
@@ -59,9 +61,11 @@ def encode_internal_request(field: int, operation: bytes, header: bytes) -> byte
 
 
 def plain_operation(data: bytes) -> tuple[int, bytes, bytes]:
-    """Quickly split an encoded `InternalRaftRequest` into the operation's field number, the
-    operation, and the header's fields after the request ID. The field number is 0 unless the data
-    consists of one short operation and a short header that starts with the ID."""
+    """Split an encoded `InternalRaftRequest` without the protobuf library. Return the operation's
+    field number, the encoded operation, and the header's bytes after the request ID.
+
+    Only the common form is supported: one short operation, followed by a short header that starts
+    with the ID. For any other data, the returned field number is 0."""
     size = len(data)
     if size < 3 or data[0] & 0x87 != BYTES:  # not the one-byte tag of a length-delimited field
         return 0, b"", b""

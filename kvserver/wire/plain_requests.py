@@ -109,7 +109,7 @@ def plain_put(body: bytes) -> PlainPut | None:
         return PlainPut(body, body[start:end], body[value_start:])
     if value_start == value_end or value_end + 1 >= size or body[value_end] != LEASE_TAG:
         return None
-    lease = _last_number(body, value_end + 1, size)
+    lease = _exact_varint(body, value_end + 1, size)
     if lease <= 0:
         return None
     return PlainPut(body, body[start:end], body[value_start:value_end], lease)
@@ -133,7 +133,7 @@ def plain_keep_alive(body: bytes) -> int:
     the ID isn't positive."""
     if len(body) < 2 or body[0] != ID_TAG:
         return 0
-    return max(_last_number(body, 1, len(body)), 0)
+    return max(_exact_varint(body, 1, len(body)), 0)
 
 
 def plain_txn(body: bytes) -> PlainTxn | None:
@@ -157,7 +157,7 @@ def _plain_txn(body: bytes) -> PlainTxn | None:
         or body[key_end] != MOD_REVISION_TAG
     ):
         return None
-    mod_revision = _last_number(body, key_end + 1, compare_end)
+    mod_revision = _exact_varint(body, key_end + 1, compare_end)
     if mod_revision < 0 or body[compare_end] != SUCCESS_TAG:
         return None
 
@@ -198,7 +198,7 @@ def _only_key(body: bytes) -> bytes:
     return b"" if is_serializable else key
 
 
-def _last_number(body: bytes, position: int, end: int) -> int:
+def _exact_varint(body: bytes, position: int, end: int) -> int:
     """Decode the varint that occupies exactly `body[position:end]`. Return -1 if those bytes are
     not one minimally encoded, non-negative varint."""
     if end - position > 9 or (end - position > 1 and not body[end - 1]):

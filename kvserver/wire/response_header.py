@@ -12,12 +12,12 @@ from kvserver.wire.varint import number_field, varint
 class ResponseHeaderEncoder:
     """Encodes `header { cluster_id member_id revision raft_term }` with its tag and length."""
 
-    __slots__ = ("_encoded", "_head", "_revision", "_tail", "_term")
+    __slots__ = ("_encoded", "_encoded_ids", "_encoded_term", "_revision", "_term")
 
     def __init__(self, cluster_id: int, member_id: int) -> None:
-        self._head = b"\x08" + varint(cluster_id) + b"\x10" + varint(member_id)
+        self._encoded_ids = b"\x08" + varint(cluster_id) + b"\x10" + varint(member_id)
         self._term = 0
-        self._tail = b""
+        self._encoded_term = b""
         self._revision = -1
         self._encoded = b""
         """The most recently encoded header, which is reused until the revision or term changes."""
@@ -26,12 +26,12 @@ class ResponseHeaderEncoder:
         if term != self._term:
             self._term = term
             self._revision = -1
-            self._tail = b"\x20" + varint(term)
+            self._encoded_term = b"\x20" + varint(term)
 
     def __call__(self, revision: int) -> bytes:
         if revision == self._revision:
             return self._encoded
-        body = b"%b%b%b" % (self._head, number_field(b"\x18", revision), self._tail)
+        body = b"%b%b%b" % (self._encoded_ids, number_field(b"\x18", revision), self._encoded_term)
         self._revision = revision
         self._encoded = encoded = b"\x0a%b%b" % (varint(len(body)), body)
         return encoded

@@ -64,7 +64,8 @@ def op_response(op: bytes, revision: int, response: bytes) -> bytes:
 
 
 def op_response_prefix(op: bytes, revision: int, response_bytes: int) -> bytes:
-    """Return what `op_response` puts before a response of `response_bytes` bytes."""
+    """Return the bytes to put before an operation's encoded response of `response_bytes` bytes, so
+    that it becomes an element of `TxnResponse.responses`."""
     header = length_delimited(b"\x0a", b"\x18" + varint(revision))
     inner = op + varint(len(header) + response_bytes) + header
     return b"\x1a" + varint(len(inner) + response_bytes) + inner

@@ -12,9 +12,11 @@ from google.protobuf.message import DecodeError
 INVALID_DATA: Final = "cannot parse invalid wire-format data"
 _UINT64_MAX: Final = 2**64 - 1
 VARINT_BYTES_MAX: Final = 10
-_LAST: Final = [bytes((n,)) for n in range(0x80)]
-_MORE: Final = [bytes((n | 0x80,)) for n in range(0x80)]
-SHORT_VARINTS: Final = _LAST + [low + high for high in _LAST[1:] for low in _MORE]
+_FINAL_BYTES: Final = [bytes((n,)) for n in range(0x80)]
+_CONTINUATION_BYTES: Final = [bytes((n | 0x80,)) for n in range(0x80)]
+SHORT_VARINTS: Final = _FINAL_BYTES + [
+    low + high for high in _FINAL_BYTES[1:] for low in _CONTINUATION_BYTES
+]
 """A table of the varint encodings of all numbers below 2^14."""
 
 
@@ -25,7 +27,7 @@ def varint(number: int) -> bytes:
     if number < 0x4000:
         return SHORT_VARINTS[number]
     if number < 0x20_0000:
-        return low_bits(number) + _LAST[number >> 14]
+        return low_bits(number) + _FINAL_BYTES[number >> 14]
     if number < 0x1000_0000:
         return (_spread(number) | 0x80_8080).to_bytes(4, "little")
     return (_spread(number) | 0x8080_8080).to_bytes(4, "little") + varint(number >> 28)
@@ -43,7 +45,7 @@ def _spread(number: int) -> int:
 
 def low_bits(number: int) -> bytes:
     """Encode the lowest 14 bits as the first two bytes of a longer varint."""
-    return _MORE[number & 0x7F] + _MORE[number >> 7 & 0x7F]
+    return _CONTINUATION_BYTES[number & 0x7F] + _CONTINUATION_BYTES[number >> 7 & 0x7F]
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:

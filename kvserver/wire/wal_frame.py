@@ -67,8 +67,8 @@ def encode_record(kind: RecordType, data: bytes, crc: int) -> tuple[bytes, int]:
 
 
 def encode_entries(entries: Iterable[EntryFields], crc: int, out: list[bytes]) -> int:
-    """Append the frames of `entries` to `out` and return the running CRC after them. Zero fields
-    are written, as in etcd up to 3.6."""
+    """Encode raft `entries` as WAL frames, append the frames to `out`, and return the updated
+    running CRC. Numeric fields are written even if they are zero, as in etcd up to 3.6."""
     prefix = b""
     last_term = last_kind = -1
     for index, term, kind, data in entries:

@@ -206,7 +206,7 @@ def test_jwt_of_a_future_auth_revision_is_refused_until_the_store_reaches_it(mak
 def test_cache_of_verified_jwt_signatures_is_bounded(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvserver.auth.jwt_tokens.JWT_CHECKED_MAX", 3)
+    monkeypatch.setattr("kvserver.auth.jwt_tokens.JWT_CACHE_TOKENS_MAX", 3)
     tokens = make("jwt,sign-method=HS256,priv-key=secret")
     assert isinstance(tokens, JwtTokens)
     for number in range(10):
@@ -219,7 +219,7 @@ def test_cached_jwt_is_resolved_like_one_that_is_verified_again(
     make: Make, now: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Tokens expire, are ahead of the auth revision, or mix the parts of two other tokens."""
-    monkeypatch.setattr("kvserver.auth.jwt_tokens.JWT_CHECKED_MAX", 8)
+    monkeypatch.setattr("kvserver.auth.jwt_tokens.JWT_CACHE_TOKENS_MAX", 8)
     flag = "jwt,sign-method=HS256,priv-key=secret,ttl=10s"
     rng, caching = random.Random(1), make(flag)
     issued: list[str] = []

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from kvserver.platform.process_limits import RESERVED, raise_limit
+from kvserver.platform.process_limits import RESERVED_DESCRIPTORS, raise_open_files_limit
 from kvserver.proto import rpc_pb2 as rpc
 from kvserver.testing.ports import free_port
 from kvserver.transport.http2.frames import PREFACE
@@ -27,7 +27,7 @@ HALF_A_HELLO = b"\x16\x03\x01\x02\x00\x01"
 @contextmanager
 def member(directory: Path, *flags: str) -> Iterator[ServerProcess]:
     """Run a member that serves its clients over TLS."""
-    raise_limit()
+    raise_open_files_limit()
     authority = Authority()
     cert, key = authority.issue("member", "127.0.0.1").write(directory, "member")
     flags = (f"--cert-file={cert}", f"--key-file={key}", *flags)
@@ -66,7 +66,7 @@ def test_stalled_connections_leave_file_descriptors_for_other_clients_and_files(
                     connect(stack, port, data)
                 client = connect(stack, port, b"GET /nothing HTTP/1.1\r\nHost: x\r\n\r\n")
                 assert client.recv(12) == b"HTTP/1.1 404"
-        assert len(os.listdir(f"/proc/{server.pid}/fd")) < FILES_MAX - RESERVED // 2
+        assert len(os.listdir(f"/proc/{server.pid}/fd")) < FILES_MAX - RESERVED_DESCRIPTORS // 2
 
 
 def test_member_accepts_connections_again_after_running_out_of_file_descriptors(
@@ -96,4 +96,4 @@ def test_calls_forwarded_to_the_leader_do_not_exhaust_the_file_descriptors(tmp_p
             return all(call.done() for call in calls)
 
         wait_until(are_answered, SECONDS_MAX, "all calls end")
-        assert max(used) < RESERVED // 2
+        assert max(used) < RESERVED_DESCRIPTORS // 2

@@ -24,8 +24,8 @@ def test_renewal_restores_the_full_ttl(lessor: Lessor) -> None:  # K2
     lessor.grant(101, 60, 10.0)
     assert lessor.renew(101, 50.0) == 60
     assert lessor.time_to_live(101, 50.5) == (59, 60)
-    assert lessor.due(70.1, 10) == []
-    assert lessor.due(110.0, 10) == [101]
+    assert lessor.take_due(70.1, 10) == []
+    assert lessor.take_due(110.0, 10) == [101]
 
 
 def test_renewal_of_an_unknown_lease_returns_zero(lessor: Lessor) -> None:  # case 18, K3
@@ -39,14 +39,14 @@ def test_lease_that_is_revoked_out_of_turn_is_due_only_once(lessor: Lessor) -> N
     lessor.renew(6, 1.0)
     assert not lessor.take_if_due(6, 10.5)
     assert lessor.take_if_due(6, 12.0)
-    assert lessor.due(12.0, 10) == [5]
+    assert lessor.take_due(12.0, 10) == [5]
     assert not lessor.take_if_due(5, 12.0) and not lessor.take_if_due(6, 12.0)
 
 
 def test_expired_lease_is_never_renewed(lessor: Lessor) -> None:  # case 34, K4
     lessor.grant(5, 10, 0.0)
     assert lessor.renew(5, 10.01) is None
-    assert lessor.due(10.01, 10) == [5]
+    assert lessor.take_due(10.01, 10) == [5]
     answered = []
     lessor.when_ended(5, lambda: answered.append(lessor.renew(5, 11.0)))
     assert answered == []
@@ -82,8 +82,8 @@ def test_time_to_live_reports_remaining_and_granted_seconds(
 
 def test_lease_never_expires_before_its_deadline(lessor: Lessor) -> None:  # case 19, E3
     lessor.grant(200, 2, 0.5)
-    assert lessor.due(2.4999, 10) == []
-    assert lessor.due(2.5, 10) == [200]
+    assert lessor.take_due(2.4999, 10) == []
+    assert lessor.take_due(2.5, 10) == [200]
 
 
 def test_expired_leases_are_returned_in_expiry_order_up_to_a_limit(
@@ -91,29 +91,29 @@ def test_expired_leases_are_returned_in_expiry_order_up_to_a_limit(
 ) -> None:  # case 33, E1
     for number in range(2000):
         lessor.grant(number + 1, 10 + number % 7, 0.0)
-    first = lessor.due(100.0, 500)
+    first = lessor.take_due(100.0, 500)
     assert len(first) == 500
     assert [number % 7 for number in (i - 1 for i in first)] == sorted((i - 1) % 7 for i in first)
-    rest = [lessor.due(100.0, 500) for _ in range(4)]
+    rest = [lessor.take_due(100.0, 500) for _ in range(4)]
     assert [len(ids) for ids in rest] == [500, 500, 500, 0]
     assert len({i for ids in (first, *rest) for i in ids}) == 2000
 
 
 def test_expired_lease_is_reported_again_if_it_was_not_revoked(lessor: Lessor) -> None:  # E2
     lessor.grant(1, 2, 0.0)
-    assert lessor.due(2.0, 10) == [1]
-    assert lessor.due(8.9, 10) == []
-    assert lessor.due(9.0, 10) == [1]
+    assert lessor.take_due(2.0, 10) == [1]
+    assert lessor.take_due(8.9, 10) == []
+    assert lessor.take_due(9.0, 10) == [1]
     lessor.revoke(1)
-    assert lessor.due(50.0, 10) == []
+    assert lessor.take_due(50.0, 10) == []
 
 
 def test_lease_id_can_be_reused_after_revocation(lessor: Lessor) -> None:
     lessor.grant(1, 5, 0.0)
     lessor.revoke(1)
     lessor.grant(1, 60, 1.0)
-    assert lessor.due(6.0, 10) == []
-    assert lessor.due(61.0, 10) == [1]
+    assert lessor.take_due(6.0, 10) == []
+    assert lessor.take_due(61.0, 10) == [1]
 
 
 def test_leases_are_listed_by_remaining_time(lessor: Lessor) -> None:  # case 6, L1
@@ -130,7 +130,7 @@ def test_leases_do_not_expire_on_followers(lessor: Lessor) -> None:  # M1, P3
     lessor.grant(1, 2, 0.0)
     lessor.demote()
     lessor.grant(2, 2, 0.0)
-    assert lessor.due(1e9, 10) == []
+    assert lessor.take_due(1e9, 10) == []
     assert not lessor.is_expired(1, 1e9)
     for ask in (lessor.renew, lessor.time_to_live):
         with pytest.raises(NotPrimary) as caught:
@@ -143,8 +143,8 @@ def test_becoming_leader_restarts_all_ttls(lessor: Lessor) -> None:  # cases 24,
     lessor.demote()
     lessor.promote(7.0, 1.0)
     assert lessor.time_to_live(1, 7.0) == (31, 30)
-    assert lessor.due(37.9, 10) == []
-    assert lessor.due(38.0, 10) == [1]
+    assert lessor.take_due(37.9, 10) == []
+    assert lessor.take_due(38.0, 10) == [1]
 
 
 def test_lease_renewed_soon_after_a_leader_change_expires_on_time(lessor: Lessor) -> None:  # E3
@@ -152,7 +152,7 @@ def test_lease_renewed_soon_after_a_leader_change_expires_on_time(lessor: Lessor
     lessor.demote()
     lessor.promote(100.0, 5.0)
     assert lessor.renew(1, 101.0) == 30
-    assert lessor.due(131.0, 10) == [1], "not 135, where the promotion had put it"
+    assert lessor.take_due(131.0, 10) == [1], "not 135, where the promotion had put it"
 
 
 def test_new_leader_restores_the_remaining_ttl_from_the_checkpoint(
@@ -162,8 +162,8 @@ def test_new_leader_restores_the_remaining_ttl_from_the_checkpoint(
     lessor.checkpoint(1, 100, 500.0)
     lessor.demote()
     lessor.promote(500.0, 1.0)
-    assert lessor.due(600.9, 10) == []
-    assert lessor.due(601.0, 10) == [1]
+    assert lessor.take_due(600.9, 10) == []
+    assert lessor.take_due(601.0, 10) == [1]
 
 
 def test_new_leader_staggers_the_expiry_times_of_many_leases(lessor: Lessor) -> None:  # P2
@@ -174,7 +174,7 @@ def test_new_leader_staggers_the_expiry_times_of_many_leases(lessor: Lessor) -> 
     ends = dict.fromkeys(range(1, 5001), 10.0)
     now, seen = 0.0, Counter()
     while sum(seen.values()) < 5000:
-        for lease_id in lessor.due(now, 5000):
+        for lease_id in lessor.take_due(now, 5000):
             assert now >= ends[lease_id], "never earlier than without spreading"
             seen[int(now)] += 1
             lessor.revoke(lease_id)
@@ -191,7 +191,7 @@ def test_new_leader_does_not_stagger_the_expiry_of_fewer_than_a_thousand_leases(
         lessor.grant(number + 1, 10, 0.0)
     lessor.demote()
     lessor.promote(0.0, 0.0)
-    assert len(lessor.due(10.0, 5000)) == 999
+    assert len(lessor.take_due(10.0, 5000)) == 999
 
 
 def test_new_leader_does_not_move_lease_deadlines_that_are_far_apart() -> None:  # P2
@@ -223,9 +223,9 @@ def test_renewal_adds_no_entry_to_the_expiry_heap() -> None:
     leases, deadlines = queue_of(1)
     for tick in range(1000):
         leases[0].deadline = 10.0 + tick
-        assert deadlines.due(9.0 + tick, 10, 3.0) == []
+        assert deadlines.take_due(9.0 + tick, 10, 3.0) == []
     assert len(deadlines) == 1
-    assert deadlines.due(1009.0, 10, 3.0) == [0]
+    assert deadlines.take_due(1009.0, 10, 3.0) == [0]
 
 
 def test_outdated_entries_are_removed_from_the_expiry_heap() -> None:
@@ -237,7 +237,7 @@ def test_outdated_entries_are_removed_from_the_expiry_heap() -> None:
         if number % 100:
             del leases[number]
     assert len(deadlines) < 1200
-    assert len(deadlines.due(10.0, 20_000, 3.0)) == 100
+    assert len(deadlines.take_due(10.0, 20_000, 3.0)) == 100
 
 
 def test_granted_renewed_and_revoked_leases_are_counted(

@@ -132,7 +132,7 @@ def test_restoring_leases_from_storage_stops_lease_expiry_on_a_former_leader(
     lessor.grant(1, 2, 0.0)
     lessor.restore([(b"", lessor.record(1))])
     assert not lessor.is_primary
-    assert lessor.due(1000.0, 10) == []
+    assert lessor.take_due(1000.0, 10) == []
     with pytest.raises(NotPrimary):
         lessor.time_to_live(1, 0.0)
 

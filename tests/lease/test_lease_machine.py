@@ -79,7 +79,7 @@ class LeaseMachine(RuleBasedStateMachine):
 
     @rule(count=st.integers(1, 3))
     def expire(self, count: int) -> None:
-        found = self.lessor.due(self.now, count)
+        found = self.lessor.take_due(self.now, count)
         assert len(found) <= count
         assert self.lessor.is_primary or not found
         for lease_id in found:
@@ -121,7 +121,7 @@ class LeaseMachine(RuleBasedStateMachine):
         """Check that all leases expire eventually, once there is a primary."""
         self.promote(0.0)
         self.now += 100.0
-        assert sorted(self.lessor.due(self.now, 100)) == sorted(self.ttl)
+        assert sorted(self.lessor.take_due(self.now, 100)) == sorted(self.ttl)
 
 
 LeaseMachine.TestCase.settings = settings(

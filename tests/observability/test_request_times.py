@@ -22,7 +22,7 @@ def test_quick_reads_added_together_give_the_same_histograms_as_observing_each(
             each.request("Range", True).observe(seconds)
         together.quick_reads += len(durations)
         together.quick_read_seconds += sum(durations)
-        together.settle()
+        together.flush_quick_reads()
     for actual, expected in (
         (together.range_(True), each.range_(True)),
         (together.request("Range", True), each.request("Range", True)),

@@ -170,7 +170,7 @@ class TestTracker:
         tracker = ProgressTracker(8)
         tracker.adopt(conf("1 2", "3"), 7)
         known = tracker.progress[3]
-        known.acknowledged(5)
+        known.record_match(5)
         tracker.adopt(THREE, 9)
         assert tracker.progress[3] is known
         assert not known.is_learner
@@ -178,7 +178,7 @@ class TestTracker:
     def test_resetting_the_progress_puts_all_members_into_probe_state(self) -> None:
         tracker = ProgressTracker(8)
         tracker.adopt(conf("1 2", "3"), 7)
-        tracker.progress[2].acknowledged(7)
+        tracker.progress[2].record_match(7)
         tracker.reset_progress(7)
         assert tracker.progress[2].match == 0
         assert tracker.progress[2].next == 8

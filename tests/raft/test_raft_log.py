@@ -201,7 +201,7 @@ class TestCommitAndApply:
         assert applying.take_committed(10**6) == []
         applying.take_unpersisted()
         applying.record_pending_write(1, 1, 0)
-        applying.persisted_up_to(1)
+        applying.finish_writes_up_to(1)
         assert applying.take_committed(10**6) == entries(1, 1)
         assert applying.take_committed(10**6) == []
 
@@ -234,11 +234,11 @@ class TestPendingWrites:
             assert len(writing.take_unpersisted()) == 1
             writing.record_pending_write(number, 1, 0)
         assert writing.last_pending_write == 3
-        finished = writing.persisted_up_to(2)
+        finished = writing.finish_writes_up_to(2)
         assert finished is not None and finished.number == 2
         assert writing.persisted == 2
-        assert writing.persisted_up_to(2) is None
-        writing.persisted_up_to(3)
+        assert writing.finish_writes_up_to(2) is None
+        writing.finish_writes_up_to(3)
         assert (writing.persisted, writing.last_pending_write) == (3, 0)
 
     def test_disk_write_finishing_after_a_truncation_does_not_mark_new_entries_as_persisted(
@@ -251,9 +251,9 @@ class TestPendingWrites:
         replaced.merge(1, entries(3, first=2))
         assert replaced.take_unpersisted() == entries(3, first=2)
         replaced.record_pending_write(2, 3, 0)
-        replaced.persisted_up_to(1)
+        replaced.finish_writes_up_to(1)
         assert replaced.persisted == 1
-        replaced.persisted_up_to(2)
+        replaced.finish_writes_up_to(2)
         assert replaced.persisted == 2
 
     def test_disk_write_finishing_after_a_truncation_does_not_mark_an_identical_entry_persisted(
@@ -266,9 +266,9 @@ class TestPendingWrites:
             back.take_unpersisted()
             back.record_pending_write(number, 4, 0)
         assert terms(back) == [1, 2]
-        back.persisted_up_to(2)
+        back.finish_writes_up_to(2)
         assert back.persisted == 1
-        back.persisted_up_to(3)
+        back.finish_writes_up_to(3)
         assert back.persisted == 2
 
 
@@ -289,7 +289,7 @@ class TestRestore:
         restored.commit_to(10)
         assert restored.take_unpersisted() == entries(4, first=10)
         restored.record_pending_write(1, 4, 0)
-        restored.persisted_up_to(1)
+        restored.finish_writes_up_to(1)
         assert restored.take_committed(10**6) == []
         restored.applied_to(9)
         assert restored.take_committed(10**6) == entries(4, first=10)
@@ -302,7 +302,7 @@ class TestRestore:
         restored.take_unpersisted()
         restored.record_pending_write(1, 1, 0)
         restored.restore(Snapshot(9, 4, CONF))
-        restored.persisted_up_to(1)
+        restored.finish_writes_up_to(1)
         assert restored.persisted == 1
 
     def test_second_snapshot_can_arrive_before_the_first_is_installed(self) -> None:

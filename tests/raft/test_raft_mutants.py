@@ -44,14 +44,14 @@ def counts_replaced_entries_as_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """Inject a bug: a write that started before a truncation marks the newer entries as
     persisted."""
 
-    def persisted_up_to(self: RaftLog, number: int) -> object:
+    def finish_writes_up_to(self: RaftLog, number: int) -> object:
         finished = None
         while self.pending_writes and self.pending_writes[0].number <= number:
             finished = self.pending_writes.popleft()
             self.persisted = self.persisting
         return finished
 
-    monkeypatch.setattr(RaftLog, "persisted_up_to", persisted_up_to)
+    monkeypatch.setattr(RaftLog, "finish_writes_up_to", finish_writes_up_to)
 
 
 def sends_a_commit_index_that_a_follower_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -264,7 +264,7 @@ def test_safety_checker_detects_a_leader_that_counts_its_unwritten_entries_towar
 
     def counted(raft: Raft, *rest: object) -> None:
         append_datas(raft, *rest)  # type: ignore[arg-type]
-        raft.tracker.progress[raft.id].acknowledged(raft.log.last_index)
+        raft.tracker.progress[raft.id].record_match(raft.log.last_index)
 
     monkeypatch.setattr(replication, "append_datas", counted)
     with pytest.raises(SafetyViolation, match="lacks committed"):

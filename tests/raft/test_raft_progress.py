@@ -52,18 +52,18 @@ class TestInflights:
 class TestProbe:
     def test_leader_sends_one_append_at_a_time_to_a_follower_in_probe_state(self) -> None:
         follower = progress()
-        follower.sent(2, 0)
+        follower.record_sent_append(2, 0)
         assert follower.is_paused
         assert follower.next == 5
 
     def test_empty_append_does_not_pause_a_follower_in_probe_state(self) -> None:
         follower = progress()
-        follower.sent(0, 0)
+        follower.record_sent_append(0, 0)
         assert not follower.is_paused
 
     def test_heartbeat_response_resumes_probing(self) -> None:
         follower = progress()
-        follower.sent(1, 0)
+        follower.record_sent_append(1, 0)
         follower.resume()
         assert not follower.is_paused
 
@@ -74,7 +74,7 @@ class TestProbe:
         self, rejected: int, hint: int, next_index: int
     ) -> None:
         follower = progress(5)
-        follower.sent(1, 0)
+        follower.record_sent_append(1, 0)
         assert follower.maybe_step_back(rejected, hint)
         assert follower.next == next_index
         assert not follower.is_paused
@@ -94,16 +94,16 @@ class TestProbe:
 class TestReplicate:
     def test_next_index_advances_on_send_until_the_window_is_full(self) -> None:
         follower = replicating(window=2)
-        follower.sent(3, 0)
+        follower.record_sent_append(3, 0)
         assert (follower.next, follower.is_paused) == (8, False)
-        follower.sent(1, 0)
+        follower.record_sent_append(1, 0)
         assert (follower.next, follower.is_paused) == (9, True)
         assert not follower.may_carry_entries
 
     def test_acknowledgement_resumes_appends_to_a_paused_follower(self) -> None:
         follower = replicating(window=1)
-        follower.sent(3, 0)
-        assert follower.acknowledged(7)
+        follower.record_sent_append(3, 0)
+        assert follower.record_match(7)
         follower.inflights.free_up_to(7)
         assert not follower.is_paused
         assert follower.may_carry_entries
@@ -111,35 +111,35 @@ class TestReplicate:
     def test_full_inflight_window_allows_an_empty_append_only_after_a_heartbeat(self) -> None:
         """A heartbeat response allows one empty append (spec/raft.md S18)."""
         follower = replicating(window=1)
-        follower.sent(1, 0)
+        follower.record_sent_append(1, 0)
         follower.resume()
         assert not follower.is_paused
-        follower.sent(0, 0)
+        follower.record_sent_append(0, 0)
         assert follower.is_paused
 
     def test_outdated_acknowledgement_does_not_change_the_followers_progress(self) -> None:
         follower = replicating(match=4)
-        assert not follower.acknowledged(4)
-        assert not follower.acknowledged(2)
+        assert not follower.record_match(4)
+        assert not follower.record_match(2)
         assert follower.match == 4
 
     def test_append_rejected_above_the_match_index_makes_the_leader_resend_from_the_match_index(
         self,
     ) -> None:
         follower = replicating(match=4)
-        follower.sent(5, 0)
+        follower.record_sent_append(5, 0)
         assert follower.maybe_step_back(9, 2)
         assert follower.next == 5
 
     def test_append_rejection_at_or_below_the_match_index_is_ignored(self) -> None:
         follower = replicating(match=4)
-        follower.sent(5, 0)
+        follower.record_sent_append(5, 0)
         assert not follower.maybe_step_back(4, 2)
         assert follower.next == 10
 
     def test_entering_probe_state_sets_the_next_index_just_after_the_match_index(self) -> None:
         follower = replicating(match=4)
-        follower.sent(5, 0)
+        follower.record_sent_append(5, 0)
         follower.become_probe()
         assert (follower.state, follower.next, len(follower.inflights)) == (
             ProgressState.PROBE,
@@ -161,7 +161,7 @@ class TestSnapshot:
         """After a successful snapshot, probing starts with the next entry (spec/raft.md S12)."""
         follower = progress()
         follower.become_snapshot(10)
-        follower.snapshot_reported(is_success=True)
+        follower.record_snapshot_result(is_success=True)
         assert (follower.state, follower.next, follower.is_paused) == (
             ProgressState.PROBE,
             11,
@@ -171,14 +171,14 @@ class TestSnapshot:
     def test_failed_snapshot_makes_the_leader_probe_after_the_match_index(self) -> None:
         follower = progress()
         follower.become_snapshot(10)
-        follower.snapshot_reported(is_success=False)
+        follower.record_snapshot_result(is_success=False)
         assert (follower.state, follower.next, follower.is_paused) == (ProgressState.PROBE, 1, True)
 
     def test_acknowledgement_beyond_a_pending_snapshot_advances_the_next_index(self) -> None:
         follower = progress()
         follower.become_snapshot(10)
-        follower.acknowledged(12)
-        follower.snapshot_reported(is_success=True)
+        follower.record_match(12)
+        follower.record_snapshot_result(is_success=True)
         assert follower.next == 13
 
 

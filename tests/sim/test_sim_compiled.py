@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from kvserver.platform.compiled import SWITCH, compiled_directory
+from kvserver.platform.compiled import COMPILED_VARIABLE, compiled_directory
 from tests.support.programs.installation import installed_programs
 
 pytestmark = pytest.mark.integration
@@ -34,7 +34,7 @@ def replay_all(*, compiled: bool) -> list[str]:
     """Run all seeds in a separate process, and return their traces and violations."""
     run = subprocess.run(
         [sys.executable, "-c", CODE],
-        env={**os.environ, SWITCH: str(int(compiled))},
+        env={**os.environ, COMPILED_VARIABLE: str(int(compiled))},
         capture_output=True,
         text=True,
     )

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.tls import ClientTls, ServerTls
-from kvserver.tls.certificates import is_for, presented_serials, revoked_serials, serial_text
+from kvserver.tls.certificates import is_valid_for, presented_serials, revoked_serials, serial_text
 from kvserver.tls.origin import check_origin
 from kvserver.tls.settings import TlsError
 from kvserver.transport.tls import TlsRefused
@@ -108,7 +108,7 @@ def test_allowed_certificate_names_are_also_checked_on_outgoing_connections(file
 def test_wildcard_in_a_certificate_name_matches_exactly_one_dns_label(
     pattern: str, name: str, matches: bool
 ) -> None:
-    assert is_for({"subjectAltName": [("DNS", pattern)]}, name) is matches
+    assert is_valid_for({"subjectAltName": [("DNS", pattern)]}, name) is matches
 
 
 @given(st.text(max_size=20), st.text(max_size=20))
@@ -116,7 +116,7 @@ def test_hostname_check_does_not_raise_on_invalid_names_in_a_certificate(
     pattern: str, host: str
 ) -> None:
     leaf = {"subjectAltName": [("DNS", pattern), ("IP Address", pattern)]}
-    assert is_for(leaf, host) in (True, False)
+    assert is_valid_for(leaf, host) in (True, False)
 
 
 # -- revocation (rule 7)

@@ -22,7 +22,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.platform.process_limits import raise_limit
+from kvserver.platform.process_limits import raise_open_files_limit
 from kvserver.platform.scheduler import STEP_SECONDS, Scheduler
 from kvserver.transport.http2 import frames
 from kvserver.transport.limits import TransportLimits
@@ -301,7 +301,7 @@ async def test_eviction_chooses_the_address_with_most_stalled_connections() -> N
 
 @pytest.mark.integration
 async def test_burst_of_1000_handshakes_is_served(certificates: Certificates) -> None:
-    raise_limit()
+    raise_open_files_limit()
     context = client_context(certificates, ["http/1.1"])
 
     def burst(port: int) -> set[bytes]:

@@ -146,7 +146,7 @@ def register_requests(
     auth = applier.auth.store
 
     def settled(histograms: LabelledHistograms) -> Samples:
-        times.settle()
+        times.flush_quick_reads()
         return histograms.samples()
 
     def client_requests() -> Samples:

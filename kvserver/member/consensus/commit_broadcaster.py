@@ -106,7 +106,7 @@ class CommitBroadcaster:
             held.popleft()
         known_index = node.min_known_commit()
         if known_index < overdue_index:
-            node.broadcast_commit(lacking=overdue_index)
+            node.broadcast_commit(if_below=overdue_index)
             self._wakeup.request()
             known_index = node.min_known_commit()
         # Set the timer for the oldest commit index that a follower still lacks.

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError, Message
 from kvserver import errors
 from kvserver.errors import KeydeckError
 from kvserver.lease.lessor import Lessor
-from kvserver.limits import LEADER_ASK_SECONDS, LEASE_FORWARDS_MAX
+from kvserver.limits import LEADER_RETRY_SECONDS, LEASE_FORWARDS_MAX
 from kvserver.member.consensus.leadership import Leadership
 from kvserver.member.runtime import Runtime
 from kvserver.membership import Membership
@@ -147,7 +147,7 @@ class LeaseForwarder:
                         attempts[member_id] = self._runtime.loop.create_task(request)
                 await asyncio.wait(
                     attempts.values(),
-                    timeout=LEADER_ASK_SECONDS,
+                    timeout=LEADER_RETRY_SECONDS,
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 for attempt in attempts.values():
@@ -187,7 +187,7 @@ class LeaseForwarder:
                 if answer.status == 200 or is_lease_missing:
                     self._last_response_at = self._runtime.loop.time()
                     return answer
-            await asyncio.sleep(LEADER_ASK_SECONDS)
+            await asyncio.sleep(LEADER_RETRY_SECONDS)
 
 
 def _release_slots(slots: ExitStack, forwarding: asyncio.Task[PeerResponse | None]) -> None:

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from kvserver import errors
 from kvserver.errors import KeydeckError
-from kvserver.limits import LEADER_ASK_SECONDS, PEER_READY_SECONDS_MIN
+from kvserver.limits import LEADER_RETRY_SECONDS, PEER_READY_SECONDS_MIN
 from kvserver.member.consensus.leadership import TRANSFER_TIMED_OUT, Leadership
 from kvserver.member.consensus.raft_messages import RaftInbox
 from kvserver.member.proposals import ProposalQueue
@@ -117,7 +117,7 @@ class MemberChanges:
                 return
             if self._runtime.loop.time() > deadline:
                 raise errors.Timeout
-            await asyncio.sleep(LEADER_ASK_SECONDS)
+            await asyncio.sleep(LEADER_RETRY_SECONDS)
 
     async def move_leader(self, target: Member) -> None:
         """Transfer the leadership to `target`. Writes are blocked during a transfer, so first wait
@@ -253,7 +253,7 @@ class MemberChanges:
 
         async def wait_for(peer: Member) -> int:
             while not await self._is_ready(peer):  # noqa: ASYNC110  # polls another process
-                await asyncio.sleep(LEADER_ASK_SECONDS)
+                await asyncio.sleep(LEADER_RETRY_SECONDS)
             return peer.id
 
         waits = [self._runtime.loop.create_task(wait_for(peer)) for peer in peers]

@@ -119,7 +119,7 @@ class WatchService:
                 self._interceptor.end_when_revoked(stream, watches.restrict)
         began = self._hub.timer.now()
         watches.request(request)
-        self._hub.timer.answered(began)
+        self._hub.timer.record_control(began)
         if self._on_create is not None and request.HasField("create_request"):
             self._on_create(stream, request.create_request)
         if self._hub.has_work:
@@ -182,4 +182,4 @@ class ProgressTicker:
         self._handle = self._loop.call_later(self._interval_seconds, self._tick)
         began = self._timer.now()
         self._watches.progress_tick()
-        self._timer.progressed(began)
+        self._timer.record_progress(began)

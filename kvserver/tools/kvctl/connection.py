@@ -388,10 +388,10 @@ def _read_file(path: str) -> bytes | None:
 
 
 def _unverified(endpoints: Sequence[Endpoint], seconds: float) -> tuple[bytes, str | None]:
-    from kvserver.discovery.insecure_tls import disable_verification  # a slow import
+    from kvserver.discovery.insecure_tls import fetch_certificates_to_trust  # a slow import
 
     try:
-        return disable_verification(endpoints, seconds)
+        return fetch_certificates_to_trust(endpoints, seconds)
     except FatalError as error:
         cause = str(error).removeprefix("discovery failed: ")
         raise CommandFailed(

@@ -489,7 +489,7 @@ def test_directory_one_level_off_is_neither_new_nor_damaged(
 
 def test_kvutl_prefers_compiled_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.delenv(compiled.SWITCH)
+    monkeypatch.delenv(compiled.COMPILED_VARIABLE)
     empty = compiled.cache_directory() / f"kvserver/storage/bbolt/reader{EXTENSION_SUFFIXES[0]}"
     empty.parent.mkdir(parents=True)
     empty.touch()

@@ -51,7 +51,7 @@ def test_sleep_failpoint_sleeps_for_the_given_duration(term: str, seconds: float
         return
     failpoints.arm("beforeCommit", term)
     slept: list[float] = []
-    failpoints._act("beforeCommit", sleep=slept.append)
+    failpoints._trigger("beforeCommit", sleep=slept.append)
     assert slept == [seconds]
 
 

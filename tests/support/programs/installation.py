@@ -18,7 +18,7 @@ import venv
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvserver.platform.compiled import SWITCH
+from kvserver.platform.compiled import COMPILED_VARIABLE
 from tests.support.programs.checkout import run
 from tests.support.programs.etcd_binaries import REPOSITORY
 from tests.support.tiers import Tier, missing, require_tier
@@ -102,7 +102,16 @@ def _build_wheel(files: list[Path], work: Path) -> Path:
     modules = run(sys.executable, "-c", PRINT_COMPILED_DIRECTORY, directory=work).strip()
     shutil.copytree(modules, work / "build" / "lib")
     options = ("--no-deps", "--no-build-isolation", "--wheel-dir=dist")
-    run(sys.executable, "-m", "pip", "wheel", *options, ".", directory=work, **{SWITCH: "0"})
+    run(
+        sys.executable,
+        "-m",
+        "pip",
+        "wheel",
+        *options,
+        ".",
+        directory=work,
+        **{COMPILED_VARIABLE: "0"},
+    )
     [wheel] = work.glob("dist/*.whl")
     return wheel
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 import os
 import sys
 
-from kvserver.platform.compiled import SWITCH, is_compiled, use_compiled_modules
+from kvserver.platform.compiled import COMPILED_VARIABLE, is_compiled, use_compiled_modules
 
 
 def main() -> int:
-    wants_compiled = os.environ.get(SWITCH) == "1"
+    wants_compiled = os.environ.get(COMPILED_VARIABLE) == "1"
     if wants_compiled:
         use_compiled_modules()
     from tests.support.sim import runner  # imports the modules that may be compiled
