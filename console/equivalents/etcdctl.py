@@ -29,7 +29,7 @@ GO_NAMES = {"\\\\": "\\\\", r"\x0a": r"\n", r"\x09": r"\t", '"': r"\""}
 NO_SHELL_WORD = "# no etcdctl equivalent: a command line cannot contain a NUL byte"
 
 ROUTES = {
-    "endpoint hashkv": ("maintenance/hash",),
+    "endpoint hashkv": ("maintenance/hashkv",),
     "endpoint status": ("maintenance/status",),
     "lease list": ("lease/leases",),
     "lease timetolive": ("lease/timetolive", "ID"),

@@ -63,6 +63,7 @@ def test_generated_code_for_a_get_finds_the_key(tool, store: Store, prefix, exec
 def test_commands_without_operands_have_equivalent_gateway_calls(tool, name) -> None:
     [answer] = by_curl(tool.line(name))
     assert "header" in answer
+    assert ("compact_revision" in answer) == (name == "endpoint hashkv")
 
 
 def test_operands_and_flags_are_quoted_for_the_shell() -> None:
