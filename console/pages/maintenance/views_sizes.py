@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from django import forms
 from django.http import HttpResponse
 from django.shortcuts import redirect, render
 
@@ -26,6 +27,7 @@ from console.models import Job
 from console.monitoring.past_samples import sizes_in_use
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import plain
+from console.web.forms import Form
 from console.web.key_urls import list_url, page_url
 from console.web.layout import page_context
 
@@ -38,6 +40,10 @@ SORTS = {
     "writes": ("Writes", lambda usage: usage.writes),
     "keys": ("Keys", lambda usage: usage.live_keys),
 }
+
+
+class ScanForm(Form):
+    for_compaction = forms.BooleanField(required=False)
 
 
 @allow(Role.OPERATOR, "GET", "POST", all_keys=True)
@@ -61,7 +67,7 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
 
 
 def _start(request: ConsoleRequest) -> HttpResponse:
-    result = {"is_for_compaction": "for_compaction" in request.POST}
+    result = {"is_for_compaction": ScanForm.posted(request).checked()["for_compaction"]}
     try:
         job = worker.create(request, Job.Kind.SIZES, stages(), result=result)
     except worker.Busy:

@@ -72,7 +72,7 @@ def measure(browser: Browser) -> None:
     page = browser.get(PAGE)
     assert select(page, "button[form=measure]")
     [form] = select(page, "#measure")
-    job_page = browser.post(form["action"], {"for_compaction": ""}, follow=True)
+    job_page = browser.post(form["action"], {"for_compaction": "yes"}, follow=True)
     assert select(job_page, f"#job[data-state=done] a[href='{PAGE}']")
     clear_sampler_cache()
 
