@@ -93,7 +93,17 @@ MODULES = {
 """The names of the modules that mypyc compiles, by package. These modules must not define
 exceptions, because a compiled class doesn't inherit the class attributes of an uncompiled base
 class."""
-INDEPENDENT = {"admin", "app", "backup", "client", "http", "operator", "testing", "tools"}
+INDEPENDENT = {
+    "admin",
+    "app",
+    "backup",
+    "client",
+    "http",
+    "machine",
+    "operator",
+    "testing",
+    "tools",
+}
 """The packages that no compiled module imports, so that changing them needs no new build."""
 
 
