@@ -32,7 +32,8 @@ def certificate_steps(
     *,
     uses_password: bool = False,
 ) -> list[Step]:
-    """Check the request, and return its steps. Raises `CommandFailed` or `CallFailed`."""
+    """Return the steps that give the application `name` a user, access to `prefixes`, and a
+    certificate in `directory`. Raises `CommandFailed` or `CallFailed`."""
     if checks.checked_name(name) == "root":
         raise CommandFailed(f"Keydeck itself uses the user {name}: choose another name")
     if "" in prefixes:
@@ -49,7 +50,8 @@ def certificate_steps(
                 f"user delete {name}` first"
             )
         uses_password = has_password
-    # The JSON gateway rejects a certificate that names a user (spec/auth.md §6).
+    # Omit the common name for a user with a password, because the JSON gateway rejects a
+    # certificate that names a user (spec/auth.md §6).
     common_name = "" if uses_password else name
     _check_directory(machine, directory, common_name)
 
@@ -81,7 +83,8 @@ def certificate_steps(
 
 
 def _has_password(client: Client, name: str) -> bool:
-    """Whether a user has a password. Only the error of a sign-in reveals that."""
+    """Whether a user has a password. The API doesn't report that, so this tries to sign in with a
+    random password and examines the error."""
     request = rpc_pb2.AuthenticateRequest(name=name, password=secrets.token_hex(16))
     try:
         client.read(lambda stubs: stubs.auth.Authenticate, request)

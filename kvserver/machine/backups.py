@@ -21,7 +21,8 @@ from kvserver.tools.cli.arguments import CommandFailed
 
 BACKUP_FOLDERS = {"snapshots", "heads", "changes", "compactions", "users", "lost+found"}
 SILENCE_SECONDS = 10.0
-"""A running backup stores its position every two seconds."""
+"""How long a backup may store nothing before it counts as stopped. A running backup stores its
+position every two seconds."""
 RESTORED_FROM = "BACKUP_RESTORED_FROM"
 
 
@@ -60,7 +61,8 @@ def directory_of(backup: Mapping[str, str]) -> Path | None:
 
 
 def catalog_of(backup: Mapping[str, str]) -> Catalog:
-    """List a backup with its own credentials, as its service will. Raises `TargetError`."""
+    """Read a backup's catalog. Like the backup service, this uses the credentials in `backup`, and
+    not the shell's. Raises `TargetError`."""
     shell = credentials_in(os.environ)
     _use_credentials(credentials_in(backup))
     try:
@@ -92,7 +94,7 @@ def chosen_backup(
     Raises `CommandFailed` or `TargetError` if the location is unusable, for example because `url`
     has the backup of a cluster that isn't in `cluster_ids`."""
     if not url:
-        return _existing(backup) if backup else {}
+        return _with_working_credentials(backup) if backup else {}
     chosen = at_url(backup, url)
     _refuse_temporary_credentials(chosen)
     catalog = catalog_of(chosen)
@@ -107,8 +109,9 @@ def chosen_backup(
     return chosen
 
 
-def _existing(backup: Mapping[str, str]) -> dict[str, str]:
-    """Return the cluster's backup. If its stored credentials fail, the shell's replace them."""
+def _with_working_credentials(backup: Mapping[str, str]) -> dict[str, str]:
+    """Return the backup's variables with credentials that can read the backup. The stored
+    credentials are tried first, then the shell's. Raises `CommandFailed` if neither work."""
     for variables in (dict(backup), at_url(backup, backup["BACKUP_URL"])):
         try:
             catalog_of(variables).newest()
@@ -128,7 +131,8 @@ def _refuse_temporary_credentials(backup: Mapping[str, str]) -> None:
     if "AWS_SESSION_TOKEN" in backup:
         raise CommandFailed(
             "AWS_SESSION_TOKEN is set, so the backup would stop when these credentials expire: "
-            "use a permanent key, or none if the machine has a role"
+            "use a permanent access key, or unset the AWS_* credentials if the machine has an "
+            "IAM role"
         )
 
 
@@ -137,7 +141,7 @@ def _check_directory(machine: Machine, directory: Path, *, has_backup: bool) -> 
         raise CommandFailed(f"{problem}: choose another directory")
     if not directory.parent.is_dir():
         raise CommandFailed(f"{directory.parent} doesn't exist: mount the backup's storage there")
-    # The backup's user becomes the owner of all files in the directory.
+    # Refuse unrelated files, because the backup's user becomes the owner of the whole directory.
     if directory.exists() and not has_backup and set(os.listdir(directory)) - BACKUP_FOLDERS:
         raise CommandFailed(
             f"{directory} has other files: choose a new directory, such as {directory}/keydeck"
@@ -157,8 +161,8 @@ def _mount_of(path: Path) -> Path:
 
 
 def is_being_recorded(backup: Mapping[str, str]) -> bool:
-    """Whether the backup's end advances, which proves that its cluster has a quorum. This may take
-    `SILENCE_SECONDS`. Raises `TargetError`."""
+    """Whether a process is still writing to the backup, which proves that its cluster has a quorum.
+    This watches the backup for up to `SILENCE_SECONDS`. Raises `TargetError`."""
     asked = SystemClock.wall()
     first_end = None
     while periods := catalog_of(backup).periods:
@@ -175,7 +179,7 @@ def is_being_recorded(backup: Mapping[str, str]) -> bool:
 
 
 def newest_settings(authorities: Authorities, known: Settings, url: str = "") -> Settings:
-    """Return the newest of `known` and the last settings in the backup at `url`.
+    """Return the cluster settings stored in the backup at `url`, or `known` if those are newer.
 
     `url` defaults to the backup that `known` names. If the settings say that the backup has moved,
     the new location is read too. An unreadable backup is ignored."""

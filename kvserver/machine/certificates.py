@@ -16,16 +16,19 @@ def renew_certificates(machine: Machine) -> list[str]:
     their names. The programs read them without a restart."""
     state = machine.state
     clients = state.authorities.client
-    # A common name signs in as the user of that name. The space keeps it from matching a user.
+    # A certificate signs in as the user in its common name. The members' common name contains a
+    # space, so that it doesn't match a user.
     member = f"member {state.name}"
     hosts = [state.address, state.name, "127.0.0.1", "localhost"]
-    # A peer must connect from an address in its certificate, and the routes choose that address.
+    # List all addresses of this machine, because a peer must connect from an address in its
+    # certificate, and the routing table chooses that address.
     peer_hosts = sorted({state.address, "127.0.0.1", *machine.system.addresses()})
     wanted = [
         ("server", clients, member, hosts, SERVER_USER),
         ("peer", state.authorities.peer, member, peer_hosts, SERVER_USER),
         ("root", clients, "root", [], "root"),
-        # Separate users would need the role root, and restored data may have such names already.
+        # The console and the backup sign in as root. Separate users would need the role root
+        # anyway, and their names could conflict with users in restored data.
         ("console", clients, "root", [], CONSOLE_USER),
         ("backup", clients, "root", [], CONSOLE_USER),
     ]

@@ -87,17 +87,21 @@ def check_clock_is_after(machine: Machine, unix_time: float, event: str) -> None
 
 
 def check_clock_against_backup(machine: Machine, periods: Sequence[Period]) -> None:
-    """Raise `CommandFailed` if this machine's clock is so far behind that a restore, which derives
-    its revision from the clock, could repeat revisions of the old cluster.
+    """Raise `CommandFailed` if this machine's clock is too far behind for a restore.
 
-    An end in the future alone doesn't show that: the backup's clock may have been ahead."""
+    A restore derives its revision from the clock, so a slow clock could repeat revisions of the old
+    cluster. Without that risk, a backup that ends in the future is accepted, because the backup's
+    clock may have been ahead."""
     used = max(period.last_revision for period in periods) + UNRECORDED_REVISIONS
     if machine.system.now() <= REVISION_EPOCH_SECONDS + used / REVISIONS_PER_SECOND:
         check_clock_is_after(machine, periods[-1].end, "the backup ends")
 
 
 def check_replaceable(machine: Machine, authorities: Authorities) -> None:
-    """Raise `CommandFailed` unless this machine may get data from the cluster with these CAs."""
+    """Check that this machine's data may be replaced with data of the cluster with these CAs.
+
+    Raises `CommandFailed` if a member of another cluster is running here, or if `server.env` moves
+    the member's files to another directory."""
     if not machine.state_with(authorities):
         if machine.system.is_running(MEMBER):
             raise other_cluster_error()

@@ -25,8 +25,10 @@ REQUEST_SECONDS = 3.0
 
 
 def root_config(authorities: Authorities, addresses: Iterable[str]) -> ClientConfig:
-    """Return settings for a client. Its certificate is never stored, and is valid for as long as
-    the CA, so it also works on a machine whose clock or files are wrong."""
+    """Return the configuration of a client that signs in as root with a new certificate.
+
+    The certificate is never stored, and is valid for as long as the CA. It therefore also works on
+    a machine whose clock or certificate files are wrong."""
     authority = authorities.client
     start = x509.load_pem_x509_certificate(authority.certificate).not_valid_before_utc
     pair = issue(authority, "root", (), start.timestamp(), AUTHORITY_SECONDS)
@@ -37,8 +39,10 @@ def root_config(authorities: Authorities, addresses: Iterable[str]) -> ClientCon
 def find_settings(
     authorities: Authorities, known: Settings, more_addresses: Iterable[str] = ()
 ) -> Settings:
-    """Return the newest of `known` and the settings that any member has. This needs no quorum.
-    After a restore, the result has another cluster ID."""
+    """Read the cluster's settings from each member, and return the newest copy, which may be
+    `known`.
+
+    This needs no quorum. If the cluster was restored meanwhile, the result has a new cluster ID."""
     stored = _stored_settings(authorities, [*known.addresses, *more_addresses])
     return newest(known, *stored.values())
 
@@ -59,8 +63,11 @@ def _stored_settings(
 
 
 def notify_replaced_cluster(authorities: Authorities, settings: Settings) -> None:
-    """Store the settings in an older cluster that runs again, so that `refresh` stops its members.
-    They may not know any address of the restored cluster. Raises `CallFailed`."""
+    """If a cluster that a restore has replaced is running again, write the new `settings` to it.
+
+    `keydeck refresh` on its machines then stops their members. Those machines can't fetch the
+    settings themselves, because they may know no address of the new cluster. Raises
+    `CallFailed`."""
     if not settings.former_addresses:
         return
     stored = _stored_settings(authorities, settings.former_addresses)
@@ -134,8 +141,8 @@ class Cluster:
 
     def _store(self, client: Client, settings: Settings, mod_revision: int) -> None:
         """Write the settings. Raises `NotYet` if their key no longer has `mod_revision`."""
-        # An alarm blocks writes, but must not block replacing a member. `refresh` stores the
-        # settings later.
+        # Skip the write during an alarm, because it would fail and prevent replacing a member.
+        # `refresh` stores the settings later.
         if client.list_alarms().alarms:
             return
         unchanged = Compare(SETTINGS_KEY, "mod", "=", mod_revision)
@@ -170,7 +177,8 @@ def add_user_with_role(client: Client, user: str, role: str, password: str | Non
 
 @contextmanager
 def unless_done(error: type[errors.RequestError]) -> Iterator[None]:
-    """Ignore the error that means that an earlier attempt has succeeded."""
+    """Suppress a `CallFailed` with the message of `error`. Use this where the error means that an
+    earlier attempt has succeeded, such as "member not found" for a removal."""
     try:
         yield
     except CallFailed as failure:

@@ -33,7 +33,7 @@ def prepared_directory(machine: Machine, cluster_id: int) -> Path:
 
 
 def is_prepared(machine: Machine, state: State) -> bool:
-    """Whether an interrupted command has left the data directory of the state's cluster."""
+    """Whether a new data directory for the cluster in `state` exists, and isn't in use yet."""
     return (prepared_directory(machine, state.settings.cluster_id) / "member").exists()
 
 
@@ -63,7 +63,10 @@ def founding_steps(machine: Machine, state: State) -> list[Step]:
         *services.leave_other_cluster(machine, state),
         services.install(machine, state),
         Step(text, partial(_start_member, machine)),
-        Step("Enable authentication, and store the cluster's settings", partial(_secure, machine)),
+        Step(
+            "Enable authentication, and store the cluster's settings",
+            partial(_enable_auth_and_publish, machine),
+        ),
         *services.console_machine_steps(machine, state.settings.backup),
     ]
 
@@ -81,7 +84,7 @@ def _start_member(machine: Machine) -> None:
     services.start(machine, services.MEMBER)
 
 
-def _secure(machine: Machine) -> None:
+def _enable_auth_and_publish(machine: Machine) -> None:
     state = machine.state
     cluster = Cluster(state.authorities, state.settings)
     if len(state.settings.addresses) == 1:

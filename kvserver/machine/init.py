@@ -26,10 +26,11 @@ DEFAULT_VARIABLES = {"ETCD_AUTO_COMPACTION_RETENTION": "24h"}
 def init_steps(
     machine: Machine, address: str = "", name: str = "", backup_url: str = ""
 ) -> list[Step]:
-    """Check the machine, and return the steps. Raises `CommandFailed`."""
+    """Check the machine, and return the steps of `keydeck init`. They create a cluster, finish an
+    interrupted `init`, or set up the console and the backup again. Raises `CommandFailed`."""
     state = machine.find_state()
     if state is None:
-        return _first_steps(machine, address, name, backup_url)
+        return _new_cluster_steps(machine, address, name, backup_url)
     if address not in ("", state.address) or name not in ("", state.name):
         raise CommandFailed(
             f"this machine is already the member {state.name} at {state.address}. To give it "
@@ -45,10 +46,10 @@ def init_steps(
         )
     if state.command == "init" and not state.is_finished:
         return _remaining_steps(machine, state, backup_url)
-    return _later_steps(machine, state, backup_url)
+    return _reconfiguration_steps(machine, state, backup_url)
 
 
-def _first_steps(machine: Machine, address: str, name: str, backup_url: str) -> list[Step]:
+def _new_cluster_steps(machine: Machine, address: str, name: str, backup_url: str) -> list[Step]:
     if machine.has_data or machine.has_settings or machine.system.is_running(services.MEMBER):
         raise CommandFailed(
             f"this machine already has a member's data or settings, in {machine.data} or "
@@ -72,12 +73,15 @@ def _first_steps(machine: Machine, address: str, name: str, backup_url: str) -> 
     )
     state = State(authorities, settings, name, address, "init")
     return [
-        Step(f"Create a cluster with {name} ({address})", partial(_prepare, machine, cluster)),
+        Step(
+            f"Create a cluster with {name} ({address})",
+            partial(_prepare_data_directory, machine, cluster),
+        ),
         *founding.founding_steps(machine, state),
     ]
 
 
-def _prepare(machine: Machine, cluster: NewCluster) -> None:
+def _prepare_data_directory(machine: Machine, cluster: NewCluster) -> None:
     """Create the first member's data directory, by restoring an empty database."""
     founding.make_parent_directories(machine)
     target = DataDir.at(str(founding.prepared_directory(machine, founding.id_of(cluster))))
@@ -88,20 +92,21 @@ def _prepare(machine: Machine, cluster: NewCluster) -> None:
 
 
 def _remaining_steps(machine: Machine, state: State, backup_url: str) -> list[Step]:
-    """Continue after an interruption."""
+    """Return the steps that finish an interrupted `keydeck init`."""
     checks.check_ports(machine, state.address, runs_console=True)
     return founding.founding_steps(machine, founding.resumed(machine, state, backup_url))
 
 
-def _later_steps(machine: Machine, state: State, backup_url: str) -> list[Step]:
-    """Set up the console and the backup of a running cluster again."""
+def _reconfiguration_steps(machine: Machine, state: State, backup_url: str) -> list[Step]:
+    """Return the steps that set up the console and the backup of a running cluster again."""
     settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
     if settings.cluster_id != state.settings.cluster_id or state.address not in settings.addresses:
         raise CommandFailed("this machine is no longer a member of its cluster: use `keydeck join`")
     console = settings.console_address
     if console != state.address and console in settings.addresses:
         raise CommandFailed(
-            f"this machine is already a member. To change the backup, run this on {console}"
+            f"this machine is already a member. To change the backup, run `keydeck init --backup "
+            f"URL` on {console}, the machine that runs the backup"
         )
     cluster = Cluster(state.authorities, settings)
     retry(cluster.health)

@@ -97,11 +97,11 @@ def join_steps(
                 f"the backup runs on {settings.console_address}: omit --backup, and run `keydeck "
                 "init --backup URL` there"
             )
-        return [*steps, _publish(machine, cluster)]
+        return [*steps, _publish_step(machine, cluster)]
     backup = backups.chosen_backup(machine, settings.backup, backup_url, {settings.cluster_id})
     return [
         *steps,
-        _publish(machine, cluster, console_address=state.address, backup=backup),
+        _publish_step(machine, cluster, console_address=state.address, backup=backup),
         *services.console_machine_steps(machine, backup),
     ]
 
@@ -131,7 +131,7 @@ def _check_peer(machine: Machine, cluster: Cluster, member: Member) -> None:
     try:
         socket.create_connection((address, PEER_PORT), REQUEST_SECONDS).close()
         asked = machine.system.now()
-        theirs = read_metrics(config, client_endpoint(address), REQUEST_SECONDS).wall_seconds
+        peer_time = read_metrics(config, client_endpoint(address), REQUEST_SECONDS).wall_seconds
         answered = machine.system.now()
     except OSError as error:
         raise NotYet(
@@ -139,10 +139,10 @@ def _check_peer(machine: Machine, cluster: Cluster, member: Member) -> None:
             "and 2380 between all members"
         ) from None
     margin = checks.CLOCK_DIFFERENCE_SECONDS_MAX
-    if theirs is not None and not asked - margin <= theirs <= answered + margin:
+    if peer_time is not None and not asked - margin <= peer_time <= answered + margin:
         raise CommandFailed(
             f"the clocks of this machine and {described(member)} differ by "
-            f"{abs(answered - theirs):.0f} s. {checks.SET_THE_CLOCK}"
+            f"{abs(answered - peer_time):.0f} s. {checks.SET_THE_CLOCK}"
         )
 
 
@@ -157,7 +157,7 @@ def _membership_steps(
             for member in members
         ]
 
-    def discard_data() -> None:
+    def stop_and_set_data_aside() -> None:
         for unit in (services.BACKUP, services.CONSOLE, services.MEMBER):
             machine.system.stop(unit)
         machine.set_data_aside()
@@ -167,7 +167,7 @@ def _membership_steps(
         steps.append(Step("Start the member", partial(services.start, machine, services.MEMBER)))
         return steps + removals(plan.remove_last)
     if (machine.data / "member").exists() or machine.system.is_running(services.MEMBER):
-        steps.append(Step(f"Set the old data aside in {machine.old_data}", discard_data))
+        steps.append(Step(f"Set the old data aside in {machine.old_data}", stop_and_set_data_aside))
     text = f"Add {state.name} ({state.address}) as a learner, copy the data, and promote it"
     steps.append(Step(text, partial(become_voter, machine, cluster)))
     return steps + removals(plan.remove_last)
@@ -187,7 +187,7 @@ def _remove(cluster: Cluster, member_id: int) -> None:
         client.remove_member(member_id)
 
 
-def _publish(machine: Machine, cluster: Cluster, **changes: object) -> Step:
+def _publish_step(machine: Machine, cluster: Cluster, **changes: object) -> Step:
     def run() -> None:
         machine.update(settings=retry(lambda: cluster.publish(**changes)))
 

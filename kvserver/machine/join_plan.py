@@ -31,21 +31,25 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class JoinPlan:
-    """The changes, in the order of the fields."""
+    """The membership changes of a join. They are made in the order of the fields."""
 
     remove_first: tuple[Member, ...]
-    """A member that is down goes first: the cluster refuses additions while a voter is missing."""
+    """The members to remove before the join, such as a voter that is down. The cluster refuses to
+    add a member while a voter is missing."""
     adds_member: bool
     """False if the machine is already a voter."""
     remove_last: tuple[Member, ...]
-    """A working member goes last, so that the cluster's fault tolerance never drops."""
+    """The working members to remove after the join, so that the fault tolerance never drops."""
     others: tuple[Member, ...]
     """The other members that stay."""
 
 
 def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
-    """Plan a join of a cluster that has a quorum. Raises `NotYet` if the members' health forbids
-    it, and `CommandFailed` for other reasons."""
+    """Plan the membership changes that add `candidate` to a cluster. The cluster must have a
+    quorum.
+
+    Raises `NotYet` if the members' health prevents the join, and `CommandFailed` for other
+    reasons."""
     here = next((row for row in health.rows if address_of(row.member) == candidate.address), None)
     old = _find_replaced(health, candidate, here)
     is_voter = here is not None and _has_data_of_voter(candidate, here)
@@ -70,7 +74,7 @@ def plan_join(health: Health, candidate: Candidate) -> JoinPlan:
 
     others = [row for row in health.rows if row is not here and row is not old]
     for row in first:
-        _require(plan_remove(health, row), "keeps-quorum", "keeps-voter")
+        _require_checks(plan_remove(health, row), "keeps-quorum", "keeps-voter")
     if not is_voter:
         for row in others:
             _check_other_member(row, candidate)
@@ -161,10 +165,10 @@ def _check_addition(health: Health, rows: list[MemberHealth], candidate: Candida
             f"{described(down[0])} is down: start it, or replace it first with `keydeck join "
             f"--replace {down[0].label}`"
         )
-    _require(plan, "has-leader", "all-started")
+    _require_checks(plan, "has-leader", "all-started")
 
 
-def _require(plan: Plan, *names: str) -> None:
+def _require_checks(plan: Plan, *names: str) -> None:
     for check in plan.unmet:
         if check.name in names:
             raise NotYet(f"the members can't be changed now. {check.text}")

@@ -21,26 +21,29 @@ from kvserver.tools.cli.printing import human_size
 STALL_SECONDS = 60.0
 """How long a learner of an empty cluster may make no visible progress."""
 INDEXED_BYTES_PER_SECOND_MIN = 2_000_000
-"""A learner gets more time for a large database, whose keys it indexes after the transfer."""
+"""The slowest expected rate at which a learner indexes a received database. It determines how much
+time a large database adds to `STALL_SECONDS`."""
 BAR_WIDTH = 10
 
 
 def become_voter(machine: Machine, cluster: Cluster) -> None:
-    """Add, start and promote this machine's member. Raises `CommandFailed` or `CallFailed`, after
-    an attempt to remove the learner again."""
+    """Add this machine's member as a learner, start it, and promote it.
+
+    On failure, this tries to remove the learner again, and raises `CommandFailed` or
+    `CallFailed`."""
     member_id = retry(partial(_add, machine, cluster))
     try:
         total_bytes = retry(partial(_database_bytes, cluster))
-        patience_seconds = STALL_SECONDS + total_bytes / INDEXED_BYTES_PER_SECOND_MIN
+        timeout_seconds = STALL_SECONDS + total_bytes / INDEXED_BYTES_PER_SECOND_MIN
         machine.system.start(services.MEMBER)
-        _wait_for_data(machine, total_bytes, patience_seconds)
-        # With the list of members, a voter that has lost its data would join again under its old
-        # ID, although it has forgotten its votes and its log.
+        _wait_for_data(machine, total_bytes, timeout_seconds)
+        # Clear the list of members. Otherwise, a voter that has lost its data would join again
+        # under its old ID, without its votes and its log.
         machine.set_variables("server", {"ETCD_INITIAL_CLUSTER": ""})
-        retry(partial(_promote, cluster, member_id), patience_seconds)
+        retry(partial(_promote, cluster, member_id), timeout_seconds)
     except (CommandFailed, CallFailed, OSError):
         with suppress(CommandFailed, CallFailed):
-            retry(partial(_withdraw, machine, cluster, member_id))
+            retry(partial(_remove_and_stop, machine, cluster, member_id))
         raise
     machine.update(settings=retry(cluster.publish))
 
@@ -69,21 +72,21 @@ def _database_bytes(cluster: Cluster) -> int:
         return max(client.status().dbSizeInUse, 1)
 
 
-def _wait_for_data(machine: Machine, total_bytes: int, patience_seconds: float) -> None:
+def _wait_for_data(machine: Machine, total_bytes: int, timeout_seconds: float) -> None:
     """Wait until the member is ready. The progress bar is printed line by line, because the usual
     output is a pipe of ssh."""
     received_bytes = 0
     shown = 0
-    deadline = SystemClock.monotonic() + patience_seconds
+    deadline = SystemClock.monotonic() + timeout_seconds
     while not machine.system.is_ready(services.MEMBER):
         services.check_alive(machine, services.MEMBER)
         size = _largest_file_bytes(machine.data / "member/snap")
         if size > received_bytes:
             received_bytes = size
-            deadline = SystemClock.monotonic() + patience_seconds
+            deadline = SystemClock.monotonic() + timeout_seconds
         if SystemClock.monotonic() > deadline:
             raise CommandFailed(
-                f"no data has arrived for {patience_seconds:.0f} s. Check that the other members "
+                f"no data has arrived for {timeout_seconds:.0f} s. Check that the other members "
                 f"can reach port {PEER_PORT} of {machine.state.address}, and see `journalctl -u "
                 "keydeck`"
             )
@@ -116,8 +119,9 @@ def _promote(cluster: Cluster, member_id: int) -> None:
         client.promote_member(member_id)
 
 
-def _withdraw(machine: Machine, cluster: Cluster, member_id: int) -> None:
-    """Remove the member, and only then stop it: its promotion may have succeeded after all."""
+def _remove_and_stop(machine: Machine, cluster: Cluster, member_id: int) -> None:
+    """Remove the new member from the cluster, then stop it. The order matters, because the member
+    may have been promoted despite the error, and the quorum may then need its vote."""
     with cluster.leader() as client, unless_done(errors.MemberNotFound):
         client.remove_member(member_id)
     machine.system.stop(services.MEMBER)

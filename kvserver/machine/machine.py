@@ -27,7 +27,8 @@ CONSOLE_USER = "keydeck-console"
 
 
 class Machine:
-    """Reads and changes the files. Each change is atomic. Methods raise `OSError`."""
+    """Reads and changes this machine's state, settings files and data directory. Each change is
+    atomic. Methods raise `OSError`."""
 
     def __init__(self, system: System) -> None:
         self.system = system
@@ -123,7 +124,8 @@ class Machine:
 
     @property
     def has_data(self) -> bool:
-        """Whether there is a member's log. A server that refuses to start leaves other files."""
+        """Whether the data directory has a WAL or a member record. Other files don't count, because
+        a server that refuses to start creates them too."""
         return any(self.data.glob("member/wal/*.wal*")) or self.member_record() is not None
 
     def member_record(self) -> MemberRecord | None:

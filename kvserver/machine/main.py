@@ -262,7 +262,9 @@ def restore_command(
         )
     if is_local:
         if source:
-            raise CommandFailed("choose either --local or a source")
+            raise CommandFailed(
+                "--local can't be combined with SOURCE: choose either --local or a source"
+            )
         source = str(machine.data)
     request = Request(Source(source, at, rev, timeline), address, name, backup_url, is_dry_run)
     invitation = _read_invitation(invitation_path) if invitation_path else invite(machine)
@@ -280,11 +282,11 @@ def restore_command(
             raise CommandFailed(f"{machine.data} has no data: use another member, or a backup")
         with restore_steps(machine, invitation, request) as steps:
             if not (is_dry_run or is_confirmed):
-                _ask()
+                _require_confirmation()
             _carry_out(machine, steps, is_dry_run)
 
 
-def _ask() -> None:
+def _require_confirmation() -> None:
     print("Replace the cluster's data? [y/N] ", end="", flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CommandFailed("nothing was changed. To restore, answer y, or add --yes")
@@ -314,7 +316,7 @@ def run_keydeck(arguments: Sequence[str], system: System) -> int:
 def main() -> NoReturn:
     prepare_process()
     os.umask(0o022)  # the services must be able to enter the directories
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # it would log each failed TLS handshake
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # don't log each failed TLS handshake
     os.environ.setdefault("TMPDIR", "/var/tmp")  # /tmp may be too small for a snapshot
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # shows each step at once through ssh

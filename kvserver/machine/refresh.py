@@ -21,7 +21,8 @@ def refresh(machine: Machine) -> None:
     state = machine.state
     settings = find_settings(state.authorities, state.settings, machine.peer_addresses())
     if settings.cluster_id != state.settings.cluster_id:
-        # Old members that return after a restore could form a second cluster for the same clients.
+        # Stop this member, because old members that return after a restore could form a second
+        # cluster for the same clients.
         reason = f"the cluster was restored on {settings.console_address}; use `keydeck join`"
         _stop(machine, reason, services.MEMBER, services.BACKUP, services.CONSOLE)
         return

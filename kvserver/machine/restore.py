@@ -29,7 +29,7 @@ from kvserver.tools.kvutl.database import open_database
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The arguments of the command."""
+    """The arguments of `keydeck restore`."""
 
     source: Source = field(default_factory=Source)
     address: str = ""
@@ -68,13 +68,16 @@ def remaining_steps(machine: Machine, invitation: Invitation, request: Request) 
 def restore_steps(
     machine: Machine, invitation: Invitation, request: Request
 ) -> Iterator[list[Step]]:
-    """Verify the data, print what will be lost, and yield the steps. Unless they run within the
-    block, the machine is unchanged. Raises `CommandFailed`, `KeydeckError` or `OSError`."""
+    """Verify the data to restore, print what will be lost, and yield the steps of the restore.
+
+    The caller must run the steps inside the `with` block; otherwise, the prepared data is deleted.
+    Raises `CommandFailed`, `KeydeckError` or `OSError`."""
     authorities = invitation.authorities
     checks.check_replaceable(machine, authorities)
     earlier = machine.state_with(authorities)
     old = newest(invitation.settings, earlier.settings if earlier else None)
-    # A saved invitation may lack later members and settings, or name an abandoned backup.
+    # Look for newer settings, because a saved invitation may lack later members and settings, or
+    # name an abandoned backup.
     old = backups.newest_settings(authorities, old, request.source.location)
     old = find_settings(authorities, old)
     name = checks.choose_name(machine, request.name, earlier)
@@ -119,7 +122,7 @@ def restore_steps(
             former_addresses=others,
         )
         state = State(authorities, settings, name, address, request.command)
-        check = partial(_check_again, authorities, sorted(addresses))
+        check = partial(_check_still_no_quorum, authorities, sorted(addresses))
         yield [
             Step("Check again that the old cluster has no quorum", check),
             *founding.founding_steps(machine, state),
@@ -128,7 +131,8 @@ def restore_steps(
 
 @contextmanager
 def _target_directory(machine: Machine, cluster_id: int, is_dry_run: bool) -> Iterator[Path]:
-    """Yield the path of the new data directory. Delete it unless the state refers to it."""
+    """Yield the path of the new data directory. Afterwards, delete the directory unless the
+    machine's state was saved with the new `cluster_id`."""
     if is_dry_run:
         with tempfile.TemporaryDirectory(dir=machine.system.root / "var/tmp") as directory:
             yield Path(directory, "data")
@@ -167,8 +171,10 @@ def _known_revisions(
 
 
 def describe_losses(contents: Contents, revisions: Mapping[str, int], *, is_own: bool) -> list[str]:
-    """Return the lines that say what a restore loses. `revisions` are those of other copies, and
-    `is_own` says whether the data has this cluster's settings."""
+    """Return the lines that tell the user what a restore of `contents` will lose.
+
+    `revisions` maps a description of each other copy of the data to its last revision. `is_own`
+    says whether the restored data comes from this cluster."""
     lines = ["All later changes of keys, users and roles will be lost."]
     for copy, revision in revisions.items():
         if revision > contents.revision:
@@ -192,7 +198,7 @@ def refuse_working_cluster(health: Health) -> None:
         )
 
 
-def _check_again(authorities: Authorities, addresses: Sequence[str]) -> None:
+def _check_still_no_quorum(authorities: Authorities, addresses: Sequence[str]) -> None:
     """Fail if the old cluster has regained its quorum while the command waited for the user."""
     refuse_working_cluster(observe(authorities, addresses))
 

@@ -59,8 +59,10 @@ class Contents:
 def build(
     source: Source, backup: Mapping[str, str], target: Path, cluster: NewCluster, now: float
 ) -> Contents:
-    """Restore into the new directory `target`. `backup` is the cluster's backup, and `now` a Unix
-    time. Raises `CommandFailed`, a `KeydeckError` for damaged data, or `OSError`."""
+    """Restore `source` into the new data directory `target`, and return a summary of the data.
+
+    `backup` has the variables of the cluster's backup, and `now` is a Unix time. Raises
+    `CommandFailed`, a `KeydeckError` for damaged data, or `OSError`."""
     bump = ClockBump(now)
     with _opened(source, backup, target.parent) as (path, description, warnings):
         with progress_bar(counts_bytes=True) as update:
@@ -110,14 +112,16 @@ def _opened(
         yield location, f"the snapshot {location}", []
     else:
         with tempfile.TemporaryDirectory(dir=work) as directory:
-            data = _unlocked(DataDir.at(location), DataDir.at(directory))
+            data = _copy_if_locked(DataDir.at(location), DataDir.at(directory))
             losses = copy_intact_data(RealFileSystem(), data, f"{directory}/db")
             yield f"{directory}/db", f"the data in {location}", [f"{loss}." for loss in losses]
 
 
-def _unlocked(data: DataDir, copy: DataDir) -> DataDir:
-    """Return a data directory, or a copy if its member is running. That member must keep running
-    until the user has agreed. Without a quorum, it doesn't change its data."""
+def _copy_if_locked(data: DataDir, copy: DataDir) -> DataDir:
+    """Return `data`. If a running member has locked it, copy it to `copy` and return that instead.
+
+    The member isn't stopped, because the user hasn't confirmed the restore yet. Copying is safe,
+    because a member without a quorum doesn't change its data."""
     try:
         with suppress(FileNotFoundError):
             read_lock(data.database).close()

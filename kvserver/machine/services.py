@@ -44,7 +44,8 @@ DIRECTORY_VARIABLES = ("ETCD_DATA_DIR", "ETCD_WAL_DIR", "ETCD_CONFIG_FILE")
 
 
 def server_variables(etc: Path, name: str, address: str) -> dict[str, str]:
-    """Return the variables of `server.env` that the commands set; "" removes one."""
+    """Return the variables that `init`, `join` and `restore` set in `server.env`. A variable with
+    the value "" is removed from the file."""
     return {
         "ETCD_NAME": name,
         "ETCD_LISTEN_CLIENT_URLS": client_urls([address]),
@@ -126,16 +127,18 @@ def write_units(machine: Machine) -> bool:
         path.name: path.read_text().replace("/opt/keydeck/bin", str(PROGRAMS))
         for path in UNITS.glob("keydeck*")
     }
-    texts[f"{BACKUP}.d/directory.conf"] = _directory_settings(machine.state.settings.backup)
+    texts[f"{BACKUP}.d/directory.conf"] = _backup_directory_drop_in(machine.state.settings.backup)
     header = "# `keydeck refresh` overwrites this file. To change it, use `systemctl edit`.\n"
     units = machine.system.root / "etc/systemd/system"
     changes = [machine.write(units / name, header + text, 0o644) for name, text in texts.items()]
     return any(changes)
 
 
-def _directory_settings(backup: Mapping[str, str]) -> str:
-    """Let the backup write to its directory. While the storage isn't mounted, the service fails
-    instead of writing to the local disk: the directory is missing, or belongs to root."""
+def _backup_directory_drop_in(backup: Mapping[str, str]) -> str:
+    """Return the systemd drop-in that lets the backup write to its directory, or "" if it has none.
+
+    While the storage isn't mounted, the directory is missing or belongs to root. The service then
+    fails instead of writing to the local disk."""
     directory = backups.directory_of(backup)
     if directory is None:
         return ""
@@ -251,7 +254,8 @@ def _start_console(machine: Machine) -> None:
     machine.system.stop(CONSOLE)
     configure_clients(machine)
     start(machine, CONSOLE)
-    # The service doesn't print its first password, because that would stay in the journal.
+    # Create and print the first password here. If the service printed it, the password would stay
+    # in the journal.
     shown = machine.console_data / "console/first-password-shown"
     if not shown.exists():
         variables = {"KEYDECK_DATA_DIR": str(machine.console_data), **machine.variables("console")}

@@ -1,4 +1,4 @@
-"""What the cluster, an invitation and a machine record. All three are stored as JSON."""
+"""The cluster's shared settings, invitations, and a machine's state. All are stored as JSON."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Settings:
     server_variables: dict[str, str] = field(default_factory=dict)
     """The variables that all members should have, such as the quota."""
     former_addresses: list[str] = field(default_factory=list)
-    """The members of clusters that a restore has replaced, unless they have joined this one."""
+    """The addresses of members from before a restore that haven't joined the restored cluster."""
     version: int = 0
     """Grows with each change."""
 
@@ -53,13 +53,13 @@ class Settings:
 
 
 def newest(*copies: Settings | None) -> Settings:
-    """Return the latest of several copies, or the first of equally recent ones."""
+    """Return the newest copy of the settings, ignoring None. In a tie, the first copy wins."""
     return max(filter(None, copies), key=lambda copy: (copy.founded_at, copy.version))
 
 
 def encrypt(settings: Settings, authorities: Authorities) -> bytes:
-    """Return the value of `SETTINGS_KEY`. A client with access to that key can neither read the
-    backup's credentials, nor make up settings that root would apply."""
+    """Encrypt the settings for storage in `SETTINGS_KEY`, so that a client with access to that key
+    can neither read the backup's credentials nor forge settings that root would apply."""
     return _cipher(authorities).encrypt(json.dumps(asdict(settings)).encode())
 
 

@@ -23,7 +23,7 @@ class Step(NamedTuple):
 
 
 class NotYet(CommandFailed):
-    """A problem that may end by itself."""
+    """A failure that may be temporary, such as a missing leader. `retry` tries again after it."""
 
 
 def run_steps(steps: Iterable[Step]) -> None:
@@ -39,7 +39,8 @@ def print_steps(steps: Iterable[Step]) -> None:
 
 
 def retry(attempt: Callable[[], T], seconds: float = SETTLE_SECONDS) -> T:
-    """Call `attempt` until it returns. After `seconds`, raise its `NotYet` or `CallFailed`."""
+    """Call `attempt` until it succeeds, and return its result. `NotYet` and `CallFailed` cause
+    another attempt; once `seconds` have passed, they are raised."""
     deadline = SystemClock.monotonic() + seconds
     while True:
         try:
