@@ -67,7 +67,8 @@ def main(
     stopped = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stopped.set())
-    # These imports take seconds, and PID 1 discards signals until it has handlers.
+    # These slow imports come after the signal handlers, because a container's first process (PID 1)
+    # discards signals until it has handlers.
     from lightkube import Client, KubeConfig
     from prometheus_client import start_http_server
 
@@ -87,13 +88,17 @@ def main(
     all_addresses = "::" if is_ipv6 else "0.0.0.0"
     start_http_server(metrics_port, listen or all_addresses)
 
-    def lost() -> None:
-        log.error("the lease is lost; another operator may be active")
+    def stop_after_lost_lease() -> None:
+        log.error(
+            "lost the leader election Lease; stopping, because another operator may be active"
+        )
         stopped.set()
 
     if lease.wait(stopped):
         log.info("this operator is active", holder=identity)
-        threading.Thread(target=lease.keep_renewing, args=(stopped, lost), daemon=True).start()
+        threading.Thread(
+            target=lease.keep_renewing, args=(stopped, stop_after_lost_lease), daemon=True
+        ).start()
         controller.run(namespaces or ("*",), stopped)
     lease.release()
 

@@ -34,8 +34,8 @@ from kvserver.operator.tasks import (
     FAILED,
     PENDING,
     RUNNING,
+    NotCompleted,
     Task,
-    Unfinished,
     phase_of,
 )
 from kvserver.platform.clock import utc
@@ -52,18 +52,20 @@ python -P -m kvserver.operator.transfer save --keep="$KEEP" -- "$URL" "$DIRECTOR
 
 
 def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -> Manifest:
-    """Advance a backup and return the fields of its final status. Raises `Unfinished` or `Refused`
-    until it is complete."""
-    if (result := tasks.result(objects, backup)) is not None:
+    """Take the next step of an EtcdBackup. Once the backup is complete, return its status fields.
+
+    Raises `NotCompleted` if the backup is pending, is running or has failed. Raises `Refused` if
+    its target may not be used."""
+    if (result := tasks.collect_result(objects, backup)) is not None:
         return {**result, "verified": True, "message": ""}
     name = backup["spec"]["cluster"]
     cluster = objects.find(EtcdCluster, name)
     if cluster is None:
-        raise Unfinished(FAILED, f"EtcdCluster {name} doesn't exist")
+        raise NotCompleted(FAILED, f"EtcdCluster {name} doesn't exist")
     spec = ClusterSpec.parse(cluster, tools_image)
     status = cluster.get("status") or {}
     if not (_followers_first(status) and status.get("clusterID")):
-        raise Unfinished(PENDING, f"Waiting for a healthy member of {name}")
+        raise NotCompleted(PENDING, f"Waiting for a healthy member of {name}")
     labels = backup["metadata"].get("labels") or {}
     if labels.get(SCHEDULED):
         _check_scheduled(objects, backup, cluster, spec)
@@ -73,26 +75,30 @@ def take_backup(objects: Objects, backup: Mapping[str, Any], tools_image: str) -
 def _check_scheduled(
     objects: Objects, backup: Mapping[str, Any], cluster: Mapping[str, Any], spec: ClusterSpec
 ) -> None:
-    """Raise `Unfinished` unless a scheduled backup may start now."""
+    """Raise `NotCompleted` unless a scheduled backup may start now."""
     metadata = backup["metadata"]
     cluster_id = metadata["labels"][SCHEDULED]
     status = cluster["status"]
-    # A copy of an old EtcdBackup has no status, so it looks new. If it ran, its snapshot would make
-    # the retention delete an older file.
+    # Refuse a backup that is no longer due. A copy of an old EtcdBackup has no status, so it looks
+    # new. If it ran, the retention limit would delete an older snapshot.
     created = datetime.fromisoformat(metadata["creationTimestamp"]).timestamp()
-    due = _due_name(spec.name, cluster_id, spec.backup.schedule, created) if spec.backup else ""
+    due = (
+        _due_backup_name(spec.name, cluster_id, spec.backup.schedule, created)
+        if spec.backup
+        else ""
+    )
     if not due or cluster_id != status["clusterID"] or metadata["name"] < due:
-        raise Unfinished(
+        raise NotCompleted(
             FAILED,
             "This scheduled backup is no longer due; the files of earlier runs are unchanged",
         )
     if condition_message(status, "Split"):
-        raise Unfinished(PENDING, f"Waiting until the members of {spec.name} agree")
+        raise NotCompleted(PENDING, f"Waiting until the members of {spec.name} agree")
     scheduled = scheduled_backups(objects, cluster)
     running = {other.metadata.name for other in scheduled if phase_of(other) == RUNNING}
     running.discard(metadata["name"])
     if len(running) >= RUNNING_MAX:
-        raise Unfinished(PENDING, f"Waiting until {' or '.join(sorted(running))} has ended")
+        raise NotCompleted(PENDING, f"Waiting until {' or '.join(sorted(running))} has ended")
 
 
 def backup_task(backup: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Task:
@@ -120,7 +126,8 @@ def client_task(
     target: Mapping[str, Any],
     variables: dict[str, str],
 ) -> Task:
-    """Return a task that has the operator's certificate in kvctl's environment variables."""
+    """Return a task that connects to the cluster. If the cluster uses TLS, the task gets the
+    operator's certificate through kvctl's environment variables."""
     volumes = {}
     if spec.has_tls:
         volumes[CERTIFICATES] = {"secret": {"secretName": operator_certificate_name(spec)}}
@@ -130,6 +137,7 @@ def client_task(
 
 
 def _followers_first(status: Mapping[str, Any]) -> list[str]:
+    """Return the names of the healthy voters, with the leader last."""
     members = [
         member
         for member in status.get("members", [])
@@ -142,7 +150,7 @@ def _followers_first(status: Mapping[str, Any]) -> list[str]:
 # Schedules
 
 
-def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) -> None:
+def reconcile_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) -> None:
     """Create the EtcdBackup that is due, and delete scheduled ones beyond the retention limit.
     A backup's name contains its due time, so it is created only once. A new schedule begins with
     the backup that was last due."""
@@ -151,7 +159,7 @@ def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) ->
         return
     labels = _labels(cluster)
     backups = scheduled_backups(objects, cluster)
-    name = _due_name(spec.name, labels[SCHEDULED], spec.backup.schedule, now)
+    name = _due_backup_name(spec.name, labels[SCHEDULED], spec.backup.schedule, now)
     if labels[SCHEDULED] and name not in {existing.metadata.name for existing in backups}:
         objects.create(
             {
@@ -162,12 +170,14 @@ def follow_schedule(objects: Objects, cluster: Mapping[str, Any], now: float) ->
             }
         )
     for old in expired(backups, spec.backup.keep):
-        # If the due backup were deleted, it would be repeated until it had displaced all files.
+        # Keep the backup that is due. If it were deleted, it would be created and run again and
+        # again, until its snapshots had replaced all older snapshots.
         if old != name:
             objects.delete(EtcdBackup, old)
 
 
-def _due_name(cluster: str, cluster_id: str, schedule: str, now: float) -> str:
+def _due_backup_name(cluster: str, cluster_id: str, schedule: str, now: float) -> str:
+    """Return the name of the last scheduled backup that was due at the time `now`."""
     due, _ = last_due(schedule, now)
     return f"{cluster}-{cluster_id[:6]}-{due:%Y%m%d-%H%M}"
 
@@ -231,12 +241,17 @@ def target_problem(objects: Objects, target: Mapping[str, Any], backups: Sequenc
     if is_same_target and (not claim or claim.metadata.creationTimestamp <= completed):
         return ""
     newest = backups[0].metadata.name
-    return f"The target is newer than the last backup. To back up again, delete EtcdBackup {newest}"
+    return (
+        "The target is newer than the last backup, so it may contain no backup. "
+        f"To back up again, delete EtcdBackup {newest}"
+    )
 
 
 def expired(backups: Sequence[Any], keep: int) -> list[str]:
-    """Return the names of the `backups` (newest first) that are no longer needed. Only the newest
-    pending one stays; otherwise all would run after an outage and displace the earlier files."""
+    """Return the names of the `backups` that can be deleted. `backups` must be sorted newest first.
+
+    Only the newest pending backup is kept. Otherwise, all pending backups would run after an
+    outage, and the retention limit would delete the snapshots from before the outage."""
     limits = {COMPLETED: keep, FAILED: keep, PENDING: 1}
     names: list[str] = []
     for phase, limit in limits.items():

@@ -30,7 +30,8 @@ class Identity:
 
 def identities(spec: ClusterSpec, members: Iterable[str]) -> dict[str, Identity]:
     """Return the certificates of the clients, the operator and `members`, by Secret name."""
-    # With authentication, the JSON gateway rejects a certificate that has a common name.
+    # The clients' certificate has no common name, because the JSON gateway rejects certificates
+    # with a common name while authentication is enabled.
     by_secret = {f"{spec.name}-client-tls": Identity("")}
     by_secret[manifests.operator_certificate_name(spec)] = Identity("root")
     service = f"{spec.name}-client"
@@ -43,11 +44,13 @@ def identities(spec: ClusterSpec, members: Iterable[str]) -> dict[str, Identity]
     return by_secret
 
 
-def certify(
+def ensure_certificate(
     objects: Objects, spec: ClusterSpec, name: str, wanted: Identity, now: float, ttl: float
 ) -> None:
-    """Make the Secret `name` hold a current certificate. Raises `Refused` if the cluster's CAs are
-    missing or damaged, or were exchanged while members run."""
+    """Issue a certificate into the Secret `name`, unless the Secret already has a current one.
+
+    `ttl` is the certificate's lifetime in seconds. Raises `Refused` if the cluster's CAs are
+    missing or damaged, or if the running members trust other CAs."""
     secret = manifests.authority_name(spec)
     prefix = "peer" if wanted.is_peer else "client"
     ca_files = objects.secret(spec, secret)
@@ -59,7 +62,7 @@ def certify(
         )
     present = objects.secret(spec, name)
     if not is_current(present, authority, wanted.hosts, now):
-        if _members_trust_another(objects, spec, authority, wanted.is_peer):
+        if _members_trust_another_ca(objects, spec, authority, wanted.is_peer):
             raise Refused(
                 f"Secret {secret} has other CAs than the running members, so no certificate is"
                 " issued. Restore the previous CAs, or set spec.replicas to 0 to use the new CAs"
@@ -94,7 +97,7 @@ def create_authorities(objects: Objects, spec: ClusterSpec, now: float, *, is_ne
         objects.create(manifest)
 
 
-def _members_trust_another(
+def _members_trust_another_ca(
     objects: Objects, spec: ClusterSpec, authority: KeyPair, is_peer: bool
 ) -> bool:
     """Whether the running members trust a different CA instead of `authority`. `is_peer` selects

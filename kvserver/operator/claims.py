@@ -26,7 +26,7 @@ def claim_state(spec: ClusterSpec, claim: Any) -> Claim:
     return Claim(
         request=request,
         is_bound=bool(claim.spec.volumeName),
-        is_outdated=_has_other_storage(spec, claim) or _was_made_for_other_pod(spec, claim),
+        is_outdated=_has_other_storage(spec, claim) or _needs_other_url_or_node(spec, claim),
         is_too_small=to_integer(capacity) < to_integer(spec.storage_size),
     )
 
@@ -36,7 +36,8 @@ def _has_other_storage(spec: ClusterSpec, claim: Any) -> bool:
     wanted_bytes = to_integer(spec.storage_size)
     if requested_bytes < wanted_bytes:
         return True
-    # A larger volume does no harm, but a claim that is too large may never get one.
+    # A claim that is too large is outdated only while it is unbound, because it may never get a
+    # volume. A larger volume that already exists does no harm.
     if requested_bytes > wanted_bytes and not claim.spec.volumeName:
         return True
     if spec.storage_class is None:
@@ -44,7 +45,7 @@ def _has_other_storage(spec: ClusterSpec, claim: Any) -> bool:
     return bool(claim.spec.storageClassName != spec.storage_class)
 
 
-def _was_made_for_other_pod(spec: ClusterSpec, claim: Any) -> bool:
+def _needs_other_url_or_node(spec: ClusterSpec, claim: Any) -> bool:
     """Whether a member that hasn't joined yet now needs another peer URL or node. Its volume may
     already be tied to the earlier URL or node."""
     if JOINED in claim.metadata.labels:

@@ -22,7 +22,7 @@ from kvserver.operator.objects import Objects, Refused
 from kvserver.operator.pods import is_ready, pod_problem
 from kvserver.operator.spec import ClusterSpec, ContinuousBackup
 
-SETTINGS = "keydeck.dev/settings"
+SETTINGS_DIGEST = "keydeck.dev/settings"
 """The pod's annotation with a digest of its settings and of the versions of its Secrets."""
 METRICS_PORT = 2382
 LAG_SECONDS_MAX = 60
@@ -40,7 +40,7 @@ assert float(found["keydeck_backup_lag_seconds"]) < {LAG_SECONDS_MAX}, "the back
 """
 
 
-def follow_continuous_backup(
+def reconcile_continuous_backup(
     objects: Objects, cluster: Mapping[str, Any], tools_image: str
 ) -> None:
     """Create, replace or delete the cluster's backup pod. Raises `Refused`, and leaves a running
@@ -60,7 +60,10 @@ def follow_continuous_backup(
             _delete_orphans(objects, spec)
             objects.create(wanted)
         return
-    is_current = pod.metadata.annotations[SETTINGS] == wanted["metadata"]["annotations"][SETTINGS]
+    is_current = (
+        pod.metadata.annotations[SETTINGS_DIGEST]
+        == wanted["metadata"]["annotations"][SETTINGS_DIGEST]
+    )
     if not is_current or pod.status.phase in ("Succeeded", "Failed"):
         objects.delete(Pod, name)
 
@@ -121,10 +124,14 @@ def _pod(
             "timeoutSeconds": 10,
         },
     }
-    # kvctl reads certificates and credentials only when it starts.
+    # The digest includes the Secrets' versions, so that a changed Secret replaces the pod. kvctl
+    # reads certificates and credentials only when it starts.
     names = (operator_certificate_name(spec), backup.target.get("s3", {}).get("secret"))
     secrets = [objects.find(Secret, name) for name in names if name]
     versions = [secret.metadata.resourceVersion for secret in secrets if secret is not None]
     digest = hashlib.sha256(json.dumps([pod, versions], sort_keys=True).encode()).hexdigest()
-    pod["metadata"]["annotations"] = {**pod["metadata"]["annotations"], SETTINGS: digest[:16]}
+    pod["metadata"]["annotations"] = {
+        **pod["metadata"]["annotations"],
+        SETTINGS_DIGEST: digest[:16],
+    }
     return pod

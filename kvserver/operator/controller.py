@@ -1,8 +1,8 @@
-"""The operator's threads: one for each EtcdCluster, one for backups and restores.
+"""The operator's threads: one for each EtcdCluster, and one for the backups and restores of each
+namespace.
 
-Watches say which objects have changed; the threads then read everything
-themselves, so a missed change only causes a delay of some seconds.
-"""
+Kubernetes watches only wake the threads. Each thread also runs periodically and reads all of its
+objects again, so a missed event only causes a delay of some seconds."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from prometheus_client import Gauge
 
 from kvserver.client import CallFailed
 from kvserver.observability.logs import Logger
-from kvserver.operator.backups import follow_schedule, take_backup
-from kvserver.operator.continuous_backup import follow_continuous_backup
+from kvserver.operator.backups import reconcile_schedule, take_backup
+from kvserver.operator.continuous_backup import reconcile_continuous_backup
 from kvserver.operator.manifests import CLUSTER, MANAGED, Manifest
 from kvserver.operator.objects import (
     EtcdBackup,
@@ -32,7 +32,7 @@ from kvserver.operator.objects import (
 from kvserver.operator.reconciler import FAILURES, Reconciler, Settings, export_conditions
 from kvserver.operator.restores import restore_cluster
 from kvserver.operator.status import failure_status, timestamp
-from kvserver.operator.tasks import COMPLETED, FAILED, Unfinished, phase_of, pod_name
+from kvserver.operator.tasks import COMPLETED, FAILED, NotCompleted, phase_of, pod_name
 from kvserver.platform.clock import Clock
 
 RETRY_SECONDS = 3.0
@@ -65,14 +65,14 @@ class Controller:
                 threading.Thread(target=self._watch, args=arguments, daemon=True).start()
         while not stopped.wait(LIST_SECONDS):
             try:
-                self._list(namespaces)
+                self._resync_clusters(namespaces)
             except httpx2.HTTPError as error:
-                self._log.warn("the clusters can't be listed", error=str(error))
+                self._log.warn("can't list the EtcdClusters; trying again later", error=str(error))
         self.stop()
 
     def _watch(self, kind: Any, namespace: str, stopped: threading.Event) -> None:
-        """Follow the objects of one kind, beginning with those that exist. The API server selects
-        the operator's own pods, so other pods cost it nothing."""
+        """Watch the objects of one kind, including existing objects, and wake the affected threads.
+        For pods, a label selector limits the watch to the operator's own pods."""
         labels: Any = MANAGED if kind is Pod else None
         while not stopped.is_set():
             try:
@@ -80,7 +80,7 @@ class Controller:
                     self._handle(kind, event, resource)
             except Exception as error:
                 self._log.warn(
-                    "a watch failed; watching again", kind=kind.__name__, error=str(error)
+                    "a Kubernetes watch failed; restarting it", kind=kind.__name__, error=str(error)
                 )
             stopped.wait(RETRY_SECONDS)
 
@@ -96,7 +96,7 @@ class Controller:
         else:
             self.backups_changed(namespace)
 
-    def _list(self, namespaces: Sequence[str]) -> None:
+    def _resync_clusters(self, namespaces: Sequence[str]) -> None:
         """Start and stop the threads of clusters whose creation or deletion was missed."""
         with self._lock:
             known = set(self._loops)
@@ -199,7 +199,7 @@ class Loop:
         earlier."""
         raise NotImplementedError
 
-    def describe(self, error: Exception) -> str:
+    def log_and_describe(self, error: Exception) -> str:
         """Log an error and return its text for a status."""
         if isinstance(error, Refused | CallFailed | httpx2.HTTPError):  # ApiError is an HTTPError
             self._log.warn(
@@ -207,18 +207,20 @@ class Loop:
             )
             return str(error)
         self._log.error("unexpected error", loop=self._thread.name, exc=error)
-        # The error's own text may contain a secret.
+        # The status omits the error's text, because that text may contain a secret.
         return f"Unexpected {type(error).__name__}; see the operator's log"
 
     def failed(self, error: Exception) -> None:
         """Handle an exception raised by `work`."""
-        self.describe(error)
+        self.log_and_describe(error)
 
     def close(self) -> None:
         """Release resources when the thread ends. A hook for subclasses."""
 
 
 class ClusterLoop(Loop):
+    """The thread that reconciles one EtcdCluster."""
+
     def __init__(
         self,
         client: Client,
@@ -243,7 +245,7 @@ class ClusterLoop(Loop):
 
     def failed(self, error: Exception) -> None:
         FAILURES.labels(self._namespace, self._name).inc()
-        text = self.describe(error)
+        text = self.log_and_describe(error)
         with suppress(httpx2.HTTPError):
             if (cluster := self._objects.find(EtcdCluster, self._name)) is not None:
                 status = failure_status(cluster.status or {}, text, self._clock.wall())
@@ -269,27 +271,29 @@ class NamespaceLoop(Loop):
 
     def work(self) -> float:
         for cluster in self._objects.list(EtcdCluster):
-            with self._isolated(cluster, cluster.metadata.name):
-                follow_schedule(self._objects, cluster, self._clock.wall())
-            with self._isolated(cluster, cluster.metadata.name):
-                follow_continuous_backup(self._objects, cluster, self._tools_image)
+            with self._reporting_errors(cluster, cluster.metadata.name):
+                reconcile_schedule(self._objects, cluster, self._clock.wall())
+            with self._reporting_errors(cluster, cluster.metadata.name):
+                reconcile_continuous_backup(self._objects, cluster, self._tools_image)
         for backup in self._objects.list(EtcdBackup):
-            with self._isolated(backup, backup.spec["cluster"]):
+            with self._reporting_errors(backup, backup.spec["cluster"]):
                 self._advance(backup, take_backup)
         for restore in self._objects.list(EtcdRestore):
-            with self._isolated(restore, restore.spec["name"]):
+            with self._reporting_errors(restore, restore.spec["name"]):
                 self._advance(restore, restore_cluster)
         return BACKUP_SECONDS
 
     @contextmanager
-    def _isolated(self, resource: Any, cluster: str) -> Iterator[None]:
-        """Keep an error from affecting other objects, and show it in a request's status. The
-        condition BackupFresh reports a schedule that doesn't work."""
+    def _reporting_errors(self, resource: Any, cluster: str) -> Iterator[None]:
+        """Catch and log an error, so that the other objects are still reconciled.
+
+        If `resource` is an EtcdBackup or an EtcdRestore, its status shows the error. An EtcdCluster
+        reports failing backups in its condition BackupFresh instead."""
         try:
             yield
         except Exception as error:
             FAILURES.labels(self._namespace, cluster).inc()
-            status = {"phase": phase_of(resource), "message": self.describe(error)}
+            status = {"phase": phase_of(resource), "message": self.log_and_describe(error)}
             if not isinstance(resource, EtcdCluster):
                 with suppress(httpx2.HTTPError):
                     self._objects.set_status(type(resource), resource.metadata.name, status)
@@ -301,8 +305,8 @@ class NamespaceLoop(Loop):
             return
         try:
             status = {**step(self._objects, request, self._tools_image), "phase": COMPLETED}
-        except Unfinished as unfinished:
-            status = {"phase": unfinished.phase, "message": str(unfinished)}
+        except NotCompleted as not_completed:
+            status = {"phase": not_completed.phase, "message": str(not_completed)}
         if status["phase"] in (COMPLETED, FAILED):
             status["completed"] = timestamp(self._clock.wall())
         is_stored = status.items() <= (request.status or {}).items()

@@ -21,16 +21,19 @@ RESOURCES = {
     "limits": {"cpu": "1", "memory": "256Mi"},
     "requests": {"cpu": "10m", "memory": "64Mi"},
 }
-"""Small, because nodes and quotas may have no room for another pod of a member's size."""
+"""The resources of the pod that prints the version. They are small, because nodes and quotas may
+have no room for another pod of a member's size."""
 
 
-def judge(name: str, output: str, cluster_version: str) -> Image:
-    """Describe the image `name`, whose `etcd --version` printed `output`. `cluster_version` is the
-    lowest version of the members, or ""."""
+def evaluate_image(name: str, output: str, cluster_version: str) -> Image:
+    """Return which server the image `name` contains, and whether the cluster can change to it.
+
+    `output` is the output of `etcd --version` in that image. `cluster_version` is the lowest
+    version among the members, or "" if that is unknown."""
     version = _VERSION.search(output)
     if version is None or int(version["minor"]) < MINOR_MIN:
         return Image(name, problem=f"it contains neither Keydeck nor etcd 3.{MINOR_MIN} or later")
-    if "Keydeck Version:" in output:  # it can take over a member of any version
+    if "Keydeck Version:" in output:  # Keydeck can take over a member of any version
         return Image(name, program="keydeck")
     target = int(version["minor"])
     current = int(cluster_version.split(".")[1]) if cluster_version else target
@@ -61,7 +64,7 @@ class ImageCheck:
             problem = str(error)
         if spec.image not in self._outputs:
             return Image(spec.image, problem=problem)
-        return judge(spec.image, self._outputs[spec.image], cluster_version)
+        return evaluate_image(spec.image, self._outputs[spec.image], cluster_version)
 
     def cancel(self, spec: ClusterSpec) -> None:
         """Delete the pod of an unfinished check."""
@@ -70,7 +73,8 @@ class ImageCheck:
             self._objects.delete(Pod, pod.metadata.name)
 
     def _advance(self, spec: ClusterSpec) -> str:
-        """Create, read or delete the pod. Return why it doesn't run, or ""."""
+        """Create the pod that prints the version, or read its output and delete it once it has
+        ended. Return the reason why the pod doesn't run, or "" if there is no problem."""
         pod = self._objects.version_pod(spec)
         if pod is None:
             self._start(spec)
@@ -90,5 +94,6 @@ class ImageCheck:
         except ApiError as error:
             if error.status.code not in (*INVALID, FORBIDDEN):
                 raise
-            # The namespace's LimitRange and policies admit the members' resources.
+            # Try again with the members' resources, because the namespace's LimitRange and policies
+            # are known to allow those.
             self._objects.create(manifests.version_pod(spec, spec.resources))

@@ -46,16 +46,17 @@ class LeaderLease:
 
     def wait(self, stopped: threading.Event) -> bool:
         """Wait until this operator acquires the lease. Returns False if `stopped` is set first."""
-        while not self._try_acquire():
+        while not self._try_acquire_or_renew():
             if stopped.wait(self._renew_seconds):
                 return False
         return not stopped.is_set()
 
     def keep_renewing(self, stopped: threading.Event, lost: Callable[[], None]) -> None:
-        """Renew the lease until `stopped` is set. Calls `lost` once if that fails for too long."""
+        """Renew the Lease until `stopped` is set. If the renewals fail for half of the Lease's
+        duration, call `lost` and return."""
         renewed = self._clock.monotonic()
         while not stopped.wait(self._renew_seconds):
-            if self._try_acquire():
+            if self._try_acquire_or_renew():
                 renewed = self._clock.monotonic()
             elif self._clock.monotonic() - renewed > self._lease_seconds / 2:
                 lost()
@@ -71,9 +72,9 @@ class LeaderLease:
                 Lease, NAME, patch, namespace=self._namespace, patch_type=PatchType.MERGE
             )
         except httpx2.HTTPError as error:
-            self._log.warn("the lease can't be released", error=str(error))
+            self._log.warn("can't release the leader election Lease", error=str(error))
 
-    def _try_acquire(self) -> bool:
+    def _try_acquire_or_renew(self) -> bool:
         """Try to acquire or renew the lease; return whether that succeeded. The API server rejects
         the update if another operator has changed the lease meanwhile."""
         self._is_held = False
@@ -87,7 +88,7 @@ class LeaderLease:
                 return False
         except httpx2.HTTPError as error:
             if not isinstance(error, ApiError) or error.status.code != CONFLICT:
-                self._log.warn("the lease can't be renewed", error=str(error))
+                self._log.warn("can't acquire or renew the leader election Lease", error=str(error))
             return False
         self._is_held = True
         return True

@@ -16,7 +16,7 @@ Manifest = dict[str, Any]
 CLUSTER = "keydeck.dev/cluster"
 """The label that holds the cluster's name on each of its Kubernetes objects."""
 MANAGED = {"app.kubernetes.io/managed-by": "keydeck-operator"}
-"""The label of every object that the operator creates. It changes no other objects."""
+"""The label of every object that the operator creates. The operator changes no other objects."""
 JOINED = "keydeck.dev/joined"
 """The label that marks a volume whose member has joined the cluster at some time."""
 LEAVING = "keydeck.dev/leaving"
@@ -26,8 +26,8 @@ RETIRED = "keydeck.dev/retired"
 REMOVED = "removed"
 """The value of the label `RETIRED` after the operator has removed the volume's member."""
 FORMER = "keydeck.dev/former-member"
-"""The label of a volume whose member has left the cluster. It keeps the volume retired, because
-former members could form the old cluster again."""
+"""The label of a volume whose member has left the cluster. Such a volume stays retired even without
+the label `RETIRED`, because former members could form the old cluster again."""
 RECOVERING = "keydeck.dev/recovering"
 """The label for the volume from which a cluster is being recovered."""
 VOTER = "keydeck.dev/voter"
@@ -123,7 +123,8 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
         **initial_annotations(spec, name, start),
         REVISION: template_revision,
     }
-    if template_revision:  # these aren't worth a restart, so they aren't part of the revision
+    # `revision` passes "" to leave these annotations out of its hash: they don't justify a restart.
+    if template_revision:
         metadata["annotations"][IMAGE] = spec.image
         metadata["annotations"]["kubectl.kubernetes.io/default-container"] = SERVER
     if start.forces_new_cluster:
@@ -147,7 +148,7 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
         "kind": "Pod",
         "metadata": metadata,
         "spec": {
-            "affinity": _spread(spec),
+            "affinity": _default_anti_affinity(spec),
             **_placement(spec),
             "hostname": name,
             "subdomain": spec.name,
@@ -163,8 +164,10 @@ def pod(spec: ClusterSpec, name: str, start: Start, template_revision: str) -> M
 
 
 def initial_annotations(spec: ClusterSpec, name: str, start: Start) -> dict[str, str]:
-    """Return the annotations that decide what a member does if it starts without data. An existing
-    cluster without other members can't be joined, so by default the member fails."""
+    """Return the annotations that decide what a member does if it starts without data.
+
+    With a default `Start`, they tell the member to join an existing cluster, but name no peers. The
+    member then fails to start, as intended."""
     urls = (f"{member}={spec.peer_url(member)}" for member in sorted({name, *start.peers}))
     state = "new" if start.is_new_cluster else "existing"
     return {INITIAL_CLUSTER: ",".join(urls), INITIAL_STATE: state}
@@ -213,8 +216,8 @@ def task_labels(spec: ClusterSpec, task: str) -> dict[str, str]:
 
 
 def task_placement(spec: ClusterSpec) -> Manifest:
-    """Return the fields of `podTemplate` for a pod that isn't a member: all but the rules that keep
-    members apart, which could leave no node for it."""
+    """Return the fields of `podTemplate` that apply to a task's pod. The rules that keep members on
+    different nodes are omitted, because they could leave no node for the task."""
     fields = _placement(spec)
     fields.pop("topologySpreadConstraints", None)
     return {**fields, "affinity": {"nodeAffinity": fields.get("affinity", {}).get("nodeAffinity")}}
@@ -224,19 +227,19 @@ def _placement(spec: ClusterSpec) -> Manifest:
     """Return the fields of `podTemplate` that are copied into a member's pod."""
     other = ("labels", "annotations", "resources")
     fields = {key: value for key, value in spec.pod_template.items() if key not in other}
-    return {"securityContext": POD_SECURITY, **_ignoring_tasks(fields)}
+    return {"securityContext": POD_SECURITY, **_excluding_task_pods(fields)}
 
 
-def _ignoring_tasks(rules: Any) -> Any:
+def _excluding_task_pods(rules: Any) -> Any:
     """Return a copy of scheduling rules whose selectors exclude the pods of tasks.
 
     These pods have the template's labels too. A member's anti-affinity would therefore keep them
     off the member's node."""
     if isinstance(rules, list):
-        return [_ignoring_tasks(rule) for rule in rules]
+        return [_excluding_task_pods(rule) for rule in rules]
     if not isinstance(rules, dict):
         return rules
-    copy = {key: _ignoring_tasks(value) for key, value in rules.items()}
+    copy = {key: _excluding_task_pods(value) for key, value in rules.items()}
     selector = copy.get("labelSelector")  # the CRD doesn't check its form
     if isinstance(selector, dict):
         expressions = selector.get("matchExpressions") or []
@@ -298,12 +301,14 @@ def _server(spec: ClusterSpec, name: str, start: Start) -> Manifest:
         "initial-cluster-state": "$(INITIAL_STATE)",
         "initial-cluster-token": spec.uid,
     }
-    # etcd 3.5 would refuse the next two flags. They are passed as variables, which it ignores.
+    # The next two options are passed as environment variables, because etcd 3.5 rejects unknown
+    # flags but ignores unknown variables.
     gates = "InitialCorruptCheck=true"
     if more_gates := flags.pop("feature-gates", ""):
         gates += f",{more_gates}"
-    # Peers would reject a new pod until DNS has its address, so it couldn't join or compare its
-    # data. They still require a certificate of the peer CA, which only members have.
+    # Skip the DNS check of peer certificates. With that check, peers reject a new pod until DNS has
+    # its address, so the pod couldn't join or compare its data. Peers still require a certificate
+    # of the peer CA, which only members have.
     skips_lookup = flags.pop("peer-skip-client-san-verification", "true")
     mounts = []
     if spec.has_tls:
@@ -359,7 +364,7 @@ def _from_annotation(variable: str, annotation: str) -> Manifest:
     return {"name": variable, "valueFrom": source}
 
 
-def _spread(spec: ClusterSpec) -> Manifest:
+def _default_anti_affinity(spec: ClusterSpec) -> Manifest:
     """Return scheduling rules that spread members over nodes and zones (spec/operator.md R9)."""
     selector = {"matchLabels": {CLUSTER: spec.name}}
     weights = {"kubernetes.io/hostname": 100, "topology.kubernetes.io/zone": 50}
@@ -384,15 +389,16 @@ def shared_objects(spec: ClusterSpec, voters: int, selected: Iterable[str]) -> l
         "selector": {CLUSTER: spec.name, VOTER: "true"},
         "ports": [_port("client", CLIENT_PORT)],
     }
-    # A cluster that grows, or replaces a member, briefly has no voter to spare. A cluster that
-    # is meant to stay that small must not block the draining of its nodes.
+    # Allow no eviction while a cluster has fewer than three voters only temporarily. A cluster that
+    # is meant to stay that small allows one eviction, so that its nodes can be drained.
     is_growing = voters < FAULT_TOLERANT_MIN <= spec.replicas
     budget = {
         "minAvailable": voters if is_growing else max(voters - 1, 0),
         "selector": {"matchLabels": clients["selector"]},
     }
     disruption = _object(spec, "policy/v1", "PodDisruptionBudget", spec.name, budget)
-    # Kubernetes counts the pods again when the budget changes, but not when one loses the label.
+    # List the pods in an annotation, so that the budget changes when they do. Kubernetes counts the
+    # pods again when the budget changes, but not when a pod loses its label.
     disruption["metadata"]["annotations"] = {"keydeck.dev/pods": ",".join(sorted(selected))}
     return [
         _object(spec, "v1", "Service", spec.name, peers),
@@ -417,8 +423,8 @@ def password_record_name(spec: ClusterSpec) -> str:
 
 def secret(spec: ClusterSpec, name: str, content: Mapping[str, bytes], kind: str) -> Manifest:
     data = {key: b64encode(value).decode() for key, value in content.items()}
-    # These are retained with the volumes, so that the clients' certificates and root's current
-    # password stay valid if the EtcdCluster is created again.
+    # Like the volumes, these two Secrets outlive the EtcdCluster, so that the clients' certificates
+    # and root's current password stay valid if the EtcdCluster is created again.
     is_retained = name in (authority_name(spec), password_record_name(spec))
     metadata = _meta(spec, name, is_owned=not is_retained)
     return {"apiVersion": "v1", "kind": "Secret", "type": kind, "metadata": metadata, "data": data}

@@ -31,8 +31,10 @@ class Report:
         return [row.member.status for row in self.health.rows if row.member.status]
 
     def version(self, last: str) -> str:
-        """Return the lowest version among the members, which determines the allowed images. A
-        member that doesn't respond may still have `last`, the previous result."""
+        """Return the lowest version among the members, which determines the allowed images.
+
+        `last` is the previous result. It counts too if a member doesn't respond, because that
+        member may still run this version."""
         versions = [status.version for status in self.statuses]
         if last and len(versions) < len(self.health.rows):
             versions.append(last)
@@ -74,8 +76,8 @@ class Members:
         return self._observer.observe(CALL_SECONDS)
 
     def leaders(self, names: Iterable[str]) -> tuple[str, ...]:
-        """Return those of the members whose metrics say that they lead. This includes members
-        that are missing from the member list."""
+        """Return the members among `names` whose metrics say that they are the leader. This also
+        works for members that are missing from the member list."""
         leaders = []
         for name in sorted(self._endpoints.keys() & names):
             with suppress(OSError):

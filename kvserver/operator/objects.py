@@ -63,9 +63,11 @@ class Objects:
         return self._of_cluster(spec, PersistentVolumeClaim)
 
     def _of_cluster(self, spec: ClusterSpec, kind: Any) -> dict[str, Any]:
-        """Return a cluster's objects by name, except those that Kubernetes is about to delete with
-        an earlier EtcdCluster of the same name. A pod that is already terminating is included,
-        because it can keep its name and volume for a long time."""
+        """Return a cluster's objects of one kind, by name.
+
+        Objects of an earlier EtcdCluster with the same name are omitted, because Kubernetes is
+        about to delete them. That cluster's terminating pods are included, because such a pod can
+        keep its name and volume for a long time."""
         return {
             resource.metadata.name: resource
             for resource in self.list(kind, {CLUSTER: spec.name, **MANAGED})
@@ -74,8 +76,10 @@ class Objects:
         }
 
     def secret(self, spec: ClusterSpec, name: str) -> dict[str, bytes]:
-        """Return the content of a Secret; empty unless it has the cluster's label. Otherwise a user
-        who may create an EtcdCluster could have any Secret sent to an image of their choice."""
+        """Return the content of a Secret, or {} if it is missing or lacks the cluster's label.
+
+        Without the label check, a user who may create an EtcdCluster could have any Secret sent to
+        an image of their choice."""
         secret = self.find(Secret, name)
         if secret is None or labels_of(secret).get(CLUSTER) != spec.name:
             return {}
@@ -120,7 +124,7 @@ class Objects:
         except ApiError as error:
             if error.status.code != CONFLICT:
                 raise
-            self._refuse_foreign(type(resource), manifest["metadata"])
+            self._find_and_check_owner(type(resource), manifest["metadata"])
 
     def dry_run(self, manifest: Manifest) -> Any:
         """Return an object as the API server would create it, with its defaults."""
@@ -133,7 +137,7 @@ class Objects:
         resource = _resource(manifest)
         for attempts_left in reversed(range(APPLY_ATTEMPTS)):
             metadata = dict(manifest["metadata"])
-            existing = self._refuse_foreign(type(resource), metadata)
+            existing = self._find_and_check_owner(type(resource), metadata)
             if existing is not None:
                 metadata["resourceVersion"] = existing.metadata.resourceVersion
                 for owner in metadata.get("ownerReferences", ()):
@@ -147,14 +151,16 @@ class Objects:
                     raise
 
     def _check_adoption(self, existing: Any, owner: Mapping[str, Any]) -> None:
-        """Raise `Refused` if `existing` would get a deleted owner, as after `--cascade=orphan`.
-        Kubernetes would then delete it."""
+        """Raise `Refused` if `owner` is a new owner of the object `existing`, and has been deleted.
+
+        This happens after `kubectl delete --cascade=orphan`. If the object got that owner again,
+        Kubernetes would delete the object."""
         if owner["uid"] not in _cluster_owners(existing):
             metadata = (self.find(EtcdCluster, owner["name"]) or {}).get("metadata", {})
             if metadata.get("uid") != owner["uid"] or metadata.get("deletionTimestamp"):
                 raise Refused(f"EtcdCluster {owner['name']} has been deleted")
 
-    def _refuse_foreign(self, kind: Any, metadata: Manifest) -> Any | None:
+    def _find_and_check_owner(self, kind: Any, metadata: Manifest) -> Any | None:
         """Return the existing object, or None. Raises `Refused` if the object has another owner."""
         existing = self.find(kind, metadata["name"])
         if existing is not None and not _belongs_to(
@@ -230,8 +236,10 @@ class Objects:
 
 
 def _resource(manifest: Manifest) -> Any:
-    """Convert a manifest for lightkube. The CRD doesn't check all of `podTemplate`, so this can
-    fail before the API server is asked; it then raises the server's error for an invalid object."""
+    """Convert a manifest to a lightkube object.
+
+    Raises `ApiError`, as the API server would, if the manifest is invalid. That is possible because
+    the CRD doesn't check all of `podTemplate`."""
     try:
         return from_dict(manifest)
     except ValueError as error:

@@ -82,13 +82,13 @@ class ClusterObserver:
         members = tuple(_member(spec, health, row, since, now) for row in health.rows)
         is_formed = bool(last.get("formed")) or any(map(_has_cluster_data, all_instances))
         is_down = shows_no_quorum(health, any(is_ready(pod) for pod in pods.values()))
-        foreign_url = _foreign_url(spec, all_instances, volumes)
+        foreign_url = _foreign_peer_url(spec, all_instances, volumes)
         is_outage = is_down and is_formed and spec.replicas > 0 and not foreign_url
         has_auth = report is not None and report.has_auth
         alarmed = {alarm.member_id for alarm in health.alarms}
         ready = {name for name, pod in pods.items() if is_ready(pod)}
         with_leader = {member.name for member in members if report and member.leader}
-        is_unclear = len(ready) > 1 and not ready <= with_leader
+        may_have_other_leader = len(ready) > 1 and not ready <= with_leader
         known_ids = {0, *(member.id for member in members)}
         if not report and not problem:
             problem = problem_text(health)
@@ -103,7 +103,7 @@ class ClusterObserver:
             members=members if report else None,
             known_voters=frozenset(member.name for member in members if not member.is_learner),
             leader=health.leader.id if report and health.leader else 0,
-            leaders=self.members.leaders(ready) if self.members and is_unclear else (),
+            leaders=self.members.leaders(ready) if self.members and may_have_other_leader else (),
             problem="" if report else problem,
             outage=self._outage.observe(is_outage, self._clock.monotonic()),
             foreign_url=foreign_url,
@@ -112,7 +112,7 @@ class ClusterObserver:
             stale_alarms=tuple(sorted(alarmed - known_ids)),
             replace_after_seconds=spec.replace_after_seconds,
             recovery=spec.recovery,
-            missing=root_password.problem(spec, password),
+            missing_secret=root_password.problem(spec, password),
             wants_auth=bool(spec.root_secret) and not has_auth,
             wants_new_password=is_new_password,
         )
@@ -121,13 +121,16 @@ class ClusterObserver:
         return ObservedCluster(state, health, report, pods, volumes, password)
 
     def is_current(self, spec: ClusterSpec, observed: ObservedCluster) -> bool:
-        """Whether a step may still rely on an observation (spec/operator.md R2)."""
+        """Whether the spec, the pods and the volumes are still as they were `observed`, so that a
+        step that was planned from them is still valid (spec/operator.md R2)."""
         cluster = self._objects.find(EtcdCluster, spec.name)
         if not cluster or ClusterSpec.parse(cluster, spec.tools_image) != spec:
             return False
         pods = self._objects.pods(spec)
         volumes = self._objects.volumes(spec)
-        return _essentials(pods, volumes) == _essentials(observed.pods, observed.volumes)
+        return _facts_to_recheck(pods, volumes) == _facts_to_recheck(
+            observed.pods, observed.volumes
+        )
 
     def _diagnose(
         self,
@@ -136,7 +139,10 @@ class ClusterObserver:
         all_instances: Sequence[Instance],
         last: Mapping[str, Any],
     ) -> tuple[Health, Report | None, str]:
-        """Return the diagnosis, the report if there is one, and the error of a refused request."""
+        """Query the members, and return their health, a `Report` and an error message.
+
+        The report is None if the member list couldn't be read. The message is "" unless the
+        operator lacks its certificate or the members refuse its requests."""
         current = [instance for instance in all_instances if not instance.is_retired]
         names = (instance.name for instance in current if instance.has_joined or instance.pod)
         known = known_members(spec, last, names)
@@ -189,7 +195,7 @@ class ClusterObserver:
         return bool(node) and self._objects.is_node_gone(node)
 
 
-def _essentials(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
+def _facts_to_recheck(pods: Mapping[str, Any], volumes: Mapping[str, Any]) -> object:
     """Return the facts that must not change between an observation and its step."""
     return (
         {name: (pod.metadata.uid, is_ready(pod)) for name, pod in pods.items()},
@@ -210,7 +216,7 @@ def _has_cluster_data(instance: Instance) -> bool:
     return instance.has_joined and (instance.has_volume or runs)
 
 
-def _foreign_url(
+def _foreign_peer_url(
     spec: ClusterSpec, all_instances: Sequence[Instance], volumes: Mapping[str, Any]
 ) -> str:
     """Return a peer URL that a volume records and that doesn't match the spec, or ""."""

@@ -13,9 +13,10 @@ GAP_SECONDS_MAX = 60.0
 
 
 def shows_no_quorum(health: Health, has_ready_pod: bool) -> bool:
-    """Whether one observation is evidence of a lost quorum. A ready pod is evidence against it,
-    because its probe is a linearizable read. A leader proves nothing, because it may be unable to
-    commit."""
+    """Whether one observation suggests that the cluster has no quorum.
+
+    A ready pod shows that there is a quorum, because the readiness probe is a linearizable read.
+    Having a leader doesn't show that, because the leader may be unable to commit."""
     return not (health.has_quorum or has_ready_pod)
 
 
@@ -27,15 +28,16 @@ class Outage:
 
     def __init__(self) -> None:
         self._id = ""
-        self._began = 0.0
-        self._seen = 0.0
+        self._began_at = 0.0
+        self._last_observed_at = 0.0
 
     def observe(self, has_evidence: bool, monotonic: float) -> str:
-        """Record an observation. Return the outage's ID once it has lasted, otherwise ""."""
+        """Record whether the quorum seems to be lost at the time `monotonic`. Return the outage's
+        ID if the outage has lasted for `QUORUM_LOST_SECONDS`, otherwise ""."""
         if not has_evidence:
             self._id = ""
-        elif not self._id or monotonic - self._seen > GAP_SECONDS_MAX:
+        elif not self._id or monotonic - self._last_observed_at > GAP_SECONDS_MAX:
             self._id = f"outage-{secrets.token_hex(4)}"
-            self._began = monotonic
-        self._seen = monotonic
-        return self._id if monotonic - self._began >= QUORUM_LOST_SECONDS else ""
+            self._began_at = monotonic
+        self._last_observed_at = monotonic
+        return self._id if monotonic - self._began_at >= QUORUM_LOST_SECONDS else ""

@@ -46,7 +46,7 @@ VOLUME_GONE = "its volume is gone"
 DATA_DIFFERS = "These members have stopped, because their data differs from that of another: "
 INCONSISTENT = "found data inconsistency with peers"
 """The error of Keydeck and etcd if the feature InitialCorruptCheck stops a member."""
-UNLISTED = -1
+UNKNOWN_LEADER_ID = -1
 """Stands for the unknown leader of members that aren't in the member list."""
 
 
@@ -55,21 +55,24 @@ def plan(state: ClusterState) -> Step:
     if state.is_paused:
         is_down = not all(
             state.is_ready(instance.name) and instance.name in serving(state)
-            for instance in _expected(state)
+            for instance in _expected_members(state)
         )
         return Wait(
             "Paused: the operator changes nothing until spec.paused is false", is_problem=is_down
         )
     if state.replicas == 0:
         return _scale_to_zero(state)
-    if state.foreign_url:  # a copy would take part in the original cluster
+    # Run no member on a copied volume, because that member would take part in the original cluster.
+    if state.foreign_url:
         text = (
             f"a volume belongs to the member {state.foreign_url}. To change the namespace or"
             " tls.mode, restore a backup"
         )
-        return _stop(state, text) or Wait(f"No member is started, because {text}", is_problem=True)
+        return _stop_all_pods(state, text) or Wait(
+            f"No member is started, because {text}", is_problem=True
+        )
     if not state.is_formed:
-        return _form(state)
+        return _bootstrap(state)
     for rule in RULES:
         step = rule(state)
         if step is not None:
@@ -89,23 +92,25 @@ def _scale_to_zero(state: ClusterState) -> Step:
         return Wait(
             f"{text}. Raise spec.replicas until these members are replaced", is_problem=True
         )
-    return _stop(state, "spec.replicas is 0") or Step()
+    return _stop_all_pods(state, "spec.replicas is 0") or Step()
 
 
 def disagreement(state: ClusterState) -> str:
-    """Return the evidence that the members form more than one cluster, or that the member list is
-    not the one that the operator has made; "" if there is none (spec/operator.md R17)."""
+    """Return a message if the members may have split into several clusters, otherwise "".
+
+    The signs are several leaders, different data, or a member list that contradicts the operator's
+    own changes (spec/operator.md R17)."""
     if len(state.leaders) > 1:
         return f"Several members claim to be the leader ({', '.join(state.leaders)})"
     if state.members is None:
         pod = state.recovering.pod if state.recovering else None
         if pod is not None and pod.forces_new_cluster:  # the recovery ends the disagreement
             return ""
-        return _different_data(state) or state.last_disagreement
+        return _different_data_message(state) or state.last_disagreement
     if state.recovering:
         return ""
     listed = {member.name for member in state.members}
-    absent = [instance.name for instance in _expected(state) if instance.name not in listed]
+    absent = [instance.name for instance in _expected_members(state) if instance.name not in listed]
     removed = [
         instance.name
         for instance in state.instances
@@ -120,14 +125,18 @@ def disagreement(state: ClusterState) -> str:
         names = {member.id: member.name for member in state.members}
         pairs = (f"{member.name}: {names.get(member.leader, 'unknown')}" for member in with_leader)
         return f"The members report different leaders ({', '.join(pairs)})"
-    return _different_data(state)
+    return _different_data_message(state)
 
 
-def _different_data(state: ClusterState) -> str:
-    # A new pod hasn't exited yet, so a member stays named until it is ready or retired.
+def _different_data_message(state: ClusterState) -> str:
+    """Return a message that names the members that stopped because their data differs, or ""."""
+    # Keep the members of the previous message until they are ready or retired, because a restarted
+    # pod shows no error until it exits again.
     _, _, last_names = state.last_disagreement.partition(DATA_DIFFERS)
     named = last_names.split(", ")
-    unready = (instance for instance in _expected(state) if not state.is_ready(instance.name))
+    unready = (
+        instance for instance in _expected_members(state) if not state.is_ready(instance.name)
+    )
     stopped = []
     for instance in unready:
         problem = instance.pod.problem if instance.pod else ""
@@ -162,7 +171,7 @@ def serving(state: ClusterState) -> set[str]:
             names -= set(state.leaders)
     elif disagreement(state):
         names = _majority_group(state)
-    elif _secure(state) == EnableAuth() and not any(pod.has_clients for pod in pods.values()):
+    elif _update_auth(state) == EnableAuth() and not any(pod.has_clients for pod in pods.values()):
         names = set()  # as after the restore of data that has no authentication
     else:
         names = {member.name for member in state.voters if member.is_healthy}
@@ -172,8 +181,8 @@ def serving(state: ClusterState) -> set[str]:
 def _majority_group(state: ClusterState) -> set[str]:
     """Group the voters by their leader, and return the group that has a majority, if any. Ready
     members that are missing from the member list count as one group."""
-    expected = {instance.name for instance in _expected(state)}
-    leader_of = {name: UNLISTED for name in expected if state.is_ready(name)}
+    expected = {instance.name for instance in _expected_members(state)}
+    leader_of = {name: UNKNOWN_LEADER_ID for name in expected if state.is_ready(name)}
     for member in state.members or ():
         leader_of[member.name] = 0 if member.is_learner else member.leader
     learners = {learner.name for learner in state.learners}
@@ -183,15 +192,17 @@ def _majority_group(state: ClusterState) -> set[str]:
     return {name for name, leader in leader_of.items() if leader and sizes[leader] >= majority}
 
 
-def _expected(state: ClusterState) -> list[Instance]:
+def _expected_members(state: ClusterState) -> list[Instance]:
     """Return the members that must be in the member list, according to their volumes."""
     joined = (instance for instance in state.instances if instance.has_joined and instance.has_data)
     return [instance for instance in joined if not (instance.is_leaving or instance.is_retired)]
 
 
-def _form(state: ClusterState) -> Step:
-    """Return the next step in bootstrapping a cluster's first member (spec/operator.md R3). It has
-    no clients yet, so it follows a changed spec at once, with a new volume if necessary."""
+def _bootstrap(state: ClusterState) -> Step:
+    """Return the next step in starting a new cluster's first member (spec/operator.md R3).
+
+    The cluster has no clients yet, so a change of the spec is applied at once, with a new volume if
+    necessary."""
     for instance in state.instances:
         if instance.pod and not instance.pod.is_terminating and not _is_unused(instance):
             return StopPod(instance.name, "the cluster starts on another volume")
@@ -204,26 +215,26 @@ def _form(state: ClusterState) -> Step:
     if first.pod is None:
         return _start(state, first, founds_cluster=True) or _wait_for_image(state)
     if state.is_healthy(first.name):
-        if state.wants_auth and state.missing:
-            return Wait(state.missing, is_problem=True)
-        return _secure(state) or NoteFormed(first.name)
+        if state.wants_auth and state.missing_secret:
+            return Wait(state.missing_secret, is_problem=True)
+        return _update_auth(state) or NoteFormed(first.name)
     is_outdated = first.pod.revision != state.revision and not first.pod.is_terminating
     if is_outdated and state.image.is_usable:
         return UpdatePod(first.name)
-    text = f"Waiting for {first.name}, the first member{_missing_volume(first)}"
+    text = f"Waiting for {first.name}, the first member{_missing_volume_note(first)}"
     if step := _restart(state, first):
         return step
     return Wait(text, is_problem=is_failing(state, first) or bool(first.pod.problem))
 
 
-def _missing_volume(instance: Instance | None) -> str:
+def _missing_volume_note(instance: Instance | None) -> str:
     """Return a sentence to append to a message if a member's claim is unbound, otherwise ""."""
     if instance is None or instance.claim.is_bound:
         return ""
     return f". It has no volume yet, and asks for {instance.claim.request}"
 
 
-def _stop(state: ClusterState, reason: str) -> Step | None:
+def _stop_all_pods(state: ClusterState, reason: str) -> Step | None:
     """Return the next step in stopping a cluster: pods are deleted, volumes are kept."""
     for instance in state.instances:
         if instance.pod and not instance.pod.is_terminating:
@@ -262,7 +273,7 @@ def _is_overdue(instance: Instance) -> bool:
     return instance.pod is not None and instance.pod.is_overdue
 
 
-def _is_between_pods(instance: Instance) -> bool:
+def _awaits_updated_pod(instance: Instance) -> bool:
     """Whether a member has no pod, and its next pod will get the spec's settings."""
     return instance.pod is None and not instance.settings
 
@@ -277,7 +288,7 @@ def _recover(state: ClusterState) -> Step | None:
     chosen = state.recovering
     for instance in state.instances:
         if instance.is_recovering and instance is not chosen:
-            # Otherwise, this recovery would resume if the volume returned.
+            # Cancel the recovery, so that it doesn't resume if the volume returns.
             return CancelRecovery(instance.name, "its volume is retired or gone")
     if chosen is None:
         if state.recovery is None or recovery_refusal(state):
@@ -293,7 +304,8 @@ def _recover(state: ClusterState) -> Step | None:
         return _start(state, chosen, forces_new_cluster=True) or _wait_for_image(state)
     if pod.forces_new_cluster and [member.name for member in state.members or ()] == [name]:
         return NoteRecovered(name)
-    # Its data may already be that of a separate cluster, so it can't return to the others.
+    # Keep waiting for the chosen member. It can't rejoin the other members, because its data may
+    # already describe a separate cluster.
     text = (
         f"Waiting for {name} to start as the only member. To continue without it, give its"
         f" PersistentVolumeClaim the label {RETIRED}=true"
@@ -313,8 +325,9 @@ def _stop_for_recovery(state: ClusterState, name: str) -> Step | None:
     return Wait("Waiting for the pods to end") if is_ending else None
 
 
-def _hold(state: ClusterState) -> Step | None:
-    """While the members disagree, only start their pods again (spec/operator.md R17)."""
+def _hold_during_disagreement(state: ClusterState) -> Step | None:
+    """If the members disagree, return a step that restarts a pod, or else a `Wait`. This keeps the
+    later rules from changing the cluster (spec/operator.md R17)."""
     if state.members is None and len(state.leaders) < 2:
         return None
     why = disagreement(state)
@@ -343,7 +356,8 @@ def _start_pods(state: ClusterState) -> Step | None:
             if pod.is_terminating:
                 return Wait(f"Waiting for the pod of {instance.name} to end")
             return StopPod(instance.name, "it starts again without --force-new-cluster")
-        # Without a quorum, the pod may be all that keeps the last copy on a deleted volume.
+        # Keep an ended pod if its volume is being deleted and there is no quorum. Only the pod
+        # delays that deletion, and the volume may have the last copy of the data.
         elif pod.has_ended and not pod.is_terminating and (instance.has_volume or state.members):
             return _restart(state, instance)
     return None
@@ -379,14 +393,15 @@ def _restart(state: ClusterState, instance: Instance | None) -> Step | None:
         if _is_live(state, instance.name):
             may_update = _may_update_live(state, instance, pod)
         else:
-            may_update = _may_update(state, pod)
+            may_update = _may_update_unready(state, pod)
         if may_update:
             return UpdatePod(instance.name)
     return StopPod(instance.name, f"it has ended ({pod.problem})") if pod.has_ended else None
 
 
 def _is_live(state: ClusterState, name: str) -> bool:
-    """Whether the quorum may depend on a member, even if it doesn't work."""
+    """Whether a member's pod is ready or the member is healthy. In either case, the quorum may
+    depend on the member."""
     return state.is_ready(name) or state.is_healthy(name)
 
 
@@ -400,14 +415,16 @@ def _may_update_live(state: ClusterState, instance: Instance, pod: Pod) -> bool:
         return False
     if instance.ready_revision == pod.revision:
         return _is_only_failing_voter(state, instance.name, pod)
-    # The others aren't waited for if there is no quorum to protect. That also happens when the
-    # status was lost, and a learner that can't start counts as a voter.
+    # Update at once if there is no quorum to protect. The quorum also seems to be missing if the
+    # EtcdCluster's status was lost, because a learner that can't start then counts as a voter.
     majority = quorum(len(state.known_voters))
     live = {name for name in state.known_voters if _is_live(state, name)}
     if len(live) < majority:
         return True
-    # A lost member can't be replaced before this one works, so it isn't waited for.
-    staying = {other.name for other in _expected(state) if other.image and not _is_overdue(other)}
+    # Don't wait for lost members, because they can't be replaced until this member works.
+    staying = {
+        other.name for other in _expected_members(state) if other.image and not _is_overdue(other)
+    }
     others = staying & (state.known_voters - {instance.name})
     needed = 0 if state.recovering else min(len(others), majority)
     return len(others & live) >= needed
@@ -427,21 +444,24 @@ def _is_only_failing_voter(state: ClusterState, name: str, pod: Pod) -> bool:
     return True
 
 
-def _may_update(state: ClusterState, pod: Pod) -> bool:
+def _may_update_unready(state: ClusterState, pod: Pod) -> bool:
     """Whether to give the spec's settings to an unready pod (spec/operator.md R8).
 
-    Untried settings replace settings that have worked only on failing pods, and only on as many
-    pods as are needed to try them."""
-    # A learner proves nothing, because it can't start without a quorum.
+    If the pod's settings have worked before and the spec's settings haven't, only failing pods are
+    updated, and only as many as are needed to test the new settings."""
+    # Only voters can test the settings, because a learner can't start without a quorum.
     names = {state.recovering.name} if state.recovering else state.known_voters
     voters = [
-        instance for instance in _expected(state) if instance.name in names and instance.image
+        instance
+        for instance in _expected_members(state)
+        if instance.name in names and instance.image
     ]
-    if any(_is_between_pods(voter) for voter in voters):
+    if any(_awaits_updated_pod(voter) for voter in voters):
         return False  # the API server may be rejecting the pod of the last update
     if not state.has_worked(pod.revision) or state.has_worked(state.revision):
         return pod.is_stuck or bool(pod.problem)
-    if any(member.is_corrupt for member in state.voters):  # no pod is ready, so no trial ends
+    # Don't wait for a test of the settings during a CORRUPT alarm, because no pod becomes ready.
+    if any(member.is_corrupt for member in state.voters):
         return bool(pod.problem)
     if not pod.problem:
         return False
@@ -459,7 +479,8 @@ def _may_update(state: ClusterState, pod: Pod) -> bool:
 def _tries_new_settings(state: ClusterState, voter: Instance) -> bool:
     """Whether a voter's pod has the spec's settings, or is being stopped to get them."""
     pod = voter.pod
-    # A member that has never worked may be a learner, which counts as a voter without the status.
+    # Ignore a member that has never worked, because it may be a learner. Learners are mistaken for
+    # voters if the EtcdCluster's status was lost.
     if pod is None or not voter.ready_revision:
         return False
     return pod.revision == state.revision or (pod.is_terminating and not voter.settings)
@@ -472,7 +493,7 @@ def _wait_for_image(state: ClusterState) -> Wait:
     return Wait(f"Checking image {image.name}")
 
 
-def _need_quorum(state: ClusterState) -> Step | None:
+def _handle_missing_quorum(state: ClusterState) -> Step | None:
     """Return the operator's next step if it can't read the member list, otherwise None. The step
     replaces a pod that fails and is outdated; if there is no such pod, it waits
     (spec/operator.md R7)."""
@@ -486,14 +507,15 @@ def _need_quorum(state: ClusterState) -> Step | None:
     return Wait(state.problem, is_problem=True)
 
 
-def _secure(state: ClusterState) -> Step | None:
-    if state.wants_auth and not state.missing:
+def _update_auth(state: ClusterState) -> Step | None:
+    if state.wants_auth and not state.missing_secret:
         return EnableAuth()
     return ChangePassword() if state.wants_new_password else None
 
 
 def _require_data(state: ClusterState) -> Step | None:
-    """Return a step that ends a member's first start, before it votes or serves clients."""
+    """Return a step that forbids a new member to start without data, once the member has caught up.
+    This happens before the member votes or serves clients."""
     for member in state.members or ():
         instance = state.instance(member.name)
         is_first = instance and instance.pod and instance.pod.may_start_empty
@@ -503,7 +525,8 @@ def _require_data(state: ClusterState) -> Step | None:
 
 
 def _clean_up(state: ClusterState) -> Step | None:
-    """Return a step that follows a change of the member list (spec/operator.md R5)."""
+    """Return a step that updates alarms, volume labels or pods to match the member list
+    (spec/operator.md R5)."""
     if state.stale_alarms:
         return DisarmAlarm(state.stale_alarms[0])
     members = {member.name for member in state.members or ()}
@@ -522,45 +545,52 @@ def _clean_up(state: ClusterState) -> Step | None:
     return None
 
 
-def loss(state: ClusterState, member: Member) -> str:
+def replacement_reason(state: ClusterState, member: Member) -> str:
     """Return why a member must be replaced if it stays as it is, or "" (spec/operator.md R6)."""
     instance = state.instance(member.name)
     if instance is None or not instance.has_data:
         return VOLUME_GONE
     if instance.is_retired:
         return "its volume is retired"
-    return "its pod doesn't end" if _is_overdue(instance) else ""
+    return "its pod is stuck terminating" if _is_overdue(instance) else ""
 
 
 def lost_since(state: ClusterState, before: Mapping[str, float]) -> Mapping[str, float]:
-    """Return `ClusterState.lost_since`, given its value in the previous observation."""
+    """Return the Unix time at which each lost voter was first seen to be lost, by member name.
+    `before` is the result for the previous observation."""
     if state.members is None:
         return before
-    lost = (member.name for member in state.voters if not member.is_healthy and loss(state, member))
+    lost = (
+        member.name
+        for member in state.voters
+        if not member.is_healthy and replacement_reason(state, member)
+    )
     return {name: before.get(name, state.now) for name in lost}
 
 
 def _replace_lost(state: ClusterState) -> Step | None:
     """Return a step that removes a lost member, after a delay. `_scale` then adds a new member
     (spec/operator.md R6)."""
-    for member in sorted(state.voters, key=lambda member: _votes(state, member)):
+    for member in sorted(state.voters, key=lambda member: _takes_part_in_quorum(state, member)):
         since = state.lost_since.get(member.name)
         if since is not None and state.now - since >= state.replace_after_seconds:
             for learner in state.learners:
-                if not learner.is_healthy:  # it can only join with the list it was started with
+                # Remove the learner first, because it can't join once the member list differs from
+                # the list that it was started with.
+                if not learner.is_healthy:
                     return RemoveMember(
                         learner.name, learner.id, "a lost voter must be removed first"
                     )
-            return _remove(state, member, loss(state, member))
+            return _remove(state, member, replacement_reason(state, member))
     return None
 
 
-def _join(state: ClusterState) -> Step | None:
+def _advance_learner(state: ClusterState) -> Step | None:
     """Return a step that promotes or removes a learner (spec/operator.md R3, R5)."""
     for learner in state.learners:
-        if why := loss(state, learner):
+        if why := replacement_reason(state, learner):
             return RemoveMember(learner.name, learner.id, why)
-        if len(state.members or ()) > _size(state):
+        if len(state.members or ()) > _target_member_count(state):
             return RemoveMember(learner.name, learner.id, "the cluster was made smaller")
         if learner.is_healthy and learner.has_caught_up:
             return Promote(learner.name, learner.id)
@@ -570,7 +600,8 @@ def _join(state: ClusterState) -> Step | None:
         step = _restart(state, instance)
         if instance and step:
             if isinstance(step, UpdatePod) and instance.had_other_image(state.image.name):
-                # A failed join can leave files with which another server doesn't start.
+                # Start over with a new member, because a failed join can leave files that the new
+                # image's server can't use.
                 return RemoveMember(learner.name, learner.id, "the image has changed")
             return step
         pod = instance.pod if instance else None
@@ -578,7 +609,8 @@ def _join(state: ClusterState) -> Step | None:
             return StopPod(learner.name, "it must join the cluster again")
         is_late = _unhealthy_seconds(state, learner) > START_SECONDS_MAX
         return Wait(
-            f"Waiting for {learner.name} to catch up{_missing_volume(instance)}", is_problem=is_late
+            f"Waiting for {learner.name} to catch up{_missing_volume_note(instance)}",
+            is_problem=is_late,
         )
     return None
 
@@ -586,17 +618,21 @@ def _join(state: ClusterState) -> Step | None:
 def _repair_pods(state: ClusterState) -> Step | None:
     """Return a step that replaces the outdated pod of a member that doesn't work."""
     for member in state.voters:
-        if state.works(member.name) or member.is_corrupt or loss(state, member):
+        if state.works(member.name) or member.is_corrupt or replacement_reason(state, member):
             continue
         if step := _restart(state, state.instance(member.name)):
             return step
     return None
 
 
-def _size(state: ClusterState) -> int:
-    """The number of members to have now. A running member whose volume is being deleted gets its
-    successor first, because it may have the only copy of the data."""
-    is_leaving = any(member.is_healthy and loss(state, member) for member in state.voters)
+def _target_member_count(state: ClusterState) -> int:
+    """Return `spec.replicas`, plus 1 while a healthy member must be replaced.
+
+    Such a member's successor is added first, because the member may have the only copy of the
+    data."""
+    is_leaving = any(
+        member.is_healthy and replacement_reason(state, member) for member in state.voters
+    )
     return state.replicas + 1 if is_leaving else state.replicas
 
 
@@ -605,7 +641,7 @@ def _scale(state: ClusterState) -> Step | None:
     members are removed first, then those with an outdated volume. Among equals, the youngest goes
     first and the leader last (spec/operator.md R5)."""
     count = len(state.voters)
-    if count < _size(state):
+    if count < _target_member_count(state):
         if not all(member.is_healthy for member in state.voters):
             return None  # the cluster would reject a new member
         spare = [instance for instance in state.instances if _is_unused(instance)]
@@ -619,7 +655,7 @@ def _scale(state: ClusterState) -> Step | None:
         has_outdated_volume = instance is not None and instance.claim.is_outdated
         return (
             member.is_healthy,
-            not loss(state, member),
+            not replacement_reason(state, member),
             state.works(member.name),
             not has_outdated_volume,
             member.id == state.leader,
@@ -630,33 +666,43 @@ def _scale(state: ClusterState) -> Step | None:
     updated = set()
     for instance in state.instances:
         has_new_pod = instance.pod and instance.pod.revision == state.revision
-        if has_new_pod or _is_between_pods(instance):
+        if has_new_pod or _awaits_updated_pod(instance):
             updated.add(instance.name)
     is_trial = member.name in updated and not state.has_worked(state.revision)
-    if is_trial and not (state.works(member.name) or loss(state, member)):
-        return None  # without this member, the next one would get the settings that fail
-    return _remove(state, member, loss(state, member) or "the cluster was made smaller")
+    if is_trial and not (state.works(member.name) or replacement_reason(state, member)):
+        # Keep this member, because otherwise the failing settings would be tried on another member.
+        return None
+    return _remove(
+        state, member, replacement_reason(state, member) or "the cluster was made smaller"
+    )
 
 
-def _votes(state: ClusterState, member: Member) -> bool:
+def _takes_part_in_quorum(state: ClusterState, member: Member) -> bool:
     """Whether a voter takes part in the quorum, even if it is corrupt or refuses the operator."""
     return bool(member.leader) or _is_live(state, member.name)
 
 
 def _remove(state: ClusterState, member: Member, reason: str) -> Step:
     """Return a step that removes `member`, unless the others would then lack a quorum."""
-    # A leader with wrong data blames an intact member, so only the user may choose who leaves.
-    if any(voter.is_corrupt for voter in state.voters) and not loss(state, member):
-        return Wait(f"{member.name} stays while there is a CORRUPT alarm", is_problem=True)
+    # During a CORRUPT alarm, only the user may choose which member leaves, because a leader with
+    # wrong data raises the alarm for an intact member.
+    if any(voter.is_corrupt for voter in state.voters) and not replacement_reason(state, member):
+        return Wait(
+            f"{member.name} can't be removed while there is a CORRUPT alarm", is_problem=True
+        )
     others = [
         voter
         for voter in state.voters
         if voter is not member and voter.is_healthy and voter.has_caught_up
     ]
-    is_gone = loss(state, member) and not _votes(state, member)
-    staying = [voter for voter in state.voters if _votes(state, voter)] if is_gone else others
+    is_gone = replacement_reason(state, member) and not _takes_part_in_quorum(state, member)
+    staying = (
+        [voter for voter in state.voters if _takes_part_in_quorum(state, voter)]
+        if is_gone
+        else others
+    )
     if len(staying) < quorum(len(state.voters) - 1) or not others:
-        text = f"{member.name} stays ({reason}): without it there would be no quorum"
+        text = f"{member.name} can't be removed yet ({reason}): without it there would be no quorum"
         return Wait(text, is_problem=True)
     if member.id == state.leader:
         return MoveLeader(others[0].id, others[0].name)
@@ -700,7 +746,7 @@ def _wait_for_voter(state: ClusterState, purpose: str = "") -> Wait | None:
 def _report_unhealthy(state: ClusterState) -> Step | None:
     if wait := _wait_for_voter(state):
         return wait
-    return Wait(state.missing, is_problem=True) if state.missing else None
+    return Wait(state.missing_secret, is_problem=True) if state.missing_secret else None
 
 
 def _cancel_removal(state: ClusterState) -> Step | None:
@@ -720,7 +766,7 @@ def _report_volumes(state: ClusterState) -> Step | None:
         "To replace such a member, scale the cluster up, wait until all members are ready, and"
         " scale it down again. Members with outdated volumes leave first"
     )
-    for instance in _expected(state):
+    for instance in _expected_members(state):
         name = instance.name
         claim = instance.claim
         if claim.is_outdated:
@@ -732,15 +778,15 @@ def _report_volumes(state: ClusterState) -> Step | None:
 
 RULES: tuple[Callable[[ClusterState], Step | None], ...] = (
     _recover,
-    _hold,
+    _hold_during_disagreement,
     _start_pods,
-    _need_quorum,
-    _secure,
+    _handle_missing_quorum,
+    _update_auth,
     _require_data,
     _clean_up,
     _repair_pods,
     _replace_lost,
-    _join,
+    _advance_learner,
     _scale,
     _replace_pods,
     _report_unhealthy,

@@ -33,7 +33,7 @@ from kvserver.operator.state import Instance, Pod
 
 STARTING_REASONS = ("ContainerCreating", "PodInitializing")
 MESSAGE_CHARACTERS_MAX = 300
-KILLED = 137
+SIGKILL_EXIT_CODE = 137
 CRASH_LOOP_SECONDS = 60.0
 """How long after a restart the previous exit still explains why a container isn't ready."""
 RESTART_SECONDS_MAX = 120.0
@@ -48,9 +48,11 @@ CANNOT_JOIN = (
     "It can't reach the other members. If there is a NetworkPolicy, allow DNS, and connections"
     " between the members on port 2380"
 )
-RELEASE_SECONDS_MAX = 30.0
-"""How long a pod may exist after its deadline. The kubelet doesn't kill a pod before the deadline.
-It also moves the deadline of an ended pod into the past, shortly before the pod disappears."""
+OVERDUE_AFTER_SECONDS = 30.0
+"""How long after its `deletionTimestamp` a pod that still exists counts as overdue.
+
+A margin is needed because a working kubelet kills the pod only at that time. The kubelet also moves
+the timestamp of an ended pod into the past, shortly before the pod disappears."""
 
 
 def instances(
@@ -97,7 +99,7 @@ def instances(
 def pod_state(pod: Any, now: float) -> Pod:
     annotations = pod.metadata.annotations or {}
     deadline = pod.metadata.deletionTimestamp
-    is_overdue = deadline is not None and now > deadline.timestamp() + RELEASE_SECONDS_MAX
+    is_overdue = deadline is not None and now > deadline.timestamp() + OVERDUE_AFTER_SECONDS
     problem = "" if deadline else pod_problem(pod, now)
     peers = annotations.get(INITIAL_CLUSTER, "")
     state = annotations.get(INITIAL_STATE)
@@ -111,7 +113,7 @@ def pod_state(pod: Any, now: float) -> Pod:
     if NO_DATA in problem and not may_start_empty:
         problem = EMPTY_VOLUME
     elif NO_DATA in problem:
-        # DNS caches can have outdated addresses of the members for a while.
+        # Report this only after a delay, because DNS caches can briefly have outdated addresses.
         problem = CANNOT_JOIN if is_late else ""
     if is_overdue:
         problem = f"Terminating: node {pod.spec.nodeName} hasn't stopped the pod"
@@ -145,7 +147,9 @@ def requested_image(pod: Any) -> str:
 
 
 def termination(pod: Any, container: str) -> Any | None:
-    """Return how a container has ended, if it has. An injected sidecar keeps its pod running."""
+    """Return the `terminated` state of a container, or None if the container hasn't ended.
+
+    The pod's phase can't be used instead, because an injected sidecar keeps the pod running."""
     for status in pod.status.containerStatuses or []:
         if status.name == container and status.state:
             return status.state.terminated
@@ -153,8 +157,10 @@ def termination(pod: Any, container: str) -> Any | None:
 
 
 def has_no_node_for_volume(pod: Any) -> bool:
-    """Whether the scheduler names the node affinity of its volume as a reason why a pod is pending.
-    Its wording differs between Kubernetes releases."""
+    """Whether the scheduler reports that the pod's volume can't be used on the available nodes.
+
+    The pattern matches two wordings of the scheduler's message, which differs between Kubernetes
+    versions."""
     condition = _condition(pod, "PodScheduled", "False")
     return bool(
         condition and re.search("volume('s)? node affinity", condition.message or "", re.IGNORECASE)
@@ -192,14 +198,16 @@ def _container_problem(container: Any, now: float) -> str:
         return ""
     if ended.reason == "OOMKilled":
         return "OOMKilled: raise the memory limit in spec.podTemplate.resources"
-    if ended.exitCode == KILLED:  # its log says nothing about the cause
-        return f"{container.name} was killed (exit code {KILLED})"
+    if ended.exitCode == SIGKILL_EXIT_CODE:  # omit the log, which doesn't show the cause
+        return f"{container.name} was killed (exit code {SIGKILL_EXIT_CODE})"
     return _text(f"{container.name} exited with code {ended.exitCode}", _last_error(ended.message))
 
 
 def _last_error(log: str | None) -> str:
-    """Return the last error in a container's log, or else its last line. An indented line ends a
-    stack trace or a usage text, and explains nothing."""
+    """Return the last error in a container's log, or else the log's last line.
+
+    If that line is indented, return "see its log" instead, because the end of a stack trace or of a
+    usage text explains nothing."""
     lines = (log or "").rstrip().split("\n")
     messages = []
     for line in reversed(lines):

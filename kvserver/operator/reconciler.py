@@ -16,7 +16,7 @@ from kvserver.client import CallFailed
 from kvserver.observability.logs import Logger
 from kvserver.operator import manifests, root_password, steps, tasks
 from kvserver.operator.backups import backup_problem, scheduled_backups, target_problem
-from kvserver.operator.certificates import certify, create_authorities, identities
+from kvserver.operator.certificates import create_authorities, ensure_certificate, identities
 from kvserver.operator.continuous_backup import continuous_problem
 from kvserver.operator.manifests import (
     FORMER,
@@ -55,7 +55,7 @@ BUSY_SECONDS = 1.0
 IDLE_SECONDS = 15.0
 QUOTA_LAG_SECONDS = 30.0
 """How long a ResourceQuota may still count a deleted pod."""
-TOO_EARLY = ("unhealthy cluster", "in sync with leader")
+TEMPORARY_MEMBERSHIP_ERRORS = ("unhealthy cluster", "in sync with leader")
 """Parts of the errors with which a cluster postpones a membership change for a few seconds."""
 FAILURES = Counter(
     "keydeck_operator_reconcile_failures_total",
@@ -68,12 +68,12 @@ CONDITIONS = Gauge(
     ["namespace", "cluster", "condition"],
 )
 EXPORTED = ("Available", "BackupFresh", "Degraded", "QuorumLost", "Split")
-VALUES = {"True": 1, "False": 0, "Unknown": -1}
+GAUGE_VALUES = {"True": 1, "False": 0, "Unknown": -1}
 
 
 def export_conditions(namespace: str, cluster: str, conditions: Iterable[Any]) -> None:
-    """Set a cluster's metrics to its conditions, and remove those of other conditions."""
-    values = {condition["type"]: VALUES[condition["status"]] for condition in conditions}
+    """Export a cluster's `conditions` as metrics. Remove the metrics of absent conditions."""
+    values = {condition["type"]: GAUGE_VALUES[condition["status"]] for condition in conditions}
     for kind in EXPORTED:
         if kind in values:
             CONDITIONS.labels(namespace, cluster, kind).set(values[kind])
@@ -106,7 +106,7 @@ class Reconciler:
         self._starting_since: dict[str, float] = {}
         """The monotonic time of the first attempt to create each missing pod."""
         self._applied: object = None
-        self._apply_again = 0.0
+        self._apply_again_at = 0.0
         """The monotonic time at which the operator next re-applies even unchanged manifests."""
 
     def close(self) -> None:
@@ -122,7 +122,7 @@ class Reconciler:
         self._errors = []
         observed = self._observer.observe(spec, last)
         if not spec.is_paused:
-            self._prepare(spec, last, observed)
+            self._apply_shared_objects(spec, last, observed)
         step = plan(observed.state)
         self._log.debug("step", cluster=spec.name, step=repr(step))
         starts_over = isinstance(
@@ -131,7 +131,7 @@ class Reconciler:
         if self._errors and not (observed.state.is_formed or starts_over):
             step = Wait(self._errors[0], is_problem=True)
         if not spec.is_paused:
-            self._follow_changes(spec, observed)
+            self._update_labels_and_volumes(spec, observed)
             if step.is_action:
                 step = self._attempt(spec, observed, step)
         is_idle = type(step) is Step
@@ -141,7 +141,7 @@ class Reconciler:
         return IDLE_SECONDS if is_idle else BUSY_SECONDS
 
     @contextmanager
-    def _isolated(self, spec: ClusterSpec) -> Iterator[None]:
+    def _reporting_errors(self, spec: ClusterSpec) -> Iterator[None]:
         """Show an error in the status, and continue with the other work."""
         try:
             yield
@@ -151,11 +151,13 @@ class Reconciler:
 
     # Shared objects
 
-    def _prepare(
+    def _apply_shared_objects(
         self, spec: ClusterSpec, last: Mapping[str, Any], observed: ObservedCluster
     ) -> None:
-        """Apply the Services, the disruption budget and the certificates. The budget follows the
-        previous status, so it rises before a pod is labeled as a voter, and falls afterwards."""
+        """Apply the Services, the disruption budget and the certificates.
+
+        The budget counts the voters in `last`, the previous status. It therefore rises before a pod
+        gets the voter label, and falls only after a pod has lost that label."""
         instances = observed.state.instances
         voters = [member for member in last.get("members", []) if not member.get("learner")]
         selected = (
@@ -165,23 +167,23 @@ class Reconciler:
         names = [instance.name for instance in instances if not instance.is_retired or instance.pod]
         needed = identities(spec, names) if spec.has_tls else {}
         now = self._clock.monotonic()
-        if (spec, shared, needed) == self._applied and now < self._apply_again:
+        if (spec, shared, needed) == self._applied and now < self._apply_again_at:
             return
         for manifest in shared:
-            with self._isolated(spec):
+            with self._reporting_errors(spec):
                 self._objects.apply(manifest)
         wall = self._clock.wall()
         seconds = self._settings.certificate_seconds
-        with self._isolated(spec):
+        with self._reporting_errors(spec):
             if needed:
                 exists = observed.state.is_formed or any(map(address_of, observed.pods.values()))
                 create_authorities(self._objects, spec, wall, is_new=not exists)
                 self._objects.delete_certificates(spec, keep=needed)
         for name, identity in needed.items():
-            with self._isolated(spec):
-                certify(self._objects, spec, name, identity, wall, seconds)
+            with self._reporting_errors(spec):
+                ensure_certificate(self._objects, spec, name, identity, wall, seconds)
         self._applied = None if self._errors else (spec, shared, needed)
-        self._apply_again = now + IDLE_SECONDS
+        self._apply_again_at = now + IDLE_SECONDS
 
     # Acting
 
@@ -196,7 +198,7 @@ class Reconciler:
         except (ApiError, CallFailed, Refused) as error:
             if isinstance(error, ApiError) and error.status.code == TOO_MANY_REQUESTS:
                 return Wait(f"{type(step).__name__} has to wait: {error}")
-            if any(text in str(error) for text in TOO_EARLY):
+            if any(text in str(error) for text in TEMPORARY_MEMBERSHIP_ERRORS):
                 return Wait("Waiting for the cluster to accept the next membership change")
             FAILURES.labels(spec.namespace, spec.name).inc()
             text = f"{type(step).__name__} failed: {error}"
@@ -224,7 +226,7 @@ class Reconciler:
         objects = self._objects
 
         def label(name: str, labels: Mapping[str, str | None]) -> None:
-            with _unless_gone():
+            with _ignoring_not_found():
                 objects.label(PersistentVolumeClaim, name, labels)
 
         if isinstance(step, steps.UpdatePod | steps.AddLearner):
@@ -262,7 +264,7 @@ class Reconciler:
                 if instance and not instance.is_retired:
                     label(name, {RETIRED: REMOVED, FORMER: "true", LEAVING: None})
             case steps.EnableAuth() | steps.ChangePassword():
-                self._secure(spec, observed)
+                self._update_auth(spec, observed)
             case _:
                 self._change_members(spec, observed, step)
 
@@ -284,7 +286,7 @@ class Reconciler:
             case _:
                 raise AssertionError(step)
 
-    def _secure(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
+    def _update_auth(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
         """Give root the Secret's password if it is new, and enable authentication if needed."""
         members = self._observer.members
         assert members is not None and observed.report is not None and observed.password
@@ -315,10 +317,10 @@ class Reconciler:
         now = self._clock.monotonic()
         first_attempt = self._starting_since.setdefault(name, now)
         is_late = now - first_attempt >= QUOTA_LAG_SECONDS
-        if spec != current and self._rejection(spec, name, counts_quota=is_late):
+        if spec != current and self._dry_run_error(spec, name, counts_quota=is_late):
             spec = current
         if spec.settings != instance.settings:
-            error = self._rejection(spec, name, counts_quota=True)
+            error = self._dry_run_error(spec, name, counts_quota=True)
             if error:
                 raise error  # the volume must not record settings that no pod has had
         image = step.image if instance.image in ("", step.image) else SEVERAL_IMAGES
@@ -328,10 +330,11 @@ class Reconciler:
         del self._starting_since[name]
 
     def _update_pod(self, spec: ClusterSpec, state: ClusterState, name: str) -> None:
-        """Delete a pod, and the record of its settings. Raises `ApiError` instead if the new pod
-        would be rejected, which the CRD can't rule out."""
+        """Delete a member's pod and its recorded settings, so that its next pod follows the spec.
+
+        Raises `ApiError`, and deletes nothing, if the API server would reject that next pod."""
         # An exceeded ResourceQuota is ignored, because it still counts the old pod.
-        if error := self._rejection(spec, name, counts_quota=False):
+        if error := self._dry_run_error(spec, name, counts_quota=False):
             raise error
         # An eviction respects the disruption budget, so this step can't coincide with a drain. The
         # pod is deleted instead where the budget may never allow an eviction: if a voter is down
@@ -343,10 +346,12 @@ class Reconciler:
             self._objects.evict(name)
         else:
             self._objects.delete(Pod, name)
-        with _unless_gone():
+        with _ignoring_not_found():
             self._objects.annotate(PersistentVolumeClaim, name, {LAST_SETTINGS: None})
 
-    def _rejection(self, spec: ClusterSpec, name: str, *, counts_quota: bool) -> ApiError | None:
+    def _dry_run_error(
+        self, spec: ClusterSpec, name: str, *, counts_quota: bool
+    ) -> ApiError | None:
         """Return the error with which the API server would reject a member's pod."""
         try:
             self._objects.dry_run(manifests.pod(spec, f"{name}-new", Start(), ""))
@@ -357,14 +362,14 @@ class Reconciler:
                 return error
         return None
 
-    def _follow_changes(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
+    def _update_labels_and_volumes(self, spec: ClusterSpec, observed: ObservedCluster) -> None:
         """Update pod labels and volumes, neither of which needs a pod restart."""
         objects = self._objects
         voters = serving(observed.state)
         for instance in observed.state.instances:
             name = instance.name
             pod = instance.pod
-            with self._isolated(spec), _unless_gone():
+            with self._reporting_errors(spec), _ignoring_not_found():
                 if pod and pod.has_clients != (name in voters):
                     objects.label(Pod, name, {VOTER: "true" if name in voters else None})
                 if pod and observed.state.works(name) and instance.ready_revision != pod.revision:
@@ -372,7 +377,7 @@ class Reconciler:
                 if pod and pod.is_ready and instance.image == SEVERAL_IMAGES:
                     image = requested_image(observed.pods[name])
                     objects.annotate(PersistentVolumeClaim, name, {LAST_IMAGE: image})
-            with self._isolated(spec), _unless_gone():
+            with self._reporting_errors(spec), _ignoring_not_found():
                 is_used = instance.has_volume and not instance.is_retired
                 if is_used and _can_grow(observed.volumes[name], spec.storage_size):
                     size = {"resources": {"requests": {"storage": spec.storage_size}}}
@@ -437,7 +442,7 @@ class Reconciler:
 
 
 @contextmanager
-def _unless_gone() -> Iterator[None]:
+def _ignoring_not_found() -> Iterator[None]:
     """Ignore the error that an object has just been deleted."""
     try:
         yield
@@ -447,8 +452,8 @@ def _unless_gone() -> Iterator[None]:
 
 
 def _check_quota(spec: ClusterSpec, observed: ObservedCluster) -> None:
-    """Raise `Refused` if the spec lowers the quota below the size of the database. The alarm of the
-    first member with that quota would apply to all."""
+    """Raise `Refused` if the spec lowers the quota below the size of the database. The first member
+    with that quota would raise a NOSPACE alarm, which stops writes on all members."""
     statuses = (row.member.status for row in observed.health.rows)
     size = max((status.db_size_bytes for status in statuses if status), default=0)
     used = (

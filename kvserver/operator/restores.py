@@ -20,7 +20,7 @@ from kvserver.operator.manifests import CLUSTER, DATA, JOINED, LAST_IMAGE, MANAG
 from kvserver.operator.objects import INVALID, EtcdBackup, EtcdCluster, EtcdRestore, Objects
 from kvserver.operator.spec import ClusterSpec
 from kvserver.operator.state import SEVERAL_IMAGES
-from kvserver.operator.tasks import COMPLETED, FAILED, PENDING, RUNNING, Task, Unfinished
+from kvserver.operator.tasks import COMPLETED, FAILED, PENDING, RUNNING, NotCompleted, Task
 from kvserver.platform.clock import SystemClock
 
 RESTORED_BY = "keydeck.dev/restored-by"
@@ -46,21 +46,23 @@ sed "1d; s/is now .*/the pod's log has a new one./" "$file.txt" | head -c 3000 >
 
 
 def restore_cluster(objects: Objects, restore: Mapping[str, Any], tools_image: str) -> Manifest:
-    """Advance a restore and return the fields of its final status. Raises `Unfinished` or `Refused`
-    until it is complete."""
+    """Take the next step of an EtcdRestore. Once the restore is complete, return its status fields.
+
+    Raises `NotCompleted` if the restore is pending, is running or has failed. Raises `Refused` if
+    it needs an object that the operator may not use."""
     name = restore["spec"]["name"]
-    is_handed_over = "clusterID" in (restore.get("status") or {})
+    is_switched = "clusterID" in (restore.get("status") or {})
     cluster = objects.find(EtcdCluster, name)
     if cluster is None or not _was_created_by(cluster, restore):
-        if is_handed_over:
-            raise Unfinished(FAILED, f"EtcdCluster {name} was deleted before it became available")
+        if is_switched:
+            raise NotCompleted(FAILED, f"EtcdCluster {name} was deleted before it became available")
         _restore_to_volume(objects, restore, _admit(objects, restore, cluster, tools_image))
         objects.create(_paused_cluster(restore))
-        raise Unfinished(RUNNING, f"Created EtcdCluster {name}")
+        raise NotCompleted(RUNNING, f"Created EtcdCluster {name}")
     spec = ClusterSpec.parse(cluster, tools_image)
-    if not is_handed_over:
-        _hand_over(objects, restore, spec)
-    return _check(restore, spec, cluster.get("status") or {})
+    if not is_switched:
+        _switch_to_restored_volume(objects, restore, spec)
+    return _final_status(restore, spec, cluster.get("status") or {})
 
 
 def _was_created_by(cluster: Any, restore: Mapping[str, Any]) -> bool:
@@ -71,35 +73,39 @@ def _was_created_by(cluster: Any, restore: Mapping[str, Any]) -> bool:
 def _admit(
     objects: Objects, restore: Mapping[str, Any], cluster: Any, tools_image: str
 ) -> ClusterSpec:
-    """Return the spec of the new cluster. Raises `Unfinished` if the restore must not run."""
+    """Check that the restore may run now, and return the spec of the new cluster. Raises
+    `NotCompleted` otherwise. This also records the restore's name in a ConfigMap."""
     name = restore["spec"]["name"]
-    is_repeated = _is_repeated(objects, restore)
+    is_repeated = _record_and_detect_repeat(objects, restore)
     if cluster is not None and cluster.metadata.deletionTimestamp is None:
         text = "Delete it, then create an EtcdRestore with a new name"
-        raise Unfinished(FAILED, f"EtcdCluster {name} exists and was not changed. {text}")
+        raise NotCompleted(FAILED, f"EtcdCluster {name} exists and was not changed. {text}")
     pods = objects.list(Pod, {CLUSTER: name, **MANAGED})
     if cluster is not None or any(pod.metadata.deletionTimestamp is None for pod in pods):
-        raise Unfinished(PENDING, f"Waiting for the old cluster {name} and its pods to be deleted")
+        raise NotCompleted(
+            PENDING, f"Waiting for the old cluster {name} and its pods to be deleted"
+        )
     try:
         created = objects.dry_run(_paused_cluster(restore))
     except ApiError as error:
         if error.status.code in INVALID:
-            raise Unfinished(FAILED, str(error)) from None
+            raise NotCompleted(FAILED, str(error)) from None
         raise
     unknown = list(_dropped_fields(restore["spec"]["cluster"], created["spec"], "spec.cluster"))
     if unknown:
-        raise Unfinished(FAILED, f"An EtcdCluster has no such fields: {', '.join(unknown)}")
+        raise NotCompleted(FAILED, f"An EtcdCluster has no such fields: {', '.join(unknown)}")
     spec = ClusterSpec.parse(created, tools_image)
     volumes = objects.volumes(spec) if is_repeated else {}
     if volumes:
-        raise Unfinished(
+        raise NotCompleted(
             FAILED,
             "An EtcdRestore with this name was applied before, so the volumes"
             f" {', '.join(sorted(volumes))} were not replaced. To continue with their data, apply"
             f" EtcdCluster {name}. To replace them, create an EtcdRestore with a new name",
         )
     if text := root_password.problem(spec, root_password.wanted(objects, spec)):
-        raise Unfinished(PENDING, text)  # the backup may have no authentication
+        # Wait for root's password, because authentication may be disabled in the restored data.
+        raise NotCompleted(PENDING, text)
     return spec
 
 
@@ -116,7 +122,7 @@ def _dropped_fields(given: object, kept: Any, path: str) -> Iterator[str]:
                 yield f"{path}.{name}"
 
 
-def _is_repeated(objects: Objects, restore: Mapping[str, Any]) -> bool:
+def _record_and_detect_repeat(objects: Objects, restore: Mapping[str, Any]) -> bool:
     """Record the request in a ConfigMap that outlives it, and return whether an earlier EtcdRestore
     had the same name. That is the case when manifests are deleted and applied again."""
     meta = restore["metadata"]
@@ -136,16 +142,16 @@ def _is_repeated(objects: Objects, restore: Mapping[str, Any]) -> bool:
 
 
 def _restore_to_volume(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) -> None:
-    """Restore the backup to the first member's volume. Raises `Unfinished` until that is done."""
+    """Restore the backup to the first member's volume. Raises `NotCompleted` until that is done."""
     source, expected_hash = _source(objects, restore["spec"])
     name = _first_member(restore)
     objects.create({**manifests.volume(spec, name), "metadata": tasks.owned_by(restore, name)})
-    result = tasks.result(objects, restore)
+    result = tasks.collect_result(objects, restore)
     if result is None:
         tasks.start(objects, restore, spec, restore_task(restore, spec, source))
     if expected_hash not in ("", result["hash"]):
         text = f"its hash is {result['hash']}, but the EtcdBackup recorded {expected_hash}"
-        raise Unfinished(FAILED, f"{source['file']} has been replaced: {text}")
+        raise NotCompleted(FAILED, f"{source['file']} has been replaced: {text}")
     objects.set_status(EtcdRestore, restore["metadata"]["name"], result)
 
 
@@ -156,9 +162,9 @@ def _source(objects: Objects, wanted: Mapping[str, Any]) -> tuple[Manifest, str]
     backup = objects.find(EtcdBackup, wanted["backup"])
     if backup is None or tasks.phase_of(backup) == FAILED:
         text = "doesn't exist or has failed. To restore a file, use spec.source"
-        raise Unfinished(FAILED, f"EtcdBackup {wanted['backup']} {text}")
+        raise NotCompleted(FAILED, f"EtcdBackup {wanted['backup']} {text}")
     if tasks.phase_of(backup) != COMPLETED:
-        raise Unfinished(PENDING, f"Waiting for EtcdBackup {wanted['backup']} to complete")
+        raise NotCompleted(PENDING, f"Waiting for EtcdBackup {wanted['backup']} to complete")
     return {**backup["spec"]["target"], "file": backup.status["file"]}, backup.status["hash"]
 
 
@@ -199,14 +205,16 @@ def _paused_cluster(restore: Mapping[str, Any]) -> Manifest:
     }
 
 
-def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) -> None:
+def _switch_to_restored_volume(
+    objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec
+) -> None:
     """Make the restored volume the paused cluster's only one, then let the cluster start. An
     interrupted call can be repeated."""
     name = _first_member(restore)
     volumes = objects.volumes(spec)
     if name not in volumes:
         if not spec.is_paused:  # its members may be running on the old volumes
-            raise Unfinished(
+            raise NotCompleted(
                 FAILED, f"EtcdCluster {spec.name} was started before the restore ended"
             )
         if spec.has_tls:
@@ -228,16 +236,19 @@ def _hand_over(objects: Objects, restore: Mapping[str, Any], spec: ClusterSpec) 
     objects.set_status(EtcdRestore, restore["metadata"]["name"], status)
 
 
-def _check(restore: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]) -> Manifest:
-    """Return the final status once the cluster serves the restored data."""
+def _final_status(
+    restore: Mapping[str, Any], spec: ClusterSpec, status: Mapping[str, Any]
+) -> Manifest:
+    """Return the restore's final status fields. Raises `NotCompleted` unless the cluster's `status`
+    shows that it serves the restored data."""
     actual = status.get("clusterID")
     expected = restored_cluster_id(restore, spec)
     if actual and actual != expected:
         text = f"has the ID {actual}, but the restored data has {expected}"
-        raise Unfinished(FAILED, f"EtcdCluster {spec.name} {text}")
+        raise NotCompleted(FAILED, f"EtcdCluster {spec.name} {text}")
     if not (actual and status.get("readyReplicas")):
         text = f"Waiting for EtcdCluster {spec.name} to start"
-        raise Unfinished(RUNNING, _with_report(restore, text, status.get("reason", "")))
+        raise NotCompleted(RUNNING, _with_report(restore, text, status.get("reason", "")))
     text = f"EtcdCluster {spec.name} serves the data of the backup"
     if spec.root_secret:
         text += f". The user root gets the password in Secret {spec.root_secret}"

@@ -12,9 +12,9 @@ from kvserver.limits import QUOTA_BYTES_DEFAULT
 from kvserver.operator.state import Recovery
 
 RESOURCES_DEFAULT = {"requests": {"cpu": "100m", "memory": "256Mi"}}
-"""Without requests, the members would be the first pods that a node evicts."""
+"""The members' default resource requests. A node evicts pods without requests first."""
 COMPACTION_DEFAULT = {"auto-compaction-retention": "1h"}
-"""Without compaction, every cluster that is written to fills its quota."""
+"""Compaction is enabled by default, because the history would otherwise fill the quota."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,8 @@ class ClusterSpec:
         return json.dumps({"options": self.options, "pod_template": self.pod_template})
 
     def with_settings(self, settings: str) -> ClusterSpec:
-        """Return this spec with the `settings` of an earlier one, unless they are empty."""
+        """Return a copy of this spec with the options and pod template in the JSON text `settings`.
+        If `settings` is "", the copy is unchanged."""
         fields = json.loads(settings or self.settings)
         return replace(self, options=fields["options"], pod_template=fields["pod_template"])
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from kvserver.admin.health.diagnosis import quorum
 
 SEVERAL_IMAGES = "*"
-"""The value of a volume's image during an image change, until the member is ready again. Meanwhile,
+"""The value of `Instance.image` during an image change, until the member is ready again. Meanwhile,
 the data can be in the format of either image."""
 
 
@@ -49,7 +49,7 @@ class Claim:
     request: str = ""
     """Its size and storage class, for messages."""
     is_bound: bool = True
-    """Whether it has ever had a volume. If not, it has no data."""
+    """Whether the claim has ever had a volume. An unbound claim has no data."""
     is_outdated: bool = False
     """Whether the claim was made for an earlier spec, and doesn't fit the current spec."""
     is_too_small: bool = False
@@ -156,7 +156,8 @@ class ClusterState:
     """The names of the voters in the last member list that the operator has seen."""
     leader: int = 0
     leaders: tuple[str, ...] = ()
-    """The members that claim to lead. Only read if a ready pod doesn't report its status."""
+    """The members that claim to be the leader. The operator checks this only if several pods are
+    ready and one of them reports no leader."""
     lost_since: Mapping[str, float] = field(default_factory=dict)
     """When this operator first saw each unhealthy voter as lost, in Unix seconds."""
     problem: str = ""
@@ -176,12 +177,12 @@ class ClusterState:
     replace_after_seconds: float = 300.0
     """How long to wait before replacing a member that has lost its data (spec/operator.md R6)."""
     recovery: Recovery | None = None
-    missing: str = ""
-    """A message that asks the user to create a missing Kubernetes object, such as a Secret."""
+    missing_secret: str = ""
+    """A message that asks the user to create or fix the Secret with root's password, or ""."""
     wants_auth: bool = False
     """Whether authentication has to be enabled."""
     wants_new_password: bool = False
-    """Whether the user's Secret has another password than the operator last gave root."""
+    """Whether the password in the user's Secret differs from the last one that the operator set."""
 
     def instance(self, name: str) -> Instance | None:
         return next((instance for instance in self.instances if instance.name == name), None)
@@ -205,7 +206,8 @@ class ClusterState:
         return has_majority and self.is_ready(name) and self.is_healthy(name)
 
     def has_worked(self, revision: str) -> bool:
-        """Whether a member had this pod template when it last worked."""
+        """Whether the pod template with the hash `revision` is known to work, because it is the
+        last template with which some current member worked."""
         return any(
             instance.ready_revision == revision and not instance.is_retired
             for instance in self.instances

@@ -14,8 +14,8 @@ from kvserver.operator.plan import (
     VOLUME_GONE,
     disagreement,
     is_failing,
-    loss,
     recovery_refusal,
+    replacement_reason,
     serving,
 )
 from kvserver.operator.pods import EMPTY_VOLUME
@@ -44,7 +44,7 @@ SPLIT_ADVICE = (
     "The operator changes no member and deletes no volume. Find the members whose data is wrong, or"
     f" that you have removed, and give their PersistentVolumeClaims the label {RETIRED}=true"
 )
-ALL_IS_WELL = {
+HEALTHY_CONDITION_VALUES = {
     "Available": "True",
     "BackupFresh": "True",
     "Progressing": "False",
@@ -78,7 +78,8 @@ def condition_message(status: Mapping[str, Any], kind: str) -> str:
 def known_members(
     spec: ClusterSpec, status: Mapping[str, Any], names: Iterable[str]
 ) -> tuple[Member, ...]:
-    """Return the member list of the previous status or, if it has none, members with `names`."""
+    """Return the members that an EtcdCluster's `status` lists. If that list is missing or lacks
+    IDs, return one placeholder member for each of `names`."""
     entries = status.get("members")
     if not entries or not all(entry.get("id") for entry in entries):
         entries = [{"name": name} for name in sorted(names)]
@@ -135,14 +136,17 @@ def new_status(
     the previous status. `backup_problem` is None if the spec asks for no backups. `errors`
     describe the other work that has failed."""
     since = unhealthy_since(last)
-    members = [_member(name_of(spec, row.member), row, state, nodes, since) for row in health.rows]
-    if isinstance(step, Promote):  # the list may not be readable again before an outage
+    members = [
+        _member_status(name_of(spec, row.member), row, state, nodes, since) for row in health.rows
+    ]
+    # Record a promotion at once, because an outage may prevent reading the member list again.
+    if isinstance(step, Promote):
         for member in members:
             if member["name"] == step.name:
                 member["learner"] = False
     split = disagreement(state)
     ready = {name for name in serving(state) if state.is_ready(name)}
-    if split:  # the list may be that of the wrong cluster, so the last one is kept
+    if split:  # keep the previous member list, because the new list may be the wrong cluster's
         members = [{**old, "healthy": old["name"] in ready} for old in last.get("members", [])]
     healthy = _count_healthy_voters(members, ready) if health.has_quorum else 0
 
@@ -177,11 +181,11 @@ def new_status(
         "ready": f"{healthy}/{spec.replicas}",
         "selector": f"{CLUSTER}={spec.name}",
         "endpoints": [f"{spec.scheme}://{spec.client_host}:2379"],
-        "dbSize": _size(max(sizes)) if sizes else last.get("dbSize", ""),
+        "dbSize": _size_text(max(sizes)) if sizes else last.get("dbSize", ""),
         "members": members,
         "outage": state.outage,
         "recoveredOutage": recovered,
-        "reason": _sentences([problem, refusal]),
+        "reason": _join_sentences([problem, refusal]),
         "conditions": conditions.all,
     }
 
@@ -191,7 +195,7 @@ def failure_status(last: Mapping[str, Any], error: str, now: float) -> Manifest:
     conditions = _Conditions(last, now)
     conditions.set("Degraded", True, "ReconcileFailed", error)
     for condition in last.get("conditions", []):
-        if ALL_IS_WELL.get(condition["type"]) == condition["status"]:
+        if HEALTHY_CONDITION_VALUES.get(condition["type"]) == condition["status"]:
             conditions.set(condition["type"], None, "ReconcileFailed", error)
         elif condition["type"] != "Degraded":
             conditions.all.append(condition)
@@ -214,13 +218,13 @@ def _set_degraded(
     """Set the condition Degraded. Return its message if there are `problems`, otherwise ""."""
     missing = [member for member in members if _is_missing(member, state)]
     unhealthy = [f"{member['name']}: {member.get('reason')}" for member in missing]
-    problem = _sentences(problems)
+    problem = _join_sentences(problems)
     if problem:
         if state.members and not is_split:
-            problem = _sentences([*problems, *unhealthy])
+            problem = _join_sentences([*problems, *unhealthy])
         conditions.set("Degraded", True, "Problem", problem)
     elif unhealthy:
-        conditions.set("Degraded", True, "MemberUnhealthy", _sentences(unhealthy))
+        conditions.set("Degraded", True, "MemberUnhealthy", _join_sentences(unhealthy))
     else:
         conditions.set("Degraded", False, "AsExpected", "")
     return problem
@@ -232,8 +236,8 @@ def _set_spec_warnings(conditions: _Conditions, spec: ClusterSpec, state: Cluste
         conditions.set("EvenReplicas", True, "EvenReplicas", text)
     if spec.has_small_volumes:
         text = (
-            f"The volumes can fill up before the quota of {_size(spec.quota_bytes)} applies, which"
-            " stops the members. Raise storage.size, or lower the option quota-backend-bytes"
+            f"The volumes can fill up before the quota of {_size_text(spec.quota_bytes)} applies,"
+            " which stops the members. Raise storage.size, or lower the option quota-backend-bytes"
         )
         conditions.set("SmallVolumes", True, "SmallVolumes", text)
 
@@ -277,7 +281,7 @@ def _set_recovery(conditions: _Conditions, state: ClusterState, recovered_outage
 
 def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
     """Yield what needs the user's attention. Causes come before their effects."""
-    yield state.missing
+    yield state.missing_secret
     if any(row.member.status and row.member.status.downgrade_target for row in health.rows):
         yield "No member can join while a downgrade is enabled. Run `etcdctl downgrade cancel`"
     if state.image.problem:
@@ -293,7 +297,7 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
         if has_new_settings and is_failing(state, instance):
             yield f"{instance.name} hasn't worked since its settings changed"
     for member in state.voters:
-        why = loss(state, member)
+        why = replacement_reason(state, member)
         if why and not disagreement(state):
             due = state.lost_since.get(member.name, state.now) + state.replace_after_seconds
             when = "" if member.is_healthy else f" at {timestamp(due)}"
@@ -314,7 +318,7 @@ def _problems(state: ClusterState, health: Health, step: Step) -> Iterator[str]:
             yield CORRUPT_ADVICE
 
 
-def _sentences(texts: Iterable[str]) -> str:
+def _join_sentences(texts: Iterable[str]) -> str:
     return ". ".join(dict.fromkeys(text.rstrip(".") for text in texts if text))
 
 
@@ -324,7 +328,7 @@ def _is_missing(member: Manifest, state: ClusterState) -> bool:
     return is_expected and not member["healthy"]
 
 
-def _member(
+def _member_status(
     name: str,
     row: MemberHealth,
     state: ClusterState,
@@ -366,7 +370,7 @@ def _member(
     return shown
 
 
-def _size(size_bytes: int) -> str:
+def _size_text(size_bytes: int) -> str:
     size = float(size_bytes)
     for unit in ("B", "kB", "MB"):
         if size < 1000:

@@ -82,8 +82,8 @@ class UpdatePod(Step):
 
 @dataclass(frozen=True, slots=True)
 class RequireData(Step):
-    """An operator step that ends a member's first start. From then on, its server doesn't start
-    without data (spec/operator.md R3)."""
+    """An operator step that forbids a new member's server to start without data from now on
+    (spec/operator.md R3)."""
 
     name: str
 

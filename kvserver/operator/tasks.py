@@ -1,8 +1,8 @@
-"""The pods that carry out an EtcdBackup or an EtcdRestore, and the phases of these requests.
+"""Runs backups and restores in pods, because only a pod can mount a volume.
 
-The work needs a pod because only a pod can mount a volume. The pod runs a script that writes the
-output of `kvutl snapshot status` to its termination message, and may add lines for the user.
-"""
+A *request* is an EtcdBackup or an EtcdRestore. A *task* is the script that the request's pod runs.
+The script reports its result in the pod's termination message: first the output of `kvutl snapshot
+status`, then optional lines for the user."""
 
 from __future__ import annotations
 
@@ -28,12 +28,13 @@ from kvserver.operator.pods import pod_problem, termination
 from kvserver.operator.spec import ClusterSpec
 
 FOR_BACKUPS = "keydeck.dev/backups"
-"""The label with which users release a PersistentVolumeClaim or an S3 Secret for backups."""
+"""The label with which users allow the operator to use a PersistentVolumeClaim or an S3 Secret for
+backups."""
 PENDING = "Pending"
 RUNNING = "Running"
 COMPLETED = "Completed"
 FAILED = "Failed"
-BACKUPS = "/backups"
+BACKUPS_MOUNT_PATH = "/backups"
 RESULT = "/dev/termination-log"
 TRUST_S3_CA = """
 if [ -n "${S3_CA:-}" ]; then
@@ -49,8 +50,9 @@ S3_KEYS = (
 RESOURCES = {"requests": {"cpu": "100m", "memory": "128Mi"}}
 
 
-class Unfinished(Exception):
-    """A request has no result. `phase` says whether it is pending, running or has failed."""
+class NotCompleted(Exception):
+    """Raised if a backup or restore isn't in the phase Completed. `phase` is Pending, Running or
+    Failed. The phase and the message are written to the request's status."""
 
     def __init__(self, phase: str, message: str) -> None:
         super().__init__(message)
@@ -71,9 +73,10 @@ class Task:
 
 
 def url_of(target: Mapping[str, Any], directory: str = "") -> str:
-    """Return the URL, for `kvctl backup` in a task's pod, of a directory in a target."""
+    """Return the URL of `directory` in a backup target, as `kvctl backup` needs it in a task's
+    pod."""
     if "s3" not in target:
-        return f"{BACKUPS}/{directory}"
+        return f"{BACKUPS_MOUNT_PATH}/{directory}"
     s3 = target["s3"]
     path = "/".join(filter(None, (s3["bucket"], s3.get("prefix", "").strip("/"), directory)))
     options = {"region": s3.get("region") or "us-east-1", "endpoint": s3.get("endpoint")}
@@ -81,31 +84,38 @@ def url_of(target: Mapping[str, Any], directory: str = "") -> str:
 
 
 def start(objects: Objects, request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> NoReturn:
-    """Create the request's pod and raise `Unfinished`, or `Refused` for a forbidden target."""
+    """Create the pod that runs `task`, then raise `NotCompleted` with the phase Pending.
+
+    Raises `Refused` instead if the task's target may not be used for backups."""
     check_target(objects, task.target)
     objects.create(task_pod(request, spec, task))
-    raise Unfinished(PENDING, f"Waiting for pod {pod_name(request)} to start")
+    raise NotCompleted(PENDING, f"Waiting for pod {pod_name(request)} to start")
 
 
-def result(objects: Objects, request: Mapping[str, Any]) -> Manifest | None:
-    """Return `result_of` the request's pod, or None if there is no pod. Raises `Unfinished` unless
-    the pod's script has succeeded."""
+def collect_result(objects: Objects, request: Mapping[str, Any]) -> Manifest | None:
+    """Return the status fields that the request's pod has reported, or None if there is no pod.
+
+    Once the script has ended, this also stops the pod's sidecars. Raises `NotCompleted` unless the
+    script has succeeded."""
     pod = objects.find(Pod, pod_name(request))
     if pod is None:
         return None
-    if _task_end(pod) and len(pod.spec.containers) > 1 and pod.status.phase == "Running":
-        # A sidecar would keep the volumes on this node. Unlike a deletion, this keeps the result.
+    if _task_termination(pod) and len(pod.spec.containers) > 1 and pod.status.phase == "Running":
+        # Stop the pod, because a running sidecar keeps the volumes attached to its node. Set a
+        # deadline instead of deleting the pod, so that the result stays readable.
         objects.patch(Pod, pod_name(request), {"spec": {"activeDeadlineSeconds": 1}})
     return result_of(pod)
 
 
-def _task_end(pod: Any) -> Any | None:
+def _task_termination(pod: Any) -> Any | None:
     return termination(pod, labels_of(pod).get(TASK, ""))
 
 
 def check_target(objects: Objects, target: Mapping[str, Any]) -> None:
-    """Raise `Refused` unless the target's volume or Secret is meant for backups. Mounting a volume
-    changes the group of its files, and a Secret's credentials may open other buckets."""
+    """Raise `Refused` unless the target's volume or Secret exists and has the label `FOR_BACKUPS`.
+
+    The label is required because mounting a volume changes the group of its files, and because a
+    Secret's credentials may give access to other buckets."""
     kind: Any
     if "s3" in target:
         kind = Secret
@@ -121,11 +131,11 @@ def check_target(objects: Objects, target: Mapping[str, Any]) -> None:
 
 
 def result_of(pod: Any) -> Manifest:
-    """Return the status fields that describe the backup. Raises `Unfinished` with the pod's own
-    reason unless its script has succeeded."""
+    """Parse a task pod's termination message into status fields, such as the snapshot's revision.
+    Raises `NotCompleted` if the script hasn't ended or has failed."""
     name = pod.metadata.name
     phase = pod.status.phase
-    ended = _task_end(pod)
+    ended = _task_termination(pod)
     if ended and ended.exitCode == 0 and ended.message:
         status, _, report = ended.message.partition("\n")
         snapshot = json.loads(status)
@@ -142,10 +152,10 @@ def result_of(pod: Any) -> Manifest:
         return fields
     problem = pod_problem(pod, now=0.0)  # the time matters only for containers that restart
     if ended or phase in ("Succeeded", "Failed"):
-        raise Unfinished(FAILED, f"Pod {name} ended without a result. {problem}".strip())
+        raise NotCompleted(FAILED, f"Pod {name} ended without a result. {problem}".strip())
     if phase == "Running":
-        raise Unfinished(RUNNING, f"Pod {name} is running")
-    raise Unfinished(PENDING, f"Waiting for pod {name} to start. {problem}".strip())
+        raise NotCompleted(RUNNING, f"Pod {name} is running")
+    raise NotCompleted(PENDING, f"Waiting for pod {name} to start. {problem}".strip())
 
 
 def pod_name(request: Mapping[str, Any]) -> str:
@@ -175,7 +185,7 @@ def task_pod(request: Mapping[str, Any], spec: ClusterSpec, task: Task) -> Manif
     claim = task.target.get("persistentVolumeClaim")
     volumes: Manifest = {"/tmp": {"emptyDir": {}}, **task.volumes}
     if claim:
-        volumes[BACKUPS] = {"persistentVolumeClaim": {"claimName": claim}}
+        volumes[BACKUPS_MOUNT_PATH] = {"persistentVolumeClaim": {"claimName": claim}}
     script = task.script
     if "s3" in task.target:
         script = TRUST_S3_CA + script

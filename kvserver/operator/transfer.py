@@ -52,7 +52,7 @@ def save(url: str, directory: str, keep: int) -> None:
     if not keep and read_catalog(target).periods:
         raise BackupError(f"{target.url} already exists, and a backup is never overwritten")
     if keep:
-        _make_room(target, keep)
+        _delete_surplus_snapshots(target, keep)
     options: Any = {name: os.environ.get(variable) for name, variable in CLIENT_OPTIONS.items()}
     with Client(os.environ["ETCDCTL_ENDPOINTS"], **options) as client:
         name = save_snapshot(client, target).name
@@ -62,7 +62,7 @@ def save(url: str, directory: str, keep: int) -> None:
     print(json.dumps({**status, "file": f"{directory}/{name}"}))
 
 
-def _make_room(target: Target, keep: int) -> None:
+def _delete_surplus_snapshots(target: Target, keep: int) -> None:
     """Delete surplus snapshots before a backup, because a full target would refuse the new file.
 
     An interrupted backup may have left a damaged snapshot, so the last snapshot of each timeline is
@@ -75,11 +75,13 @@ def _make_room(target: Target, keep: int) -> None:
 
 
 def verified_status(target: Target, name: str) -> Any:
-    """Return the status of a new snapshot. Raises `BackupError` if its check fails. The snapshot is
-    then deleted, so that it doesn't displace a good snapshot."""
+    """Verify a new snapshot, and return the output of `kvutl snapshot status` for it.
+
+    If the snapshot is damaged, delete it and raise `BackupError`. Otherwise, it would count toward
+    the retention limit instead of a good snapshot."""
     if (status := _status(target, name)) is None:
         target.delete(name)
-        raise BackupError(f"the stored {name} failed its check, and was deleted")
+        raise BackupError(f"the stored snapshot {name} failed its check, and was deleted")
     return status
 
 
@@ -91,7 +93,7 @@ def _status(target: Target, name: str) -> Any:
         file.flush()
         code = subprocess.run([*kvutl, "verify", file.name], stdout=sys.__stderr__).returncode
         if code < 0:
-            raise BackupError(f"the check of {name} was ended by signal {-code}")
+            raise BackupError(f"can't verify snapshot {name}: kvutl was ended by signal {-code}")
         if code:
             return None
         return json.loads(subprocess.check_output([*kvutl, "status", file.name, "-w", "json"]))

@@ -23,7 +23,7 @@ from kvserver.operator import backups, transfer
 from kvserver.operator.continuous_backup import continuous_problem
 from kvserver.operator.manifests import CLUSTER, VOTER
 from kvserver.operator.objects import EtcdCluster
-from kvserver.operator.tasks import FOR_BACKUPS, Unfinished, result_of
+from kvserver.operator.tasks import FOR_BACKUPS, NotCompleted, result_of
 from kvserver.testing import running_member
 from tests.operator.fake_api import HEALTHY, TARGET, FakeApi
 from tests.support.members.servers import keydeck_server, running
@@ -264,7 +264,7 @@ def test_request_without_a_result_shows_the_reason_of_its_pod(
     pod_phase: str, status: Any, phase: str, text: str
 ) -> None:
     pod = {"metadata": {"name": "p"}, "status": {"phase": pod_phase, **status}}
-    with pytest.raises(Unfinished, match=text) as raised:
+    with pytest.raises(NotCompleted, match=text) as raised:
         result_of(Pod.from_dict(pod))
     assert raised.value.phase == phase
 

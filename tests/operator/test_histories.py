@@ -46,7 +46,7 @@ class KeepsOutageWhileNotObserving(World):
         self.outage = outage or self.outage
 
     def observe(self) -> ClusterState:
-        self.outage._seen = self.now
+        self.outage._last_observed_at = self.now
         return super().observe()
 
 

@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from kvserver.operator import steps
-from kvserver.operator.images import judge
+from kvserver.operator.images import evaluate_image
 from kvserver.operator.plan import disagreement, plan, recovery_refusal, serving
 from kvserver.operator.state import Pod, Recovery
 from kvserver.operator.steps import Step, Wait
@@ -293,7 +293,7 @@ def test_data_is_converted_only_for_etcd(image: str, conversions: int) -> None:
 def test_image_of_a_lower_minor_version_changes_no_pod(replicas: int) -> None:
     world = settled(replicas)
     world.image = ETCD
-    older = judge(ETCD, "etcd Version: 3.6.1", "3.7.5")
+    older = evaluate_image(ETCD, "etcd Version: 3.6.1", "3.7.5")
     step = plan(replace(world.observe(), image=older))
     assert isinstance(step, Wait) and step.is_problem
     name = next(iter(world.pods))
@@ -430,16 +430,18 @@ def test_lost_member_is_replaced_although_the_password_for_new_authentication_is
     world.lose_volume(next(iter(world.pods)))
     actions(world, 5)
     world.now += REPLACE_AFTER_SECONDS
-    state = replace(world.observe(), wants_auth=True, missing="no Secret")
+    state = replace(world.observe(), wants_auth=True, missing_secret="no Secret")
     assert isinstance(plan(state), steps.RemoveMember)
-    assert plan(replace(settled().observe(), wants_auth=True, missing="no")) == Wait("no", True)
+    assert plan(replace(settled().observe(), wants_auth=True, missing_secret="no")) == Wait(
+        "no", True
+    )
 
 
 def test_restarted_cluster_serves_although_the_password_for_new_authentication_is_missing() -> None:
     state = settled().observe()
     restarted = tuple(replace(i, pod=replace(i.pod, has_clients=False)) for i in state.instances)
     state = replace(state, instances=restarted, wants_auth=True)
-    assert (len(serving(state)), len(serving(replace(state, missing="no Secret")))) == (0, 3)
+    assert (len(serving(state)), len(serving(replace(state, missing_secret="no Secret")))) == (0, 3)
 
 
 def test_restarted_pod_gets_no_clients_before_it_was_asked_whether_it_leads() -> None:

@@ -9,7 +9,7 @@ import pytest
 from lightkube.resources.core_v1 import PersistentVolumeClaim, Pod
 
 from kvserver.admin.health.facts import Cause, Observation
-from kvserver.operator.images import judge
+from kvserver.operator.images import evaluate_image
 from kvserver.operator.manifests import INITIAL_CLUSTER, JOINED, LAST_IMAGE
 from kvserver.operator.members import diagnose_pods
 from kvserver.operator.outage import Outage, shows_no_quorum
@@ -268,7 +268,7 @@ def test_outage_gets_an_id_after_30_seconds_of_uninterrupted_evidence() -> None:
     ],
 )
 def test_image_is_identified_by_its_output(output: str, running: str, expected: Image) -> None:
-    assert judge("i", output, running) == expected
+    assert evaluate_image("i", output, running) == expected
 
 
 @pytest.mark.parametrize(
@@ -276,7 +276,7 @@ def test_image_is_identified_by_its_output(output: str, running: str, expected: 
     [("etcd Version: 3.5.1", "restore a backup"), ("etcd Version: 3.4.1", "3.5 or"), ("", "nor")],
 )
 def test_unsuitable_image_is_refused(output: str, problem: str) -> None:
-    image = judge("i", output, "3.7.5")
+    image = evaluate_image("i", output, "3.7.5")
     assert problem in image.problem and not image.is_usable
 
 

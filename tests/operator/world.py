@@ -1,6 +1,6 @@
 """A model of Kubernetes nodes that run one etcd cluster, and of the operator's access to them.
 
-The operator's decisions come from the real `plan`, `Outage`, `judge` and `diagnose`.
+The operator's decisions come from the real `plan`, `Outage`, `evaluate_image` and `diagnose`.
 The model fails an assertion as soon as an acknowledged write is lost without a recovery request for
 that outage, two clusters serve clients, or a step is unsafe.
 """
@@ -17,7 +17,7 @@ from kvserver.admin.health import facts
 from kvserver.admin.health.diagnosis import diagnose, quorum
 from kvserver.admin.health.facts import Cause, Observation
 from kvserver.operator import steps
-from kvserver.operator.images import judge
+from kvserver.operator.images import evaluate_image
 from kvserver.operator.outage import Outage, shows_no_quorum
 from kvserver.operator.plan import disagreement, lost_since, plan, serving
 from kvserver.operator.state import (
@@ -347,7 +347,7 @@ class World:
         if self.checked_image != self.image:
             self.checked_image = self.image
             return Image(self.image)
-        return judge(self.image, OUTPUTS[PROGRAMS[self.image]], "3.7.5")
+        return evaluate_image(self.image, OUTPUTS[PROGRAMS[self.image]], "3.7.5")
 
     def _members(self, running: dict[str, Cluster]) -> tuple[Member, ...]:
         entries, corrupt, status = self.observed.members, self.observed.corrupt, self.status
