@@ -25,8 +25,8 @@ from console.monitoring.authors import record_author
 Outcome = AuditRow.Outcome
 
 REPEAT_INTERVAL = timedelta(minutes=1)
-"""A live page that shows secrets or is refused is recorded once per interval, not at every
-update."""
+"""The minimum time between equal audit rows for revealed secrets or for a refused request. Without
+this limit, a page that updates itself would add a row at every update."""
 
 REFUSALS = {
     "INVALID_ARGUMENT",
@@ -88,7 +88,7 @@ def _check_role(request: Any) -> None:
     account = request.user.current()
     role = account.role_on(request.cluster) if account else None
     if role is None or role < request.required_role:
-        raise PermissionDenied("Your account's access has changed.")
+        raise PermissionDenied("Your account no longer has the role that this change requires.")
 
 
 def start_row(

@@ -21,52 +21,72 @@ class Variable(NamedTuple):
 
 VARIABLES = {
     "KEYDECK_DATA_DIR": Variable(
-        "", "The directory for the database, keys, uploads and local members. Without it, `data`."
+        "",
+        "The directory for the console's database, secret keys, uploads and local members. The "
+        "default is the directory `data`.",
     ),
     "KEYDECK_DATABASE_URL": Variable(
         "",
-        "`sqlite:///PATH` or `postgresql://USER:PASSWORD@HOST/NAME`. Without it, SQLite in the "
-        "data directory.",
+        "The console's database, as `sqlite:///PATH` or `postgresql://USER:PASSWORD@HOST/NAME`. "
+        "The default is an SQLite file in the data directory.",
     ),
     "KEYDECK_SNAPSHOT_DIR": Variable(
-        "", "The directory for saved backups. Without it, `snapshots` in the data directory."
+        "", "The directory for saved backups. The default is `snapshots` in the data directory."
     ),
-    "KEYDECK_UPLOAD_MIB": Variable("2048", "The size of the largest backup that can be uploaded."),
+    "KEYDECK_UPLOAD_MIB": Variable("2048", "The maximum size of an uploaded backup, in MiB."),
     "KEYDECK_ALLOWED_HOSTS": Variable(
         "localhost,127.0.0.1,[::1]", "The console's host names, without ports, separated by commas."
     ),
     "KEYDECK_BASE_PATH": Variable(
         "", "The sub-path under which a proxy serves the console, such as `/keydeck`."
     ),
-    "KEYDECK_HTTPS": Variable("0", "`1` behind TLS: secure cookies, HSTS and a redirect to HTTPS."),
-    "KEYDECK_BEHIND_PROXY": Variable("0", "`1` if a proxy always sets `X-Forwarded-Proto`."),
+    "KEYDECK_HTTPS": Variable(
+        "0",
+        "Set it to `1` if browsers reach the console over HTTPS. This turns on secure cookies, "
+        "HSTS and a redirect from HTTP to HTTPS.",
+    ),
+    "KEYDECK_BEHIND_PROXY": Variable(
+        "0",
+        "Set it to `1` to trust the header `X-Forwarded-Proto`. Do so only if a reverse proxy "
+        "sets that header on every request.",
+    ),
     "KEYDECK_TRUSTED_PROXIES": Variable(
         "", "Addresses or networks whose `X-Forwarded-For` is trusted, separated by commas."
     ),
     "KEYDECK_TRUSTED_ORIGINS": Variable(
-        "", "Other trusted origins of forms and WebSockets, such as `https://ops.example.com`."
+        "",
+        "Additional origins that may post forms and open WebSockets, such as "
+        "`https://ops.example.com`, separated by commas.",
     ),
-    "KEYDECK_SESSION_HOURS": Variable("10", "The time from sign-in to the end of a session."),
+    "KEYDECK_SESSION_HOURS": Variable(
+        "10", "The number of hours after sign-in at which a session ends."
+    ),
     "KEYDECK_OIDC_ISSUER": Variable(
-        "", "The provider for single sign-on (OpenID Connect). It redirects to `login/sso/end`."
+        "",
+        "The issuer URL of the OpenID Connect provider for single sign-on. At the provider, "
+        "register the console's page `login/sso/end` as the redirect URL.",
     ),
     "KEYDECK_OIDC_CLIENT_ID": Variable("", "The console's client ID at the provider."),
-    "KEYDECK_OIDC_CLIENT_SECRET": Variable("", "The secret of that client."),
+    "KEYDECK_OIDC_CLIENT_SECRET": Variable("", "The console's client secret at the provider."),
     "KEYDECK_OIDC_ROLES": Variable(
-        "", "The roles of the provider's groups: `platform=admin, shop=editor@CLUSTER, *=viewer`."
+        "",
+        "Maps the provider's groups to console roles, for example `platform=admin, "
+        "shop=editor@CLUSTER, *=viewer`.",
     ),
     "KEYDECK_OIDC_GROUPS_CLAIM": Variable("groups", "The claim that lists a person's groups."),
     "KEYDECK_OIDC_SCOPE": Variable("openid email profile", "The scopes that the console requests."),
     "KEYDECK_OIDC_NAME": Variable("Single sign-on", "The provider's name on the sign-in page."),
     "KEYDECK_CLUSTER_CERTIFICATES": Variable(
         "",
-        "A directory with `ca.crt`, `tls.crt` and `tls.key` for the cluster of `serve "
-        "--endpoints`. Changed files are read again; invalid ones don't replace valid ones.",
+        "A directory with the files `ca.crt`, `tls.crt` and `tls.key`, which the console uses to "
+        "connect to the cluster of `serve --endpoints`. The console reloads the files when they "
+        "change. If the new files are invalid, it keeps the previous certificates.",
     ),
     "KEYDECK_CLUSTER_ID": Variable(
         "",
-        "Set by `keydeck init`, `join` and `restore`: the hexadecimal ID of the cluster of `serve "
-        "--endpoints`. The console then shows those commands, and prints no first password.",
+        "The hexadecimal ID of the cluster of `serve --endpoints`. `keydeck init`, `join` and "
+        "`restore` set this variable. If it is set, the console's instructions use these "
+        "commands, and the console doesn't print the admin's password at its first start.",
     ),
     "KEYDECK_BACKUP_URL": Variable(
         "",
@@ -79,12 +99,13 @@ VARIABLES = {
         "`kubectl` commands instead of changing its members.",
     ),
     "KEYDECK_SECRET_KEY": Variable(
-        "", "Signs sessions. Without it, a key is created in the data directory."
+        "",
+        "The key that signs sessions. By default, the console creates a key in the data directory.",
     ),
     "KEYDECK_ENCRYPTION_KEY": Variable(
         "",
-        "Encrypts stored credentials; 32 bytes in base64. Without it, a key is created in the "
-        "data directory.",
+        "The key that encrypts stored credentials. It must be 32 bytes in base64. By default, the "
+        "console creates a key in the data directory.",
     ),
     "KEYDECK_MEMBER_COMMAND": Variable(
         "", "The program that `serve` starts instead of `kvserver`, such as `etcd`."
@@ -116,7 +137,7 @@ def positive_number(name: str) -> float:
     except ValueError:
         number = 0
     if not 0 < number < math.inf:
-        raise ValueError(f"{name} must be a positive number")
+        raise ValueError(f"{name} must be a positive number, not {text(name)!r}")
     return number
 
 
@@ -124,7 +145,7 @@ def log_level(name: str) -> str:
     """Read a log level from an environment variable. Raises `ValueError`."""
     level = (text(name) or VARIABLES[name].default).upper()
     if level not in logging.getLevelNamesMapping():
-        raise ValueError(f"{name} must be DEBUG, INFO, WARNING or ERROR")
+        raise ValueError(f"{name} must be DEBUG, INFO, WARNING or ERROR, not {text(name)!r}")
     return level
 
 
@@ -189,7 +210,7 @@ def database_from_url(url: str | None, directory: Path) -> dict[str, Any]:
     try:
         parts = urlsplit(url)
         port = parts.port
-    except ValueError:  # its message could contain a part of the password
+    except ValueError:  # hide this error, because its message may contain part of the password
         raise ValueError(
             "KEYDECK_DATABASE_URL is not a valid URL; percent-encode special characters in the"
             " password"

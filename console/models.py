@@ -84,17 +84,18 @@ class Account(AbstractBaseUser):
         return password
 
     def save_password(self) -> None:
-        """Save a password that an admin has replaced. Attached etcd credentials are removed, so
-        that the admin can't get them this way."""
+        """Save a password that an admin has replaced, and remove the account's stored etcd
+        credentials. Otherwise the admin could sign in with the new password and use them."""
         self.save(update_fields=["password", "must_change_password"] if self.pk else None)
         self.grants.update(sign_in_encrypted="")
 
     def current(self) -> Account | None:
-        """The account as it is stored now, or None if it is disabled or has another password."""
+        """Read the account from the database again. Returns None if it has been deleted or
+        disabled, or if its password has changed."""
         return Account.objects.filter(pk=self.pk, password=self.password, is_active=True).first()
 
     def check_password(self, raw_password: str | None) -> bool:
-        """Reject every password of an account that uses single sign-on."""
+        """Whether the password is correct. Always False for an account that uses single sign-on."""
         return super().check_password(raw_password) and not self.identity
 
     def role_on(self, cluster: Cluster) -> Role | None:
@@ -190,7 +191,8 @@ class Cluster(models.Model):
 
     @property
     def user_name(self) -> str:
-        """The etcd user that calls are made as; "" for none."""
+        """The name of the etcd user with which the console calls the cluster, or "" if there is
+        none."""
         if self.asks_sign_in:
             return self.credentials.user if self.credentials else ""
         return self.etcd_user
@@ -309,9 +311,11 @@ class LoginFailure(models.Model):
 class Job(models.Model):
     """A background operation on a cluster, such as a defragmentation (jobs/worker.py).
 
-    Jobs with the same `lane` can't run at the same time on one cluster, except those that write
-    keys, whose writes are guarded. `steps` records the progress for each member or stage. Its IDs
-    are hexadecimal text, because JSON may round them."""
+    Jobs with the same `lane` can't run at the same time on one cluster. The lane KEYS is an
+    exception, because each of its writes checks that the key is unchanged.
+
+    `steps` records the progress for each member or stage. Member IDs are stored as hexadecimal
+    text, because JSON may round 64-bit numbers."""
 
     class State(models.TextChoices):
         RUNNING = "running", "running"
@@ -421,7 +425,7 @@ class ContinuousBackup(models.Model):
     keep_days = models.PositiveIntegerField(default=7)
     changed_at = models.DateTimeField(auto_now=True)
     error = models.TextField(blank=True, default="")
-    """Why the backup currently fails. The process that runs it writes this."""
+    """The backup's current error, or "". The process that runs the backup updates this field."""
 
     @classmethod
     def of(cls, cluster: Cluster) -> ContinuousBackup:
@@ -546,8 +550,8 @@ class Authorship(models.Model):
 
     cluster = models.ForeignKey(Cluster, on_delete=models.CASCADE, related_name="authorships")
     store_id = models.CharField(max_length=16)
-    """The cluster ID in the response, in hexadecimal. A connection may later lead to another
-    cluster."""
+    """The hexadecimal ID of the cluster that executed the write. It is stored because the
+    connection may later point to another cluster."""
     revision = models.BigIntegerField()
     at = models.DateTimeField(auto_now_add=True)
     account_name = models.CharField(max_length=150)
@@ -585,7 +589,8 @@ class Alert(models.Model):
     )
     cluster_name = models.CharField(max_length=80, blank=True)
     scope = models.CharField(max_length=20, blank=True)
-    """The connection's ID, which stays after its removal. Empty for alerts about the console."""
+    """The ID of the alert's connection. Unlike `cluster`, it is kept when the connection is
+    removed. It is empty for alerts about the console."""
     kind = models.CharField(max_length=40)
     severity = models.PositiveSmallIntegerField(choices=Severity.choices)
     title = models.CharField(max_length=200)

@@ -33,8 +33,8 @@ def is_enabled(reader: Reader) -> bool:
     except ClusterError as error:
         if error.code != "UNIMPLEMENTED":
             raise
-    # Before 3.5 there is no such call (spec/auth.md §3). A login with an empty name fails in both
-    # cases, but with different errors, and has no effect.
+    # etcd before 3.5 has no AuthStatus call (spec/auth.md §3), so try to log in with an empty name.
+    # That always fails, and the error says whether authentication is enabled.
     try:
         _sign_in_without_password(reader, "")
     except ClusterError as error:
@@ -50,11 +50,11 @@ def revision(reader: Reader) -> tuple[int | None, int]:
     except ClusterError as error:
         if isinstance(error, Unreachable):
             raise
-        return None, _changes[reader.cluster.pk]
-    return answer.authRevision, _changes[reader.cluster.pk]
+        return None, _change_counts[reader.cluster.pk]
+    return answer.authRevision, _change_counts[reader.cluster.pk]
 
 
-_changes: Counter[int] = Counter()
+_change_counts: Counter[int] = Counter()
 """The number of changes to users and roles, by connection ID."""
 
 
@@ -182,7 +182,7 @@ def _change(writer: Writer, call: Callable[[Client], object]) -> None:
         with writer.sending() as client:
             call(client)
     finally:
-        _changes[writer.cluster.pk] += 1
+        _change_counts[writer.cluster.pk] += 1
 
 
 def try_sign_in(cluster: Cluster) -> None:

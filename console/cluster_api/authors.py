@@ -20,8 +20,8 @@ from kvserver.proto import changes_pb2
 
 CALL_SECONDS = 1.0
 SEARCH_CALL_SECONDS = 6.0
-OTHERS_SECONDS = 0.1
-"""When asking all members who wrote a revision: how long to wait after the first response."""
+OTHER_MEMBERS_WAIT_SECONDS = 0.1
+"""How long to wait for the other members after the first member has sent its authors."""
 REVISIONS_MAX = 1000
 RETRY_SECONDS = 300.0
 """How long the console stops asking who wrote a revision after all members have refused."""
@@ -30,8 +30,8 @@ REFUSALS = (Code.UNIMPLEMENTED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
 
 @dataclass(frozen=True, slots=True)
 class RecordedAuthor:
-    """The time and author of a revision. `address` is the client's, without its port. `address` and
-    `user` may be empty, and the time unknown."""
+    """The time and author of a revision. `address` is the client's address without the port. If a
+    member didn't record a field, `at` is None, and `user` and `address` are empty."""
 
     at: datetime | None
     user: str
@@ -39,7 +39,8 @@ class RecordedAuthor:
 
 
 _refused_until: dict[tuple[int, datetime, str], float] = {}
-"""The time of the next request, by the connection's ID, last change and user."""
+"""The monotonic time until which a connection isn't asked for authors, because its members have
+refused. The dictionary's key is the connection's (ID, `changed_at`, etcd user)."""
 _lock = threading.Lock()
 
 
@@ -64,7 +65,7 @@ def recorded_revision(cluster: Cluster, health: Health, at: datetime) -> Around 
 
 def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, RecordedAuthor]:
     """Return the author of each revision. The result is empty if the members don't record authors
-    or don't respond quickly, because pages work without it."""
+    or don't respond quickly. That isn't an error, because pages also work without authors."""
     connection = cluster.pk, cluster.changed_at, cluster.user_name
     with _lock:
         if _refused_until.get(connection, 0.0) > time.monotonic():
@@ -77,7 +78,7 @@ def recorded_authors(cluster: Cluster, revisions: Iterable[int]) -> dict[int, Re
         lambda stubs: stubs.changes.Authors,
         request,
         CALL_SECONDS,
-        OTHERS_SECONDS,
+        OTHER_MEMBERS_WAIT_SECONDS,
     )
     if all(answer.failure and answer.failure.code in REFUSALS for answer in answers):
         with _lock:

@@ -31,7 +31,7 @@ class Certificates:
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(4, thread_name_prefix="certificates")
         self._lock = threading.Lock()
-        self._ends: dict[str, float] = {}
+        self._expiry_times: dict[str, float] = {}
         self._checked_at: dict[str, float] = {}
 
     def ends(
@@ -48,16 +48,20 @@ class Certificates:
         addresses = {url for url in urls if url.startswith("https://")}
         with self._lock:
             for address in addresses:
-                is_expired = self._ends.get(address, inf) < time.time()
+                is_expired = self._expiry_times.get(address, inf) < time.time()
                 age_seconds = time.monotonic() - self._checked_at.get(address, -inf)
                 age_seconds_max = EXPIRED_REFRESH_SECONDS if is_expired else REFRESH_SECONDS
                 if config and age_seconds > age_seconds_max:
                     self._checked_at[address] = time.monotonic()
                     self._pool.submit(self._refresh, address, config)
-            return {address: self._ends[address] for address in addresses & self._ends.keys()}
+            return {
+                address: self._expiry_times[address]
+                for address in addresses & self._expiry_times.keys()
+            }
 
-    def soonest(self, members: Iterable[Member]) -> Expiry | None:
-        """The certificate that expires first."""
+    def first_to_expire(self, members: Iterable[Member]) -> Expiry | None:
+        """Return the expiry of the member certificate that expires first, or None if none is
+        cached."""
         ends = self.ends(members)
         if not ends:
             return None
@@ -71,7 +75,7 @@ class Certificates:
         with suppress(ValueError):
             if end := certificate_end(config, Endpoint.parse(address), CONNECT_SECONDS_MAX):
                 with self._lock:
-                    self._ends[address] = end
+                    self._expiry_times[address] = end
 
 
 certificates = Certificates()

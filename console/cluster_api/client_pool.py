@@ -33,7 +33,8 @@ class Connection:
     used_at: float = 0.0
 
     def checked(self) -> Client:
-        """Return the client for a call that is made now. Raises `OtherCluster`."""
+        """Check which cluster the endpoints belong to, and return the client. Raises `OtherCluster`
+        if only endpoints of another cluster respond."""
         self.guard.check(CHECK_SECONDS)
         if self.guard.foreign and not self.guard.is_confirmed:
             endpoints = ", ".join(sorted(map(str, self.guard.foreign)))
@@ -51,7 +52,8 @@ class ClientPool:
         self._clients: dict[tuple[int, PersonalCredentials | None, datetime], Connection] = {}
 
     def of(self, cluster: Cluster) -> Client:
-        """Return the client for a call that is made now. Raises `OtherCluster`."""
+        """Return the shared client of `cluster`. Call this before each request, because it checks
+        the endpoints. Raises `OtherCluster` if only endpoints of another cluster respond."""
         return self.connection(cluster).checked()
 
     def connection(self, cluster: Cluster) -> Connection:

@@ -46,8 +46,10 @@ def busy_keys(cluster: Cluster, seconds: int) -> list[BusyKey] | None:
 
 
 def _error(cluster: Cluster, error: CallFailed) -> ClusterError:
-    """Convert a failure. Without a quorum, signing in times out and the call is sent without a
-    token. The server then reports a missing user, which would be misleading."""
+    """Convert a failed call to a `ClusterError`.
+
+    Without a quorum, signing in times out and the call is sent without a token. The server then
+    reports a missing user. That is misleading, so the missing quorum is reported instead."""
     if error.message == UserEmpty.message and cluster.user_name:
         return Unreachable("UNAVAILABLE", "signing in needs a quorum", error.endpoint)
     return domain_error(error)

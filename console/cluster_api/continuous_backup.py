@@ -28,7 +28,7 @@ def directory_of(cluster: Cluster) -> Path:
     return Path(settings.SNAPSHOT_DIR, cluster.snapshot_directory, "continuous")
 
 
-def _numbers(directory: Path) -> list[int]:
+def _target_numbers(directory: Path) -> list[int]:
     return sorted(int(path.name) for path in directory.glob("*/") if path.name.isdecimal())
 
 
@@ -45,7 +45,7 @@ class ConnectionRunner(backup.Runner):
     def __init__(self, cluster: Cluster, keep_days: int) -> None:
         self._directory = directory_of(cluster)
         policy = backup.Policy(retention=backup.Retention(seconds=keep_days * 86400.0))
-        target = _target(self._directory, max(_numbers(self._directory), default=1))
+        target = _target(self._directory, max(_target_numbers(self._directory), default=1))
         self._connection = clients.connect(with_stored_user(cluster))
         super().__init__(backup.Source(self._connection.client), target, policy)
 
@@ -58,7 +58,8 @@ class ConnectionRunner(backup.Runner):
         self._connection.client.close()
 
     def _check_endpoints(self) -> None:
-        """Use members that have returned, and avoid addresses that now lead to another cluster."""
+        """Check the endpoints periodically until the runner stops. The client then uses members
+        that are reachable again, and avoids addresses that now belong to another cluster."""
         while not self.stopping.wait(CHECK_SECONDS):
             self._connection.guard.check(CHECK_SECONDS)
 
@@ -66,14 +67,14 @@ class ConnectionRunner(backup.Runner):
         self._connection.guard.check(CHECK_SECONDS)
 
     def next_target(self, refusal: backup.ForeignBackup) -> backup.Target:
-        return _target(self._directory, max(_numbers(self._directory)) + 1)
+        return _target(self._directory, max(_target_numbers(self._directory)) + 1)
 
 
 def periods(cluster: Cluster) -> list[backup.Period]:
     """Return the restorable periods of all targets. The newest one is last."""
     if cluster.backup_url:
         return list(backup.read_catalog(backup.open_target(cluster.backup_url)).periods)
-    targets = (_target(directory_of(cluster), n) for n in _numbers(directory_of(cluster)))
+    targets = (_target(directory_of(cluster), n) for n in _target_numbers(directory_of(cluster)))
     return [period for target in targets for period in backup.read_catalog(target).periods]
 
 

@@ -54,15 +54,15 @@ class DirectoryCache:
         revision = auth.revision(reader)
         user_names = auth.user_names(reader)
         role_names = auth.role_names(reader)
-        known = self._of(reader, revision)
+        known = self._find_or_create(reader, revision)
         with known.lock:
-            left = _fill(
+            calls_left = _fetch_missing(
                 known.roles, role_names, calls_max, partial(auth.get_or_none, auth.role, reader)
             )
-            left = _fill(
-                known.users, user_names, left, partial(auth.get_or_none, auth.user, reader)
+            calls_left = _fetch_missing(
+                known.users, user_names, calls_left, partial(auth.get_or_none, auth.user, reader)
             )
-            known.is_complete = left > 0
+            known.is_complete = calls_left > 0
             users = [known.users[name] for name in user_names if name in known.users]
             roles = [known.roles[name] for name in role_names if name in known.roles]
         return Directory(
@@ -76,7 +76,7 @@ class DirectoryCache:
         with self._lock:
             self._known.clear()
 
-    def _of(self, reader: Reader, revision: tuple[int | None, int]) -> _CachedDirectory:
+    def _find_or_create(self, reader: Reader, revision: tuple[int | None, int]) -> _CachedDirectory:
         cluster = reader.cluster
         now = time.monotonic()
         cache_key = (cluster.pk, cluster.user_name, cluster.changed_at)
@@ -97,7 +97,7 @@ def _is_stale(known: _CachedDirectory, now: float) -> bool:
     return not has_revision and (known.is_complete or now - known.began_at > KEPT_SECONDS)
 
 
-def _fill(
+def _fetch_missing(
     known: dict[str, Kind], names: Iterable[str], calls_max: int, read: Callable[[str], Kind]
 ) -> int:
     """Fetch the users or roles in `names` that the cache `known` lacks, with at most `calls_max`

@@ -58,7 +58,8 @@ class Busy(ClusterError):
 
 
 class OutcomeUnknown(ClusterError):
-    """A write got no response or found the database full, so it may have been executed."""
+    """A write may or may not have been executed. Either no response arrived, or the cluster
+    reported a full database, which it can do after it has applied the write."""
 
 
 KINDS: dict[type[CallFailed], type[ClusterError]] = {

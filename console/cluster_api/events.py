@@ -47,8 +47,10 @@ class Scan:
         )
 
     def without_prev(self) -> Scan:
-        """Leave out the previous versions. etcd reads them one by one before it sends any event,
-        which can take minutes after a large deletion."""
+        """Make this scan omit the previous version of each changed key, and return the scan.
+
+        This is faster, because etcd reads the previous versions one by one before it sends any
+        event. After a large deletion, that can take minutes."""
         self._replay.has_prev = False
         return self
 

@@ -223,11 +223,14 @@ def feed_of(
     puts: bool,
     deletes: bool,
     reached: int = 0,
-    **wanted: Any,
+    **feed_options: Any,
 ) -> Feed:
-    """Create a live watch of disjoint key ranges, each with its own start revision. It stops if
-    the cluster is below the revision `reached`, because it was restored."""
-    feed = Feed(**wanted)
+    """Create a live watch of disjoint key ranges, each with its own start revision.
+
+    `reached` is a revision that the cluster is known to have reached. If the cluster reports a
+    lower revision, it has been restored, and the watch stops. `feed_options` are passed to
+    `Feed`."""
+    feed = Feed(**feed_options)
     for keys, start in starts:
         request = rpc_pb2.WatchCreateRequest(key=keys.start, range_end=keys.range_end, prev_kv=True)
         if not puts:

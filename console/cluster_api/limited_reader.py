@@ -1,4 +1,4 @@
-"""Reads for an etcd user who may read only some ranges.
+"""A reader for an etcd user who may read only some key ranges.
 
 A server rejects a request if any part of its range isn't permitted. `LimitedReader` requests the
 permitted parts instead and merges the responses. Only views that list keys use it; the preview of a
@@ -112,8 +112,10 @@ class LimitedReader(Reader):
         )
 
     def leases(self, skip: int, limit: int) -> LeaseList:
-        """Read a page of leases. A server lists them only for a user who may read all their keys;
-        otherwise they are found through the readable keys."""
+        """Read a page of leases.
+
+        A server lists leases only for a user who may read all keys that are attached to them. If it
+        refuses, the leases are collected from the keys that the user may read."""
         try:
             return super().leases(skip, limit)
         except Denied:
@@ -135,7 +137,7 @@ class LimitedReader(Reader):
     def locks(self, prefix: bytes) -> list[HeldLock]:
         prefixes = self.prefixes(prefix_range(prefix))
         if prefix and not prefixes:
-            prefixes = [prefix]  # the server rejects it
+            prefixes = [prefix]  # request it anyway, so that the server reports the denial
         locks = super().locks
         return [lock for start in prefixes for lock in locks(start)]
 

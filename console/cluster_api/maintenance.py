@@ -36,8 +36,8 @@ COMPACT_SECONDS_MAX = 300.0
 HASH_SECONDS_MAX = 60.0
 
 COMPARISON_SECONDS_MAX = 2.0
-"""The timeout of a read on one member. Without a quorum, it would take seven seconds
-(spec/kv.md E1)."""
+"""The timeout for reading a key from one member. It is short, because a member without a quorum
+takes seven seconds to fail a read (spec/kv.md E1)."""
 
 
 def defragment(
@@ -45,7 +45,7 @@ def defragment(
 ) -> Sizes | None:
     """Defragment one member's database and return its new sizes; None if they can't be read.
     First wait until the member has finished the compaction at `compacted`, unless that is 0.
-    `report` is called with the share that a Keydeck member has copied so far."""
+    `report` is called with the fraction of the database that a Keydeck member has copied."""
     endpoint = Endpoint.parse(member.reached_at)
     verify_member(writer, endpoint, member)
     if compacted:
@@ -169,7 +169,7 @@ def hashes_now(reader: Reader, health: Health) -> tuple[list[MemberHash], int]:
     members = [row.member for row in health.rows]
     revision = health.revision
     reached = [member for member in members if member.reached_at]
-    reads = _ask(reader, reached, rpc_pb2.RangeRequest(key=b"\0", count_only=True))
+    reads = _read_from_each(reader, reached, rpc_pb2.RangeRequest(key=b"\0", count_only=True))
     lower = {
         member.id: read.revision
         for member, read in zip(reached, reads, strict=True)
@@ -189,10 +189,14 @@ def read_on_members(
     """Read a key from each member. Returns the readings in the order of `members`, and the revision
     at which they are compared."""
     reached = [member for member in members if member.reached_at]
-    serializable = _ask(reader, reached, rpc_pb2.RangeRequest(key=key, serializable=True))
-    linearizable = _ask(reader, reached, rpc_pb2.RangeRequest(key=key))
+    serializable = _read_from_each(
+        reader, reached, rpc_pb2.RangeRequest(key=key, serializable=True)
+    )
+    linearizable = _read_from_each(reader, reached, rpc_pb2.RangeRequest(key=key))
     at = min((answer.revision for answer in serializable if answer.is_answer), default=0)
-    pinned = _ask(reader, reached, rpc_pb2.RangeRequest(key=key, serializable=True, revision=at))
+    pinned = _read_from_each(
+        reader, reached, rpc_pb2.RangeRequest(key=key, serializable=True, revision=at)
+    )
     answers = zip(linearizable, serializable, pinned, strict=True)
     readings = []
     for member in members:
@@ -204,7 +208,7 @@ def read_on_members(
     return readings, at
 
 
-def _ask(
+def _read_from_each(
     reader: Reader, members: Sequence[Member], request: rpc_pb2.RangeRequest
 ) -> list[MemberAnswer]:
     answers = _send_to(

@@ -48,8 +48,8 @@ NO_METRICS = Metrics(())
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """A member's last metrics, and its activity in the intervals before, oldest first.
-    `failure` is the reason if the latest attempt to read them failed."""
+    """A member's latest metrics. `intervals` has its activity between recent readings, oldest
+    first. If the latest attempt to read the metrics failed, `failure` is the reason."""
 
     metrics: Metrics = NO_METRICS
     monotonic_seconds: float = 0.0
@@ -81,11 +81,12 @@ class MemberMetrics:
         self._readings: dict[tuple[int, str], Reading] = {}
 
     def of(self, member: Member) -> Reading:
-        """The cached reading. It is empty for a member that doesn't respond."""
+        """Return the member's cached metrics. The result is empty if the member doesn't respond."""
         return self._readings.get((member.id, member.reached_at), Reading())
 
     def added_to(self, members: Sequence[Member], config: ClientConfig) -> tuple[Member, ...]:
-        """Return the members with their server, quota, last repair and sustained latencies."""
+        """Refresh outdated metrics, and return copies of `members` with the values that come from
+        metrics: the server program, the quota, the last repair and the sustained latencies."""
         started = [self._start_if_due(member, config) for member in members]
         wait([future for future in started if future], WAIT_SECONDS)
         return tuple(_with_reading(member, self.of(member)) for member in members)
@@ -118,7 +119,7 @@ def _fetch(url: str, config: ClientConfig) -> Metrics:
         raise OSError("the console can't read metrics through a Unix socket")
     metrics = read_metrics(config, Endpoint.parse(url), READ_SECONDS_MAX, *NAMES)
     if not metrics.total(ETCD_VERSION):
-        raise OSError("the response doesn't have the metrics of a member")
+        raise OSError(f"the response doesn't have the metrics of a member: it lacks {ETCD_VERSION}")
     return metrics
 
 

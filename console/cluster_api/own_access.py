@@ -49,23 +49,23 @@ def own_access(reader: Reader) -> OwnAccess:
         return OwnAccess(name, is_enabled)
 
 
-REMEMBERED_SECONDS = 5.0
-REMEMBERED_MAX = 200
-_remembered: dict[tuple[int, int, object], tuple[float, OwnAccess]] = {}
+CACHE_SECONDS = 5.0
+CACHE_ENTRIES_MAX = 200
+_access_cache: dict[tuple[int, int, object], tuple[float, OwnAccess]] = {}
 
 
 def recent_access(reader: Reader) -> OwnAccess:
-    """Return `own_access`, cached for a few seconds. A changed permission takes effect on pages
-    after that time; the server checks every request."""
+    """Return the result of `own_access`, cached for a few seconds. Pages may briefly show outdated
+    permissions. That is safe, because the server checks every request."""
     cluster = reader.cluster
     cache_key = (cluster.pk, hash(cluster.credentials), cluster.changed_at)
     now = time.monotonic()
-    taken_at, access = _remembered.get(cache_key, (float("-inf"), None))
-    if access is None or now - taken_at > REMEMBERED_SECONDS:
-        if len(_remembered) >= REMEMBERED_MAX:
-            _remembered.clear()
+    taken_at, access = _access_cache.get(cache_key, (float("-inf"), None))
+    if access is None or now - taken_at > CACHE_SECONDS:
+        if len(_access_cache) >= CACHE_ENTRIES_MAX:
+            _access_cache.clear()
         access = own_access(reader)
-        _remembered[cache_key] = (now, access)
+        _access_cache[cache_key] = (now, access)
     return access
 
 

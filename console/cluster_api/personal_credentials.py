@@ -28,9 +28,17 @@ def _store(session: Any, cluster: Cluster, encrypted: str) -> None:
 
 
 def sealed(cluster: Cluster, credentials: PersonalCredentials) -> str:
-    """Encrypt credentials together with the servers that may receive them."""
+    """Encrypt credentials together with the connection's endpoints and TLS settings, so that
+    `recall` can withhold them if the connection later points to other servers."""
     return encrypt(
-        json.dumps([credentials.user, credentials.password, cluster.endpoint_list, _trust(cluster)])
+        json.dumps(
+            [
+                credentials.user,
+                credentials.password,
+                cluster.endpoint_list,
+                _tls_trust_settings(cluster),
+            ]
+        )
     )
 
 
@@ -46,13 +54,16 @@ def recall(session: Any, cluster: Cluster) -> PersonalCredentials | None:
         with suppress(SecretLost):
             user, password, endpoints, trust = json.loads(decrypt(stored))
             # A password must not reach another server.
-            if set(cluster.endpoint_list) <= set(endpoints) and trust == _trust(cluster):
+            if set(cluster.endpoint_list) <= set(endpoints) and trust == _tls_trust_settings(
+                cluster
+            ):
                 return PersonalCredentials(user, password)
     return None
 
 
-def _trust(cluster: Cluster) -> list[str]:
-    """The settings that decide which servers are trusted. Browsers change their line endings."""
+def _tls_trust_settings(cluster: Cluster) -> list[str]:
+    """Return the TLS server name and CA of a connection, for comparison. The CA is split at
+    whitespace, because a browser may change its line endings when it posts a form."""
     return [cluster.tls_server_name, *cluster.tls_ca.split()]
 
 
@@ -78,7 +89,7 @@ def with_stored_user(cluster: Cluster) -> Cluster:
     unattended.credentials = None
     if cluster.etcd_user:
         password = ""
-        with suppress(SecretLost):  # the failed sign-in is reported
+        with suppress(SecretLost):  # the sign-in then fails, and that failure is reported
             password = decrypt(cluster.etcd_password_encrypted)
         unattended.credentials = PersonalCredentials(cluster.etcd_user, password)
     return unattended

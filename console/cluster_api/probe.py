@@ -131,7 +131,7 @@ def _read(client: Client, answers: Sequence[EndpointResult]) -> tuple[str, int]:
     try:
         client.get(b"\0")
     except CallFailed as error:
-        if error.code is not Code.PERMISSION_DENIED:  # otherwise the login itself has worked
+        if error.code is not Code.PERMISSION_DENIED:  # a denial proves that the login worked
             return error.reason, 0
     try:
         return "", len(client.list_members(serializable=True).members)

@@ -52,12 +52,15 @@ class _ReadSlot(threading.local):
         return self.is_missing and not _taken.empty()
 
     def take(self) -> None:
-        """Wait for a slot, unless the view has one. Raises `Busy`."""
+        """Wait for a free slot and take it, unless the view already has one. Raises `Busy` after
+        WAIT_SECONDS."""
         if self.is_missing:
             try:
                 _taken.put(None, timeout=WAIT_SECONDS)
             except queue.Full:
-                raise Busy("RESOURCE_EXHAUSTED", "too many large reads", "") from None
+                raise Busy(
+                    "RESOURCE_EXHAUSTED", "too many large reads are in progress", ""
+                ) from None
             self._is_taken = True
 
     def count(self, size_bytes: int) -> None:

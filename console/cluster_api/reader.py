@@ -87,8 +87,10 @@ class Reader:
         )
 
     def page_before(self, page: Page) -> Page:
-        """Return the page that ends where `page` starts. The names before it are read forwards,
-        because etcd loads a whole range with its values to return it in descending order."""
+        """Return the page that ends where `page` starts.
+
+        All earlier key names are read in ascending order. A descending read would be slower,
+        because etcd loads the whole range with its values to sort it."""
         names: deque[bytes] = deque(maxlen=PAGE_KEYS + 1)
         start = page.range.start
         count = 0
@@ -149,8 +151,10 @@ class Reader:
         return found, answer.header.revision
 
     def version(self, key: bytes, revision: int) -> tuple[Key | None, int]:
-        """Like `key`, but also find a version from before the last compaction. A compaction keeps
-        the current version of each key, which can then be read only at later revisions."""
+        """Read a key at `revision` like the method `key`, even if that revision has been compacted.
+
+        A compaction keeps the version of each key that is current at the compact revision. That
+        version is returned if it already existed at `revision`. Otherwise `Compacted` is raised."""
         try:
             return self.key(key, revision)
         except Compacted:
@@ -171,7 +175,7 @@ class Reader:
             get = rpc_pb2.RangeRequest(key=event.key, revision=event.revision - 1)
             if event.is_delete:
                 get.keys_only = True
-                get.sort_target = get.VALUE  # or the lease is omitted (spec/kv.md R11)
+                get.sort_target = get.VALUE  # makes etcd send the lease (spec/kv.md R11)
             gets.append(get)
         return self._get_all(gets)
 
@@ -254,8 +258,8 @@ class Reader:
             raise Unreachable("DEADLINE_EXCEEDED", "reading the history timed out", endpoints)
 
     def retained(self, keys: KeyRange) -> tuple[int, int]:
-        """Return the newest revision and the last compaction's revision. `keys` must be
-        readable."""
+        """Return the cluster's newest revision and its compact revision. The etcd user must have
+        read permission on the range `keys`."""
         newest = self.newest_revision(keys)
         return newest, self.compacted(keys, newest)
 
@@ -263,11 +267,16 @@ class Reader:
         return self._read(lambda client: compact_revision(client, keys.start, newest, READ_SECONDS))
 
     def feed(
-        self, starts: Iterable[tuple[KeyRange, int]], *, puts: bool, deletes: bool, **wanted: Any
+        self,
+        starts: Iterable[tuple[KeyRange, int]],
+        *,
+        puts: bool,
+        deletes: bool,
+        **feed_options: Any,
     ) -> Feed:
         """Create a live watch of the key ranges in `starts`, each with its start revision. The
         caller starts and closes the watch."""
-        return feed_of(self._client, starts, puts=puts, deletes=deletes, **wanted)
+        return feed_of(self._client, starts, puts=puts, deletes=deletes, **feed_options)
 
     def lease_time(self, lease: int, *, has_keys: bool = False) -> LeaseTime:
         answer = self._read(lambda client: client.get_lease(lease, keys=has_keys))
@@ -292,7 +301,7 @@ class Reader:
         return LeaseList(tuple(found), len(ids), unseen, why)
 
     def locks(self, prefix: bytes) -> list[HeldLock]:
-        """List the locks and elections under a prefix. Also raises `TooManyLeases`."""
+        """List the locks and elections under a prefix. Raises `TooManyLeases` or `ClusterError`."""
         if prefix:
             self.take_read_slot(prefix)  # all values under it are read
         return self._read(lambda client: find_locks(client, prefix, READ_SECONDS))
@@ -311,8 +320,9 @@ class Reader:
         return next(check_revisions(client, health), None)
 
     def quota_bytes(self, member: Member) -> int:
-        """The quota of a member that has responded; 0 if it has none or it is unknown. Before 3.6,
-        etcd has it only in its metrics, which `health` may not have read yet."""
+        """Return a member's database quota, or 0 if it has no quota or the quota is unknown. If the
+        member's status lacks the quota, as before etcd 3.6, it is read from the member's
+        metrics."""
         if member.status and member.status.db_quota_bytes:
             return max(0, member.status.db_quota_bytes)
         try:
@@ -332,12 +342,15 @@ class Reader:
     def take_read_slot(self, key: bytes) -> None:
         """Wait for a slot for a large read that begins at `key`. Raises `ClusterError`."""
         if read_slot.is_contended:
-            with suppress(Denied):  # an unavailable cluster must not occupy all slots
+            # Try a small read first, so that views of an unavailable cluster fail without a slot.
+            with suppress(Denied):
                 self._range(key, count_only=True)
         read_slot.take()
 
     def _read_values(self, key: bytes, call: Callable[[Client], Response]) -> Response:
-        """Like `_read`, for a response that may be very large."""
+        """Make a read whose response may be very large. A view first takes a read slot, and
+        releases that slot again if the response is small. `key` is the first key that `call`
+        reads."""
         was_missing = read_slot.is_missing
         self.take_read_slot(key)
         answer = self._read(call)

@@ -13,7 +13,8 @@ from kvserver.proto import rpc_pb2
 
 PAGE_KEYS_MAX = 1_000
 PAGE_BYTES_TARGET = 4 * 1024 * 1024
-"""The target size of a page: below the gRPC message limit, and little work for a member."""
+"""The target size of a page of keys. It is small enough to fit in a gRPC message and to cause
+little work for a member."""
 
 
 class Walk:
@@ -55,9 +56,9 @@ class Walk:
             if not answer.more or not keys:
                 return
             start = after(keys[-1].key)
-            self._adapt(answer.ByteSize(), len(keys))
+            self._adapt_page_size(answer.ByteSize(), len(keys))
 
-    def _adapt(self, size_bytes: int, keys: int) -> None:
+    def _adapt_page_size(self, size_bytes: int, keys: int) -> None:
         fitting = PAGE_BYTES_TARGET * keys // max(1, size_bytes)
         self._limit = max(1, min(PAGE_KEYS_MAX, fitting))
 

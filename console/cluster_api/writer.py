@@ -90,13 +90,15 @@ class Writer(Reader):
         return result
 
     def _delete_when_full(self, txn: Txn, error: ClusterError) -> TxnResult:
-        """Carry out a transaction of deletions with single calls: old etcd releases reject every
-        transaction while they are over quota (spec/kv.md L4). The guards stay true between the
-        calls, because the alarm blocks all puts. The result has the first deletion's revision."""
+        """Emulate a transaction of deletions with one DeleteRange call per deletion.
+
+        This is needed because old etcd releases reject every transaction while they are over quota
+        (spec/kv.md L4). The guards are checked once, which is enough because the NOSPACE alarm
+        blocks all puts. The result has the revision of the first deletion."""
         ranges = [KeyRange(delete.key, delete.end) for delete in txn.then if type(delete) is Delete]
         if not any(self.count(keys) for keys in ranges):
             raise error  # the transaction may have been applied (spec/kv.md L5)
-        if not all(self._holds(guard) for guard in txn.guards):
+        if not all(self._guard_holds(guard) for guard in txn.guards):
             found = self.keys_at([get.key for get in txn.otherwise], 0)
             keys = ((key,) if key else () for key in found)
             answers = tuple(map(Answer, txn.otherwise, keys))
@@ -121,8 +123,9 @@ class Writer(Reader):
         )
         return TxnResult(True, header.revision, answers, header.cluster_id)
 
-    def _holds(self, guard: Compare) -> bool:
-        """Evaluate a guard of `unchanged` or `none_newer`."""
+    def _guard_holds(self, guard: Compare) -> bool:
+        """Read the keys of a transaction's guard, and return whether the guard is true. The guard
+        must have been created by `unchanged` or `none_newer`."""
         newest = self.changed_last(KeyRange(guard.key, guard.end), 1)
         revision = newest[0].mod_revision if newest else 0
         given = int(guard.given)

@@ -35,7 +35,7 @@ _running: set[int] = set()
 
 def launch(job: Job) -> threading.Thread:
     """Run the job in its own thread."""
-    thread = threading.Thread(target=_thread, args=(job,), name=f"job-{job.pk}", daemon=True)
+    thread = threading.Thread(target=_run_in_thread, args=(job,), name=f"job-{job.pk}", daemon=True)
     thread.start()
     return thread
 
@@ -48,7 +48,8 @@ def launch_and_wait(job: Job) -> None:
 
 
 def heartbeats() -> Ticker:
-    """Record heartbeats for this process's jobs, however long their steps take."""
+    """Return the ticker that records heartbeats for this process's jobs, so that a job with a slow
+    step isn't marked as interrupted."""
 
     def record() -> None:
         if _running:
@@ -62,7 +63,7 @@ def interrupt_all() -> None:
     mark_interrupted(among=_running.copy())
 
 
-def _thread(job: Job) -> None:
+def _run_in_thread(job: Job) -> None:
     _running.add(job.pk)
     try:
         # Personal credentials are never stored: they are passed to the thread and end with it.

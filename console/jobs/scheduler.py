@@ -25,7 +25,7 @@ from console.monitoring.background import exclusive, lease
 from console.monitoring.ticker import Ticker
 
 TICK_SECONDS = 5.0
-BUSY_SECONDS = 60.0
+BUSY_RETRY_SECONDS = 60.0
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ def start_due_snapshots(at: datetime | None = None) -> list[Job]:
             cluster = with_stored_user(schedule.cluster)
             started.append(start_snapshot(cluster, None, is_scheduled=True))
         except worker.Busy:
-            again = at + timedelta(seconds=BUSY_SECONDS)
+            again = at + timedelta(seconds=BUSY_RETRY_SECONDS)
             SnapshotSchedule.objects.filter(pk=schedule.pk).update(next_at=again)
     return started
 

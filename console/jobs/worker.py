@@ -1,4 +1,4 @@
-"""Jobs: database rows, each run by a thread of the process that created it.
+"""Creates and runs jobs. A job is a database row, run by a thread of the process that created it.
 
 The thread saves the row before and after each step. Between steps it checks whether the job was
 aborted and whether the account still has permission. The process records heartbeats (runner.py); a
@@ -137,7 +137,7 @@ def _unfinished(job: Job) -> tuple[str, str]:
     """Return the state and the detail for the step during which a job was interrupted."""
     if job.kind in READS_ONLY or job.kind in KEY_WRITES:
         return "interrupted", ""
-    return "unknown", "the member may have finished"
+    return "unknown", "the member may have finished this step"
 
 
 def close(job: Job, state: str, detail: str) -> None:

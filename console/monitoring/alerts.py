@@ -82,7 +82,8 @@ def console_verdict(cluster: Cluster) -> Verdict | None:
     # Stalls are read from the heartbeats, because the task that stores alerts may have stalled too.
     problems: list[Problem | Alert] = [*stall_problems(stalled_tasks()), *backups]
     if cluster.asks_sign_in and cluster.is_monitored:
-        # A page's own poll doesn't show this, because it uses the person's etcd user.
+        # Check the stored user's poll, because a page polls with the person's own etcd user and
+        # wouldn't notice that the stored user is rejected.
         poll = sampler.latest(with_stored_user(cluster))
         if poll and poll.health.has_finding("credentials-rejected"):
             problems.append(STORED_USER_REJECTED)
@@ -154,12 +155,13 @@ def _update(
             )
     for problem in problems:
         if is_complete:
-            _close_if_moved(alerts, problem)
+            _close_if_members_changed(alerts, problem)
         _record(cluster, problem)
 
 
-def _close_if_moved(alerts: QuerySet[Alert], problem: Problem) -> None:
-    """End the open alert if only other members have its problem now. They get a new alert."""
+def _close_if_members_changed(alerts: QuerySet[Alert], problem: Problem) -> None:
+    """Close the open alert for `problem` if none of the members that it began with is still
+    affected. The caller then creates a new alert for the members that are affected now."""
     alert = alerts.filter(kind=problem.kind, resolved_at=None).first()
     if alert and alert.first_members and set(alert.first_members).isdisjoint(_members(problem)):
         _close(

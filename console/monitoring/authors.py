@@ -26,7 +26,7 @@ from console.monitoring.time_lookup import sampled_revisions, time_text
 from kvserver.client.key_ranges import KeyRange, after
 from kvserver.client.txn import Delete, Put
 
-CLOSE = timedelta(seconds=40)
+APPROXIMATE_INTERVAL_MAX = timedelta(seconds=40)
 """The longest interval that is shown as one approximate time."""
 CLOCK_SKEW_MAX = timedelta(seconds=30)
 
@@ -43,7 +43,7 @@ class Change:
 
     @property
     def at(self) -> datetime:
-        """The latest possible time."""
+        """The latest time at which the revision can have been written."""
         return min(self.until or now(), now())
 
     @property
@@ -52,7 +52,7 @@ class Change:
             return "before" if self.until else "unknown"
         if self.since == self.until:
             return "exact"
-        if self.at - self.since <= CLOSE:
+        if self.at - self.since <= APPROXIMATE_INTERVAL_MAX:
             return "about"
         return "between" if self.until else "after"
 
@@ -112,8 +112,11 @@ def record_author(cluster: Cluster, account_name: str, result: TxnResult) -> Non
 
 
 def changes_of(cluster: Cluster, shown: Iterable[Key | Event | int]) -> dict[int, Change]:
-    """Return the time and author of the revision of each key or event. For a plain revision, or a
-    key without its value, the console's own records can't be verified and aren't used."""
+    """Return the time and author of each revision in `shown`, which has keys, events or revision
+    numbers.
+
+    A console account is named as the author only if the content of the change can be compared with
+    the console's record. That isn't possible for a number, or for a key without its value."""
     by_revision = {_revision(item): item for item in shown}
     if not by_revision:
         return {}
@@ -160,6 +163,7 @@ def _revision(item: Key | Event | int) -> int:
 
 
 def _digest(key: bytes, value: bytes) -> str:
-    """A keyed digest, so that values can't be guessed from the database."""
+    """Return an HMAC of a key and its value. Unlike a plain hash, it doesn't let a reader of the
+    console's database test guesses of the value."""
     data = b"%d:%b%b" % (len(key), key, value)
     return salted_hmac("authorship", data, algorithm="sha256").hexdigest()[:16]

@@ -33,7 +33,8 @@ _tasks: set[str] = set()
 
 
 class Lease:
-    """One process's claim to the background work. Renewed by one thread, read by all."""
+    """The background lease, which gives one console process the right to run the background tasks.
+    It is a database row, not an etcd lease. One thread renews it, and any thread may read it."""
 
     def __init__(self) -> None:
         self.process = f"{socket.gethostname()[:100]}:{os.getpid()}:{secrets.token_hex(4)}"
@@ -63,7 +64,8 @@ class Lease:
             is_ours = self._claim()
             self._claimed_at = started
             if is_ours and not self.is_held:
-                # No task could run while the lease had no holder, which is not a stall.
+                # Reset overdue heartbeats, so that the time in which the lease had no holder isn't
+                # reported as a stall.
                 Heartbeat.objects.exclude(task__in=_tasks).delete()
                 Heartbeat.objects.filter(due_at__lt=now()).update(due_at=now())
                 self._held_since = monotonic()

@@ -69,11 +69,14 @@ def backup_state(cluster: Cluster) -> BackupState:
         periods = continuous_backup.periods(cluster)
     except (BackupError, OSError) as error:
         return BackupState(setting, [], str(error))
-    return BackupState(setting, _spans(periods), setting.error or _open_choice(periods))
+    return BackupState(
+        setting, _spans(periods), setting.error or _ambiguous_timeline_error(periods)
+    )
 
 
-def _open_choice(periods: list[Period]) -> str:
-    """Return why the newest state can't be restored without a person's choice, or ""."""
+def _ambiguous_timeline_error(periods: list[Period]) -> str:
+    """Return an error text if the backup has several timelines that a restore could use, else
+    ""."""
     if not periods:
         return ""
     target = periods[-1].target

@@ -26,7 +26,7 @@ from console.monitoring.senders import SendError, send
 from console.monitoring.ticker import Ticker
 
 TICK_SECONDS = 3.0
-CLAIM = timedelta(seconds=60)
+ATTEMPT_TIMEOUT = timedelta(seconds=60)
 """The time after which an attempt without a result is repeated."""
 RETRY_PERIOD = timedelta(hours=24)
 """How long messages are retried after their alert was resolved."""
@@ -101,7 +101,7 @@ def send_test(recipient: NotificationTarget) -> Delivery:
         started_at=now(),
     )
     payload = _payload(alert, recipient, Event.TEST)
-    error = _try(recipient, payload)
+    error = _try_send(recipient, payload)
     return Delivery.objects.create(
         recipient=recipient,
         recipient_name=recipient.name,
@@ -117,8 +117,10 @@ def send_test(recipient: NotificationTarget) -> Delivery:
 
 
 def _detach_superseded(alert: Alert) -> None:
-    """Let an alert that has returned to an earlier title or severity be sent again. The earlier
-    message stays in the delivery log, but no longer counts for the unique constraint."""
+    """Allow a new message for an alert whose title or severity has changed and then changed back.
+
+    The unique constraint would reject that message as a duplicate. So the earlier message is
+    detached from the alert; it stays in the delivery log."""
     later = _same_alert_and_recipient().filter(event=Event.FIRING, pk__gt=OuterRef("pk"))
     alert.deliveries.exclude(state=State.PENDING).filter(
         Exists(later.exclude(state=State.SILENCED, attempts=0)),
@@ -168,7 +170,8 @@ def _same_alert_and_recipient() -> QuerySet[Delivery]:
 
 
 def due_messages() -> QuerySet[Delivery]:
-    """The messages to send now. Those of one alert reach a recipient in order."""
+    """Return the messages to send now. A message waits while an earlier message about the same
+    alert is pending for the same recipient."""
     earlier = _same_alert_and_recipient().filter(state=State.PENDING, pk__lt=OuterRef("pk"))
     due = Delivery.objects.filter(state=State.PENDING, next_at__lte=now(), recipient__isnull=False)
     return due.exclude(Exists(earlier)).order_by("next_at", "pk")
@@ -189,10 +192,10 @@ def attempt(delivery: Delivery) -> None:
     row = Delivery.objects.filter(pk=delivery.pk)
     number = delivery.attempts + 1
     unclaimed = row.filter(state=State.PENDING, attempts=delivery.attempts)
-    is_ours = unclaimed.update(attempts=number, attempted_at=now(), next_at=now() + CLAIM)
+    is_ours = unclaimed.update(attempts=number, attempted_at=now(), next_at=now() + ATTEMPT_TIMEOUT)
     if not (is_ours and delivery.recipient):
         return
-    if error := _try(delivery.recipient, delivery.payload):
+    if error := _try_send(delivery.recipient, delivery.payload):
         log.warning("alert for %s was not delivered: %s", delivery.recipient_name, error)
         row.update(error=error, next_at=now() + retry_delay(number))
         row.filter(alert__resolved_at__lt=now() - RETRY_PERIOD).update(state=State.FAILED)
@@ -200,7 +203,7 @@ def attempt(delivery: Delivery) -> None:
         row.update(state=State.DELIVERED)
 
 
-def _try(recipient: NotificationTarget, payload: dict[str, Any]) -> str:
+def _try_send(recipient: NotificationTarget, payload: dict[str, Any]) -> str:
     """Send a message and return the error, or "" if it was accepted."""
     try:
         send(decrypt(recipient.address_encrypted), payload)

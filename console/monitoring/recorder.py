@@ -142,7 +142,7 @@ def _add_activity(sample: Sample, reading: Reading) -> None:
     sample.apply_ms = _milliseconds(activity.p99_seconds.get("apply"))
     sample.read_ms = _milliseconds(activity.read_p99_seconds)
     sample.write_ms = _milliseconds(activity.write_p99_seconds)
-    # etcd probes its peers only every 30 seconds.
+    # Use the last known peer latency, because etcd probes its peers only every 30 seconds.
     sample.peer_ms = _milliseconds(reading.latest_seconds("network"))
 
 

@@ -13,7 +13,7 @@ class RevisionDrop:
 
     def __init__(self) -> None:
         self._revision = 0
-        self._lower_in_term = 0
+        self._drop_seen_in_term = 0
         self._finding: Finding | None = None
         self._found_at = 0.0
 
@@ -22,15 +22,16 @@ class RevisionDrop:
         leader = health.leader.status if health.leader else None
         if not was_restored(health.revision - self._revision):
             self._revision = health.revision
-            self._lower_in_term = 0
+            self._drop_seen_in_term = 0
         elif health.has_quorum and leader and not leader.applied_lag:
-            # One poll isn't enough: a new leader may not know yet which entries are committed.
-            # It does after that poll's linearizable read, so the second must be in the same term.
-            if self._lower_in_term == health.term:
+            # Report the drop only if two polls in the same term show it. At the first poll, a new
+            # leader may not know yet which entries are committed. It knows them once it has served
+            # the linearizable read of that poll.
+            if self._drop_seen_in_term == health.term:
                 self._finding = _finding(self._revision, health.revision)
                 self._found_at = now
                 self._revision = health.revision
-            self._lower_in_term = health.term
+            self._drop_seen_in_term = health.term
         return self._finding if now - self._found_at < SHOWN_SECONDS else None
 
 

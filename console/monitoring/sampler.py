@@ -47,11 +47,14 @@ class Poll:
     is_tunnel: bool = False
     """Whether some running members have never been reachable, as through an SSH tunnel."""
     endpoints_to_add: Sequence[str] = ()
-    """The addresses of the other voters, if the connection depends on one member or is down."""
+    """Addresses of responding voters that an admin should add to the connection. They are listed
+    only if the connection depends on one member, or if none of its endpoints responds."""
 
     def servers(self, member: Member | None = None) -> list[Server]:
-        """The server that `member` ran when it last responded. If that is unknown, the servers of
-        the other members, or else both Keydeck and etcd."""
+        """Return the server programs (Keydeck or etcd) that `member` may be running.
+
+        This is the program that it ran when it last responded. If that is unknown, return the
+        programs of the other members. If they are unknown too, return both programs."""
         seen = [*self.last_status.values(), *(row.member for row in self.health.rows)]
         known: dict[int, Server] = {}
         for other in seen:
@@ -63,7 +66,7 @@ class Poll:
 
 
 @dataclass(slots=True)
-class _Slot:
+class _PollState:
     """The last poll of one connection, and the state that is kept between its polls."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -73,8 +76,8 @@ class _Slot:
     last: dict[int, Member] = field(default_factory=dict)
     revision_drop: RevisionDrop = field(default_factory=RevisionDrop)
     divergence: Finding | None = None
-    stamp: object = None
-    """The connection's `changed_at`. Changed settings get a new slot."""
+    settings_changed_at: object = None
+    """The connection's `changed_at`. This state is discarded when the settings change."""
 
     def remember(self, members: Sequence[Member], now: float) -> None:
         """Store the status of the members that responded, and drop that of removed members."""
@@ -93,16 +96,16 @@ class Sampler:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._slots: dict[tuple[int, int], _Slot] = {}
+        self._slots: dict[tuple[int, int], _PollState] = {}
 
     def poll(self, cluster: Cluster) -> Poll:
-        """The members' state now, at most a second old."""
+        """Poll the cluster's members, or return the cached poll if it is at most a second old."""
         with self._lock:
             # With personal credentials, each user has separate results.
             cache_key = (cluster.pk, hash(cluster.credentials))
             slot = self._slots.get(cache_key)
-            if slot is None or slot.stamp != cluster.changed_at:
-                slot = self._slots[cache_key] = _Slot(stamp=cluster.changed_at)
+            if slot is None or slot.settings_changed_at != cluster.changed_at:
+                slot = self._slots[cache_key] = _PollState(settings_changed_at=cluster.changed_at)
         with slot.lock:
             now = time.monotonic()
             if slot.poll is None or now - slot.taken_at > SHARED_SECONDS:
@@ -129,9 +132,10 @@ class Sampler:
         ]
 
     def latest(self, cluster: Cluster) -> Poll | None:
-        """The last known state if it is recent, without polling the members."""
+        """Return the cached poll without contacting the members, or None if there is no recent
+        poll."""
         slot = self._slots.get((cluster.pk, hash(cluster.credentials)))
-        last = slot.poll if slot and slot.stamp == cluster.changed_at else None
+        last = slot.poll if slot and slot.settings_changed_at == cluster.changed_at else None
         return last if last and datetime.now(UTC) - last.taken_at < POLL_AGE_MAX else None
 
     def check_leader(self, cluster: Cluster) -> None:
@@ -159,7 +163,7 @@ class Sampler:
             with slot.lock:
                 slot.poll = None
 
-    def _take(self, cluster: Cluster, slot: _Slot) -> Poll:
+    def _take(self, cluster: Cluster, slot: _PollState) -> Poll:
         health = Reader(cluster).health()
         members = [row.member for row in health.rows]
         now = time.monotonic()

@@ -21,7 +21,8 @@ TIMEOUT_SECONDS = 15.0
 ADDRESS_CHARS_MAX = 2000
 HTTP_SCHEMES = ("http", "https")
 ANY_HOST_SCHEMES = (*HTTP_SCHEMES, "json", "jsons", "form", "forms", "xml", "xmls")
-"""Schemes that can request any path. Most other schemes have a token instead of a host name."""
+"""The URL schemes whose addresses contain a host name, which must be resolved and checked. Most
+other schemes have a secret token in that position."""
 METADATA_NETWORKS = tuple(
     map(ip_network, ("169.254.0.0/16", "fe80::/10", "fd00:ec2::254", "100.100.100.200"))
 )
@@ -30,7 +31,7 @@ FILE_OPTION = re.compile(r"[?&;][\s+]*(template|\w*file|pgp\w*)[\s+]*=", re.IGNO
 INVALID = "Enter a webhook URL (https://…) or a service URL such as slack://… or pagerduty://…."
 TIMED_OUT = "No response in time"
 
-# Their log messages can contain addresses.
+# Silence these libraries, because their log messages can contain secret addresses.
 logging.getLogger("apprise").propagate = False
 logging.getLogger("urllib3").setLevel(logging.ERROR)
 
@@ -41,7 +42,7 @@ class SendError(Exception):
 
 def describe(address: str) -> str:
     """Validate an address and return a description without secrets. Raises `SendError`."""
-    # URL parsers disagree on where a backslash ends the host.
+    # Backslashes are rejected, because URL parsers disagree on whether they end the host name.
     if len(address) > ADDRESS_CHARS_MAX or not address.isprintable() or "\\" in address:
         raise SendError(INVALID)
     try:
@@ -72,7 +73,8 @@ def send(address: str, payload: dict[str, Any]) -> None:
         except Exception as error:
             result.set_exception(SendError(f"Sending failed ({type(error).__name__})"))
 
-    # Socket timeouts don't limit DNS lookups, or a response that arrives byte by byte.
+    # Send in a thread to limit the total time. A socket timeout wouldn't limit a DNS lookup, or a
+    # response that arrives byte by byte.
     Thread(target=run, name="send", daemon=True).start()
     try:
         result.result(TIMEOUT_SECONDS)

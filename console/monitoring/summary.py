@@ -97,13 +97,13 @@ def summaries(clusters: Sequence[Cluster]) -> list[Summary]:
     polls = dict(zip(polled, sampler.all_within(polled, WAIT_SECONDS), strict=True))
     verified = Snapshot.objects.filter(state=Snapshot.State.VERIFIED, cluster__in=clusters)
     backups = dict(verified.values_list("cluster").annotate(Max("taken_at")))
-    writes = _writes(clusters)
+    writes = _write_rates(clusters)
     found = [
         Summary(
             cluster,
             verdict_of(cluster, poll),
             poll.health if poll else None,
-            certificates.soonest(row.member for row in poll.health.rows) if poll else None,
+            certificates.first_to_expire(row.member for row in poll.health.rows) if poll else None,
             backups.get(cluster.pk),
             writes[cluster.pk],
         )
@@ -137,7 +137,7 @@ def verdict_of(cluster: Cluster, poll: Poll | None) -> Verdict:
     return other if other and other.severity > verdict.severity else verdict
 
 
-def _writes(clusters: Sequence[Cluster]) -> dict[int, Writes]:
+def _write_rates(clusters: Sequence[Cluster]) -> dict[int, Writes]:
     """Compute each cluster's write rate from the samples of the last hour."""
     until = int(time()) // SLOT_SECONDS
     first = until - HOUR_SECONDS // SLOT_SECONDS
@@ -152,10 +152,12 @@ def _writes(clusters: Sequence[Cluster]) -> dict[int, Writes]:
     revisions: defaultdict[int, dict[int, int]] = defaultdict(dict)
     for cluster, slot, revision in rows:
         revisions[cluster][slot] = revision
-    return {cluster.pk: _line(revisions[cluster.pk], first, until) for cluster in clusters}
+    return {
+        cluster.pk: _write_rate_chart(revisions[cluster.pk], first, until) for cluster in clusters
+    }
 
 
-def _line(revisions: dict[int, int], first: int, until: int) -> Writes:
+def _write_rate_chart(revisions: dict[int, int], first: int, until: int) -> Writes:
     """Compute the write rate and the SVG paths of its chart. `revisions` has the revision in each
     time slot from `first` to `until`."""
     rates = {

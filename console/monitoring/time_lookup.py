@@ -30,8 +30,8 @@ SAMPLE_AGE_SECONDS_MAX = 3
 
 
 class SampledRevisions:
-    """A cache of the revisions in one cluster's samples: 90 days take under a megabyte.
-    Thread-safe."""
+    """A thread-safe cache of the revisions in one cluster's health samples. It needs less than a
+    megabyte for 90 days."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -42,7 +42,7 @@ class SampledRevisions:
         """For each revision, the last time at which it was certainly the newest."""
         self._members: set[str] = set()
         self._applied_index = 0
-        self._surplus_min = -inf
+        self._index_minus_revision_min = -inf
         """A lower bound for the Raft index minus the revision. Each revision takes a log entry, so
         only a restore can reduce this difference."""
         self._read_until = 0
@@ -50,7 +50,7 @@ class SampledRevisions:
     def update(self, cluster: Cluster) -> None:
         """Add the samples since the last call."""
         with self._lock:
-            # The list of grains lets the database use its index.
+            # The filter on `grain_seconds` excludes nothing, but lets the database use its index.
             samples = Sample.objects.filter(
                 cluster=cluster,
                 grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS),
@@ -72,7 +72,9 @@ class SampledRevisions:
                 else:
                     # A member doesn't read its index and its revision at the same instant, so
                     # use the index of the previous sample.
-                    self._surplus_min = max(self._surplus_min, self._applied_index - revision)
+                    self._index_minus_revision_min = max(
+                        self._index_minus_revision_min, self._applied_index - revision
+                    )
                 self._members.update(members)
                 self._add(second, grain, revision)
                 self._applied_index = applied
@@ -83,13 +85,16 @@ class SampledRevisions:
         del self._reached_by[:]
         del self._current_until[:]
         self._members = set()
-        self._surplus_min = -inf
+        self._index_minus_revision_min = -inf
 
     def continues(self, revision: int, raft_index: int) -> bool:
-        """Whether this revision and Raft index can follow the samples without a restore."""
+        """Whether a cluster at `revision` and `raft_index` is consistent with the earlier samples.
+        False means that the cluster has been restored since then."""
         newest = max(self._revisions[-1:], default=0)
-        surplus_min = max(self._surplus_min, self._applied_index - revision)
-        index_min = newest + surplus_min
+        index_minus_revision_min = max(
+            self._index_minus_revision_min, self._applied_index - revision
+        )
+        index_min = newest + index_minus_revision_min
         return not was_restored(revision - newest, entries=raft_index - index_min)
 
     def _add(self, second: int, grain: int, revision: int) -> None:

@@ -15,7 +15,8 @@ from console.pages.watch.consumer import WatchConsumer
 from console.web.live import NoSuchSocket
 
 VIEWS_MAX = 64
-"""Each view has a thread and a database connection. PostgreSQL allows 100 by default."""
+"""The maximum number of views that run at once. Each view needs a database connection, and
+PostgreSQL allows 100 connections by default."""
 
 
 class ViewLimit:
@@ -59,7 +60,7 @@ class BasePath:
         if f"{path}/".startswith(f"{base}/"):
             path = path.removeprefix(base) or "/"
         scope["path"] = base + path if scope["type"] == "http" else path
-        scope["root_path"] = ""  # daphne lets any client set it, with the header Daphne-Root-Path
+        scope["root_path"] = ""  # cleared, because any client can set it with Daphne-Root-Path
         await self._application(scope, receive, send)
 
 

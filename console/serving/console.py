@@ -37,7 +37,8 @@ from kvserver.platform.memory import return_freed_memory
 from kvserver.platform.process_limits import raise_open_files_limit
 
 EXIT_SECONDS_MAX = 10.0
-"""Enough for a write in progress to end and be recorded in the audit log."""
+"""How long an exiting console waits for its threads. This is long enough for a write in progress to
+finish and be recorded in the audit log."""
 CERTIFICATES_RELOAD_SECONDS = 60.0
 CA = "ca.crt"
 CERTIFICATE = "tls.crt"
@@ -53,7 +54,8 @@ def prepare(name: str = "", endpoints: Sequence[str] = ()) -> None:
         migrate()
         check_keys()
         password = bootstrap_admin()
-        # `keydeck init` sets a new password and shows it, so that none enters the journal.
+        # Don't print the password on a machine of `keydeck init`, where it would enter the systemd
+        # journal. That command sets another password and shows it.
         if password and not settings.CLUSTER_ID:
             print("\n  First start. Sign in as  admin")
             print(f"  with the password        {password}")
@@ -102,8 +104,8 @@ def serve(
     """Run the console until SIGINT or SIGTERM. `name` and `endpoints` are those of `prepare`."""
     prepare(name, endpoints)
     _run_server(host, port, ready)
-    # Python joins the threads of requests at exit, but one that needs the stopped event loop waits
-    # forever.
+    # Force the exit after a delay. Python waits for all request threads at exit, and a thread that
+    # needs the stopped event loop would never finish.
     forced_exit = threading.Timer(EXIT_SECONDS_MAX, os._exit, [0])
     forced_exit.daemon = True
     forced_exit.start()
@@ -123,7 +125,8 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
         # daphne would call `ready` before the reactor handles signals.
         ready_callable=lambda: reactor.callWhenRunning(ready),
         websocket_handshake_timeout=10,
-        # Cancelling a request doesn't stop its view, but frees its place in `ViewLimit`.
+        # Wait long before cancelling the request of a closed connection. Cancelling would free its
+        # slot in `ViewLimit` while its view keeps running.
         application_close_timeout=300,
     )
     tasks = BackgroundTasks()
@@ -135,9 +138,11 @@ def _run_server(host: str, port: int, ready: Callable[[], None]) -> None:
 
 
 def read_certificates(*, is_start: bool = False) -> None:
-    """Copy changed certificate files into the stored cluster connection. Another program renews
-    them, for example in a mounted Kubernetes Secret. Raises OSError or ValueError, and then keeps
-    the stored ones. An empty file removes a certificate only at the start."""
+    """Copy the files in KEYDECK_CLUSTER_CERTIFICATES into the stored connection if they have
+    changed. Another program renews them, for example in a mounted Kubernetes Secret.
+
+    Raises OSError or ValueError if the files are unusable; the stored certificates are then kept.
+    An empty file removes a stored certificate if `is_start` is set, and is an error otherwise."""
     directory = settings.CLUSTER_CERTIFICATES
     cluster = Cluster.objects.filter(slug=LOCAL).first()
     if not directory or cluster is None:
@@ -149,7 +154,10 @@ def read_certificates(*, is_start: bool = False) -> None:
     ca, certificate, key = files
     is_emptied = (cluster.tls_ca and not ca) or (cluster.tls_certificate and not certificate)
     if is_emptied and not is_start:
-        raise ValueError(f"{CA} or {CERTIFICATE} is empty; restart the console if that is intended")
+        raise ValueError(
+            f"{CA} or {CERTIFICATE} is empty, so the previous certificates stay in use; "
+            "to remove a certificate, restart the console"
+        )
     cluster.tls_ca = ca
     cluster.tls_certificate = certificate
     _check_certificates(cluster, key)

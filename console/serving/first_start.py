@@ -47,7 +47,8 @@ def check_keys() -> None:
         encrypt("test")
     except ValueError:
         raise CommandError(
-            "KEYDECK_ENCRYPTION_KEY must be 32 bytes in base64: openssl rand -base64 32"
+            "KEYDECK_ENCRYPTION_KEY must be 32 bytes in base64. Create a key with:"
+            " openssl rand -base64 32"
         ) from None
     if other := holder_with_other_key():
         raise CommandError(

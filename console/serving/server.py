@@ -45,7 +45,9 @@ class Request(WebRequest):
         self._body_bytes = 0
 
     def handleContentChunk(self, data: bytes) -> None:
-        """Discard data above the limit. Browsers read no response until they have sent it all."""
+        """Store a part of the request body, or discard it if the body exceeds the size limit. The
+        error is sent later, because browsers read no response until they have sent the whole
+        body."""
         self._body_bytes += len(data)
         if self._body_bytes <= settings.DATA_UPLOAD_MAX_MEMORY_SIZE:
             super().handleContentChunk(data)
@@ -59,14 +61,16 @@ class Request(WebRequest):
             super().process()
 
     def handle_exception(self, exception: BaseException) -> None:
-        """Close the connection. Django handles all errors before the response starts."""
+        """Abort the connection after an error in the middle of a response. Earlier errors don't
+        arrive here, because Django turns them into error pages."""
         if self.channel is not None:
             self.transport.abortConnection()
 
 
 class Connection(HTTPChannel):
     totalHeadersSize = 64 * 1024
-    """A URL contains a key and may have 16 KiB. Referer and HX-Current-URL repeat it."""
+    """The size limit for a request's headers. A URL with a long key may have 16 KiB, and the
+    headers Referer and HX-Current-URL repeat it."""
 
     requestFactory: Any
     transport: Any

@@ -249,7 +249,7 @@ class Supervisor:
                 self._report(str(error))
         self._console.spawn()
         try:
-            # Its first start may have a large database to migrate.
+            # Wait without a timeout, because the console may have to migrate a large database.
             self._console.wait_ready(math.inf)
         except ChildFailed:
             if (self._console.status() or 0) >= 0:

@@ -155,7 +155,8 @@ def summary_html(summary: Summary) -> SafeString:
 
 @register.inclusion_tag("_reveal.html", takes_context=True)
 def reveal_bar(context: Context) -> dict[str, Any]:
-    """The bar that reveals or hides secrets. It must come after the values of a page."""
+    """Render the bar that reveals or hides secrets. Put this tag after all values in a template,
+    because it must know whether any value was masked."""
     request = context.get("request")
     state = masking.current()
     if request is None or request.method != "GET":
@@ -251,7 +252,7 @@ register.simple_tag(console_verdict)
 
 @register.filter
 def may_run_etcd(cluster: Cluster) -> bool:
-    """False if the last poll found that the cluster runs only Keydeck."""
+    """Whether any member may be running etcd. False only if the last poll found only Keydeck."""
     poll = last_poll(cluster)
     return poll is None or Server.ETCD in poll.servers()
 
@@ -269,7 +270,7 @@ def unix_time(second: int) -> str:
 
 
 @register.simple_tag
-def reached_when(cluster: Cluster, revision: int) -> str:
+def revision_time_text(cluster: Cluster, revision: int) -> str:
     """Describe when a revision was written; empty if that is unknown."""
     change = changes_of(cluster, [revision])[revision]
     return "" if change.precision == "unknown" else f"written {change.time_text}"
@@ -304,7 +305,7 @@ def prefix_url(context: Context, cluster: Cluster, prefix: bytes) -> str:
 
 
 @register.simple_tag(takes_context=True)
-def same_place(context: Context, other: Cluster) -> str:
+def url_in_cluster(context: Context, other: Cluster) -> str:
     """The URL of the open key or folder in another cluster, or else of its overview."""
     if context.get("section") != "keys" or other == context["cluster"]:
         return key_urls.page_url(other, "overview")

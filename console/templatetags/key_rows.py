@@ -98,7 +98,8 @@ def _value_cell(key: bytes, value: bytes, match: Excerpt | None) -> str:
 def tree_row(
     context: Context, node: Node, level: int, is_current: bool = False, is_open: bool = False
 ) -> SafeString:
-    """A row of the tree. The caller closes its `li`, after the rows of an open folder."""
+    """Render a row of the key tree, without the closing `</li>`. The template must add that tag,
+    after the rows of the folder's content if the folder is open."""
     name = escape(show(node.name)) or '<i data-state="same-name">(same name)</i>'
     if node.is_folder:
         url = prefix_url(context, context["cluster"], node.path)

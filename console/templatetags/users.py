@@ -28,7 +28,7 @@ def interval(span: Span) -> str:
 
 
 @register.filter
-def oddity(permission: Permission) -> str:
+def range_warning(permission: Permission) -> str:
     """Return a warning if a permission's key range is probably a mistake, else ""."""
     warning = unusual_range(permission)
     if warning is None:

@@ -61,7 +61,8 @@ class Rule:
     own_ranges: bool = False
     """The view's reader leaves out the keys that the etcd user may not read."""
     all_keys: bool = False
-    """The view shows stored results about all keys, so a personal etcd user needs the root role."""
+    """The view shows backups or size reports, which cover all keys. A person who signs in with
+    their own etcd user therefore needs the root role."""
 
 
 class ReadOnly(PermissionDenied):
@@ -167,7 +168,9 @@ def as_console_admin(request: HttpRequest) -> Iterator[None]:
         # All admins are locked in one order, so that two who change each other can't deadlock.
         admins = list(Account.objects.filter(is_admin=True).select_for_update(no_key=True))
         if cast(Account, request.user).current() not in admins:
-            raise PermissionDenied("Your account's access has changed.")
+            raise PermissionDenied(
+                "Your account no longer has the admin access that this requires."
+            )
         yield
 
 

@@ -15,8 +15,10 @@ KEY_BYTES_MAX = 2 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Folded changes, with the time and author of the newest. In History, `restore_url` leads to
-    the preview that undoes that change. In Watch, `diff` is its raw diff."""
+    """One or more related changes (`fold`) that are shown as one row.
+
+    `change` has the time and author of the newest change. On the History page, `restore_url` opens
+    the preview that undoes that change. On the Watch page, `diff` is its raw diff."""
 
     fold: Fold
     change: Change

@@ -92,7 +92,7 @@ REJECTIONS = {
         507,
         "Until space is freed, keys can only be read and deleted.",
     ),
-    "is a future revision": ("This revision doesn't exist yet", 404, "Enter an earlier one."),
+    "is a future revision": ("This revision doesn't exist yet", 404, "Enter an earlier revision."),
 }
 """The headline, HTTP status and explanation of some errors, by the end of etcd's message."""
 
@@ -106,8 +106,10 @@ OUTCOMES = {
 
 
 def _outcome(request: HttpRequest) -> str:
-    """What a failed request has done to the cluster, as a key of OUTCOMES. A request that can't
-    write gets "" instead of "unchanged", because it may be the redirect after a write."""
+    """Return the key of OUTCOMES that says whether a failed request has changed the cluster.
+
+    For a request that can't write, return "" instead of "unchanged". Such a request may follow the
+    redirect after a successful write, so "Nothing was changed" would mislead the user."""
     writer = getattr(request, "writer", None)
     if writer is None:
         return ""
@@ -215,7 +217,10 @@ class ErrorPagesMiddleware(MiddlewareMixin):
         if isinstance(error, BadPlan):
             return plain(request, "This change can't be previewed", sentence(error), 422)
         if isinstance(error, Expired):
-            text = "Previews last an hour, and Undo lasts a day. Older changes are in History."
+            text = (
+                "A preview is kept for an hour, and a change can be undone for a day. Preview the "
+                "change again, or restore older versions under History."
+            )
             return plain(request, "This preview has expired", text, 410)
         if isinstance(error, FailedAttempt):
             return cluster_error(request, error.error, error.tried, **error.context)
@@ -245,7 +250,7 @@ def permission_denied(request: HttpRequest, exception: Exception | None = None) 
 
 def not_found(request: HttpRequest, exception: Exception | None = None) -> HttpResponse:
     text = _message(exception)
-    # An unresolved URL's exception is a dump of the URLconf.
+    # Hide Django's message for an unknown URL, because it lists all URL patterns that were "tried".
     return plain(request, "Page not found", "" if "tried" in text else text, 404)
 
 
@@ -261,7 +266,7 @@ def server_error(request: HttpRequest) -> HttpResponse:
         return setup_errors.database_unavailable()
     text = "An internal error occurred. See the console's log for details."
     outcome = _outcome(request)
-    # The request may have started a job, which has a separate writer.
+    # Don't claim that nothing was changed, because the request may have started a job that writes.
     outcome = "" if outcome == "unchanged" else OUTCOMES[outcome]
     return plain(request, "Something went wrong", f"{text} {outcome}".rstrip(), 500)
 

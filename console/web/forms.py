@@ -65,7 +65,8 @@ class Form(forms.Form):
         return cls(request, **options)
 
     def checked(self) -> dict[str, Any]:
-        """The cleaned values of a form without visible fields. Raises BadAddress."""
+        """Validate the form and return its cleaned values. Raises BadAddress if it is invalid. Use
+        this for forms that have no visible fields on which to show errors."""
         if not self.is_valid():
             raise BadAddress("the form is incomplete. Reload the page and try again")
         return self.cleaned_data
@@ -101,7 +102,8 @@ class CodeInput(forms.TextInput):
 
 
 class PasswordField(forms.CharField):
-    """A password, with its spaces. It is never sent back to the browser."""
+    """A password field that keeps leading and trailing spaces. Its value is never sent back to the
+    browser."""
 
     widget = forms.PasswordInput
 

@@ -45,8 +45,8 @@ class Search:
         return cls(bytes_of(query.get("prefix", "")), needle, view_options, progress)
 
     def step(self, reader: Reader, shown: range) -> SearchStep:
-        """Search the next keys. `shown` has the numbers of the matches to return. Raises
-        ClusterError."""
+        """Continue the search for about STEP_SECONDS_MAX. Matches are numbered across all steps,
+        and only those with a number in `shown` are returned. Raises ClusterError."""
         reader = reader.reading(is_serializable=self.view_options.is_serializable)
         deadline = time.monotonic() + STEP_SECONDS_MAX
         return scan(

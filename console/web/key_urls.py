@@ -21,7 +21,8 @@ __all__ = ["BadAddress", "bytes_of", "key_of", "key_url", "number_of"]
 Pairs = list[tuple[str, str]]
 
 PARTS_MAX = 32
-"""The maximum number of folders in a key's name that are links. Each link repeats the name."""
+"""The maximum number of folder links in a key's breadcrumbs. It limits the size of the page,
+because each link contains the whole prefix up to its folder."""
 
 
 def key_of(request: HttpRequest) -> bytes:

@@ -53,7 +53,7 @@ SECTIONS = {
 ABOUT_ALL_CLUSTERS = {"clusters", "new_cluster"}
 """The pages that don't belong to one particular cluster."""
 
-NEEDS = {"snapshots": Role.OPERATOR, "maintenance": Role.OPERATOR}
+REQUIRED_ROLES = {"snapshots": Role.OPERATOR, "maintenance": Role.OPERATOR}
 """The minimum role for sidebar entries that viewers don't see."""
 
 
@@ -139,7 +139,7 @@ def sidebar(account: Account, cluster: Cluster | None, role: Role | None) -> lis
             entries = tuple(
                 MenuEntry(route, label, reverse(route, args=[cluster.slug]), key)
                 for route, label, key in pages
-                if role is not None and role >= NEEDS.get(route, Role.VIEWER)
+                if role is not None and role >= REQUIRED_ROLES.get(route, Role.VIEWER)
             )
             groups.append(Group(heading, entries))
     console = [

@@ -55,7 +55,10 @@ class LiveConsumer(AsyncWebsocketConsumer):
             await self.close(refusal)
             return
         timezone.activate(zone_of(self.scope["cookies"]))  # the tasks inherit it
-        self._tasks = [asyncio.create_task(self._guard(self.run())), self._rechecking()]
+        self._tasks = [
+            asyncio.create_task(self._close_on_error(self.run())),
+            self._start_access_rechecks(),
+        ]
 
     async def disconnect(self, code: int) -> None:
         for task in self._tasks:
@@ -67,7 +70,7 @@ class LiveConsumer(AsyncWebsocketConsumer):
     async def run(self) -> None:
         raise NotImplementedError
 
-    def _rechecking(self) -> asyncio.Task[None]:
+    def _start_access_rechecks(self) -> asyncio.Task[None]:
         async def loop() -> None:
             while True:
                 await asyncio.sleep(RECHECK_SECONDS)
@@ -76,14 +79,14 @@ class LiveConsumer(AsyncWebsocketConsumer):
                     await self.close(refusal)
                     return
 
-        return asyncio.create_task(self._guard(loop()))
+        return asyncio.create_task(self._close_on_error(loop()))
 
-    async def _guard(self, work: Any) -> None:
+    async def _close_on_error(self, work: Any) -> None:
         """Await `work`, and close the socket if it fails. The browser then reconnects."""
         try:
             await work
         except Exception:
-            # asyncio doesn't log the error of a task that is cancelled, as `disconnect` does.
+            # Log the error here, because asyncio won't log it once `disconnect` cancels the task.
             log.exception("%s failed", self.scope["path"])
             await self.close(CLOSE_FAILED)
 

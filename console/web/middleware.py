@@ -107,7 +107,8 @@ class AccessMiddleware(MiddlewareMixin):
     """Rejects large forms of anonymous visitors, and views without a rule from `@allow`."""
 
     def process_request(self, request: HttpRequest) -> HttpResponse | None:
-        # The CSRF check decodes a form before `@allow` runs, which can take 80 times its size.
+        # Limit the size here, because the CSRF check decodes a form before `@allow` runs, and
+        # decoding can need 80 times the form's size in memory.
         is_anonymous_form = request.method == "POST" and not request.user.is_authenticated
         if is_anonymous_form and len(request.body) > ANONYMOUS_FORM_BYTES_MAX:
             text = "Nothing was changed. Sign in, and send the form again."
@@ -118,7 +119,9 @@ class AccessMiddleware(MiddlewareMixin):
         self, request: HttpRequest, view: Callable[..., Any], args: Any, kwargs: Any
     ) -> None:
         if not hasattr(view, "access_rule"):
-            raise ImproperlyConfigured(f"{view.__module__}.{view.__name__} has no access rule")
+            raise ImproperlyConfigured(
+                f"{view.__module__}.{view.__name__} has no access rule; decorate it with @allow"
+            )
 
 
 def zone_of(cookies: Mapping[str, str]) -> tzinfo:

@@ -26,7 +26,7 @@ from kvserver import __version__
 UNAVAILABLE = {"status": "unavailable", "database": "unreachable"}
 
 
-class _State(Collector):
+class _ConsoleCollector(Collector):
     def collect(self) -> Iterator[GaugeMetricFamily]:
         yield _gauge("build_info", "The console's version.", "version", {__version__: 1})
         yield GaugeMetricFamily(
@@ -72,7 +72,7 @@ def _gauge(name: str, text: str, label: str, values: dict[str, float]) -> GaugeM
 
 
 _registry = CollectorRegistry()
-_registry.register(_State())
+_registry.register(_ConsoleCollector())
 ProcessCollector(registry=_registry)
 _requests = Histogram(
     "keydeck_console_request_duration_seconds",
@@ -96,7 +96,8 @@ def healthz() -> HttpResponse:
 
 
 def readyz() -> HttpResponse:
-    """Respond with 503 if pages can't be served. Stalled tasks don't prevent that."""
+    """Respond with 200 if the console's database responds, and with 503 otherwise. Unlike
+    `healthz`, this ignores stalled background tasks, because pages work without them."""
     try:
         Heartbeat.objects.exists()
     except DatabaseError:

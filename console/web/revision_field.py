@@ -57,8 +57,8 @@ def redirect_from_time(request: HttpRequest) -> HttpResponse | None:
 
 
 def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) -> datetime | None:
-    """Parse a field in the user's zone. Returns None if it is empty or a number, which is a
-    revision. `at` replaces the current time. Raises BadAddress."""
+    """Parse `text` as a time in the user's time zone. Returns None if the text is empty or a
+    revision number. Relative times count from `at`, or from now. Raises BadAddress."""
     if not text.strip() or text.strip().isdecimal():
         return None
     try:
@@ -68,8 +68,8 @@ def time_of(text: str, at: datetime | None = None, *, is_since: bool = False) ->
 
 
 def look_up(reader: Reader, text: str) -> RevisionAtTime | None:
-    """The revision at a time; None if the text is empty or a number. Raises BadAddress and
-    NoRevisionAtTime."""
+    """Find the revision that was current at the time in `text`, such as "10 min ago". Returns None
+    if the text is empty or a number. Raises BadAddress or NoRevisionAtTime."""
     asked = now()
     requested = time_of(text, asked)
     if requested is None:

@@ -23,7 +23,8 @@ FREE_BYTES_MIN = 64 * 2**20
 
 
 class _Upload(Form):
-    """The browser chooses the token. `size` is that of the whole file, in bytes."""
+    """The fields that identify an upload. The browser chooses the `token`. `size` is the size of
+    the whole file in bytes."""
 
     token = forms.RegexField(r"\A[0-9a-f]{32}\Z")
     name = forms.CharField()

@@ -1,8 +1,7 @@
-"""Decides who may see stored results on a connection where each person has their own etcd user.
+"""Decides who may see backups, size reports and jobs if each person has their own etcd user.
 
-Backups, size reports and jobs contain keys that were read with one person's permissions. Others see
-them only if their own etcd user has the root role.
-"""
+All three contain keys that were read with one person's permissions. Other people may see them only
+if their own etcd user has the root role."""
 
 from __future__ import annotations
 
@@ -14,14 +13,15 @@ from console.models import Account, Cluster, Job
 
 
 def sees_all_results(cluster: Cluster, account: Account | None) -> bool:
-    """Whether the account may see results that other people have obtained."""
+    """Whether the account may see all backups, size reports and jobs of the cluster, including
+    those that other people have created."""
     if not cluster.asks_sign_in:
         return True
     try:
         return recent_access(Reader(cluster)).has_full_access
     except Unreachable:
-        # Backups are needed most when the cluster is down. An admin could turn off personal
-        # sign-in anyway.
+        # The etcd roles can't be checked, but backups are needed most when the cluster is down. So
+        # allow console admins, who could get access anyway by turning off personal sign-in.
         return bool(account and account.is_admin)
 
 

@@ -13,7 +13,7 @@ RECENT_MAX = 20
 """Recent keys kept per account and cluster."""
 FAVOURITES_MAX = 100
 KEY_BYTES_MAX = 2000
-"""PostgreSQL can't index much longer text."""
+"""The maximum size of a remembered key. PostgreSQL can't index much longer text."""
 
 
 def can_store(key: bytes) -> bool:

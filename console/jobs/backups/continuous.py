@@ -19,15 +19,18 @@ the runner is replaced."""
 
 
 class ContinuousBackups(Ticker):
-    """Keeps one runner for each backup that is turned on. It isn't an `exclusive` task, because it
-    must also act when the lease is lost. The ticker's thread owns the runners."""
+    """Runs one `ConnectionRunner` for each continuous backup that is turned on.
+
+    Unlike an `exclusive` task, this ticker runs in every process, because it must stop its runners
+    when the process loses the background lease. The ticker's thread owns the runners."""
 
     def __init__(self) -> None:
         super().__init__("continuous backups", lambda: TICK_SECONDS, self.update)
         self._runners: dict[Version, ConnectionRunner] = {}
 
     def update(self) -> None:
-        """Start and stop runners, and store their errors for the other processes."""
+        """Start and stop runners to match the backup settings. Save each runner's error in the
+        database, so that other console processes can show it."""
         turned_on = ContinuousBackup.objects.filter(is_on=True).select_related("cluster")
         rows = [row for row in turned_on if not row.cluster.backup_url] if lease.is_held else []
         wanted = {(row.cluster.pk, row.cluster.changed_at, row.keep_days): row for row in rows}
@@ -57,6 +60,6 @@ class ContinuousBackups(Ticker):
     def _stop_runners(self, versions: Collection[Version]) -> None:
         runners = [self._runners.pop(version) for version in versions]
         for runner in runners:
-            runner.stopping.set()  # a slow one must not keep the others running
+            runner.stopping.set()  # signal all runners before waiting for any of them
         for runner in runners:
             runner.stop()

@@ -77,13 +77,16 @@ def source(health: Health, wanted: str = "") -> Member | None:
         rows.sort(key=lambda row: (row.member.is_learner, not row.is_dependable))
     else:
         rows.sort(key=lambda row: (row.member.is_learner, row.raft_lag))
-    rows.sort(key=lambda row: row.is_stalled)  # its snapshot would hang
+    rows.sort(key=lambda row: row.is_stalled)  # last, because their snapshots would hang
     return rows[0].member if rows else None
 
 
 def intact_source(reader: Reader, health: Health) -> Member | None:
-    """Like `source`, but if the members' data differs, choose one of the majority. A CORRUPT
-    alarm may name an intact member. Raises `Stopped`."""
+    """Choose a member with intact data to take a snapshot from.
+
+    If the members' data differs, choose among the majority that has the same hash. The CORRUPT
+    alarm doesn't decide this, because it may name an intact member. Raises `Stopped` if there is no
+    such majority."""
     if not health.is_corrupt:
         return source(health)
     hashes, _ = hashes_now(reader, health)
@@ -132,18 +135,18 @@ class SnapshotJob(Worker):
         self.begin(save)
         member = self.dependencies.choose()
         if member is None:
-            raise Stopped("No member responds.")
-        snapshot = self._row(member)
+            raise Stopped("No member responds, so no snapshot can be taken.")
+        snapshot = self._create_row(member)
         try:
             folder = self._save(snapshot, member, save, verify)
         except FAILURES as error:
-            self._failed(snapshot, _error_text(error))
+            self._mark_failed(snapshot, _error_text(error))
             raise Stopped(f"The snapshot was not saved: {_error_text(error)}.") from None
         except Stopped as stopped:
-            self._failed(snapshot, stopped.detail)
+            self._mark_failed(snapshot, stopped.detail)
             raise
         except BaseException:
-            self._failed(snapshot, "internal console error")
+            self._mark_failed(snapshot, "internal console error")
             raise
         self.begin(retain)
         try:
@@ -153,7 +156,7 @@ class SnapshotJob(Worker):
         self.finish(retain, f"{removed} removed" if removed else "none")
         return ""
 
-    def _row(self, member: Member) -> Snapshot:
+    def _create_row(self, member: Member) -> Snapshot:
         return Snapshot.objects.create(
             cluster=self.job.cluster,
             is_scheduled=self.is_scheduled,
@@ -188,7 +191,7 @@ class SnapshotJob(Worker):
     def _download(self, member: Member, file: BinaryIO, step: JobStep) -> Stream:
         stream = self.dependencies.stream(member)
         try:
-            self.archive.check_space(2 * stream.total_bytes)  # the target gets a copy
+            self.archive.check_space(2 * stream.total_bytes)  # for the download and its copy
             self.begin(step, stream.total_bytes)
             for chunk in stream:
                 file.write(chunk)
@@ -212,11 +215,11 @@ class SnapshotJob(Worker):
         snapshot.save()
         return folder
 
-    def _failed(self, snapshot: Snapshot, reason: str) -> None:
+    def _mark_failed(self, snapshot: Snapshot, reason: str) -> None:
         snapshot.state = Snapshot.State.FAILED
         snapshot.detail = reason
         snapshot.save()
-        if snapshot.file:  # retention would count it as a good one
+        if snapshot.file:  # remove the file, or retention would count it as a valid snapshot
             self.archive.remove(snapshot.file)
 
 

@@ -71,8 +71,8 @@ class Requests:
         maintenance.disarm(self._writer, alarm.kind, alarm.member_id)
 
     def test_write(self) -> None:
-        """Grant and revoke a lease. A full cluster refuses a grant as it refuses a put, but a grant
-        creates no revision."""
+        """Test whether the cluster accepts writes, by granting and revoking a lease. A full cluster
+        refuses a grant just like a put, but a grant creates no revision."""
         self._writer.revoke_lease(self._writer.grant_lease(TEST_LEASE_SECONDS).id)
 
     def pause(self, seconds: float) -> None:
@@ -120,7 +120,7 @@ class FreeSpace(Worker):
             self._run_stage(COMPACT, self._compact)
             self._defragment_members()
             self._run_stage(DISARM, self._disarm)
-            self._run_stage(TEST, self._test)
+            self._run_stage(TEST, self._test_write)
         finally:
             sampler.forget(self.job.cluster)
         spaces = _spaces(self._requests.read_health())
@@ -212,7 +212,10 @@ class FreeSpace(Worker):
             step["detail"] = f"because {', and '.join(new)}"
             self.save()
             self._requests.pause(HEALTH_CHECK_SECONDS)
-        raise Stopped(f"The job didn't continue, {step['detail']}. Run it again to go on anyway.")
+        raise Stopped(
+            f"The job didn't continue, {step['detail']}. "
+            "To continue despite this problem, run the job again."
+        )
 
     def _transfer_leadership(self, step: JobStep, leader: Member, target: Member) -> None:
         command = self._etcdctl.at(leader.reached_at).line("move-leader", target.id)
@@ -256,7 +259,7 @@ class FreeSpace(Worker):
                 self._requests.disarm(alarm)
         return "Writes are allowed again."
 
-    def _test(self) -> str:
+    def _test_write(self) -> str:
         self._requests.test_write()
         health = self._requests.read_health()
         learners = {row.member.id for row in health.rows if row.member.is_learner}

@@ -73,15 +73,20 @@ class SizeScan(Worker):
 
     def work(self) -> str:
         try:
-            self._stages()
+            self._run_stages()
         except Stopped:
-            self._keep()  # an incomplete count is shown too, and marked as such
+            self._save_results()  # an incomplete count is shown too, and marked as such
             raise
-        self._keep()
+        self._save_results()
         return ""
 
-    def _stages(self) -> None:
-        handlers = (self._files, self._live, self._history, self._leases)
+    def _run_stages(self) -> None:
+        handlers = (
+            self._read_file_sizes,
+            self._scan_live_keys,
+            self._scan_history,
+            self._count_leases,
+        )
         for step, handler in zip(self.job.steps, handlers, strict=True):
             self.check_allowed()
             self.begin(step)
@@ -91,7 +96,7 @@ class SizeScan(Worker):
                 step["detail"] = error.message
                 raise Stopped(f"{step['member']} could not be read.") from None
 
-    def _files(self, step: JobStep) -> None:
+    def _read_file_sizes(self, step: JobStep) -> None:
         health = self.dependencies.read_health()
         self.job.result["members"] = [
             {
@@ -106,7 +111,7 @@ class SizeScan(Worker):
         answered = len(self.job.result["members"])
         self.finish(step, f"{answered} of {len(health.rows)} members")
 
-    def _live(self, step: JobStep) -> None:
+    def _scan_live_keys(self, step: JobStep) -> None:
         walk = self.dependencies.walk()
         began = time.monotonic()
         for page in walk:
@@ -124,7 +129,7 @@ class SizeScan(Worker):
         again = f", in {walk.restarts + 1} passes because of a compaction" if walk.restarts else ""
         self.finish(step, f"at revision {walk.revision}{again}")
 
-    def _history(self, step: JobStep) -> None:
+    def _scan_history(self, step: JobStep) -> None:
         newest, compacted = self.dependencies.window()
         result = self.job.result
         result["newest"] = newest
@@ -158,11 +163,11 @@ class SizeScan(Worker):
         step["done"] = step["total"]
         self.finish(step, f"{events} changes since revision {max(1, compacted)}")
 
-    def _leases(self, step: JobStep) -> None:
+    def _count_leases(self, step: JobStep) -> None:
         self.job.result["leases"] = self.dependencies.leases()
         self.finish(step, f"{self.job.result['leases']} leases")
 
-    def _keep(self) -> None:
+    def _save_results(self) -> None:
         self.job.result["depth"] = self.groups.depth
         PrefixSize.objects.filter(job=self.job).delete()
         PrefixSize.objects.bulk_create(

@@ -35,15 +35,15 @@ from kvserver.client.key_ranges import KeyRange, after, prefix_range
 
 NAMES_PER_CALL = 1000
 VALUES_PER_CALL = 64
-"""Small, because each value may be a megabyte."""
+"""The number of values that one call reads. It is small, because a value may have a megabyte."""
 
 T = TypeVar("T")
 Differences = Iterator[Difference | None]
 
 
 def walk(reader: Reader, keys: KeyRange, revision: int, *, has_values: bool) -> Iterator[Key]:
-    """Yield the keys of a range at a revision, in order. From etcd 3.7 on, they have their leases
-    only with `has_values` (spec/kv.md R11)."""
+    """Yield the keys of a range at a revision, in order. Set `has_values` if you need the keys'
+    leases, because etcd 3.7 and later omit them otherwise (spec/kv.md R11)."""
     limit = VALUES_PER_CALL if has_values else NAMES_PER_CALL
     parts = read_parts(lambda rest: reader.part(rest, limit, revision, has_values=has_values), keys)
     return chain.from_iterable(parts)
@@ -71,7 +71,7 @@ def _versions(reader: Reader, names: Sequence[bytes], revision: int) -> dict[byt
     return found
 
 
-def _leases(reader: Reader) -> Callable[[int], bool]:
+def _lease_checker(reader: Reader) -> Callable[[int], bool]:
     """Return a function that checks whether a lease still exists. It caches its results."""
     return cache(lambda lease: not reader.lease_time(lease).is_gone)
 
@@ -95,8 +95,10 @@ def delete_listed(reader: Reader, plan: Plan, keys: list[str]) -> Differences:
 
 
 def move_prefix(reader: Reader, plan: Plan, prefix: str, target: str) -> Differences:
-    """Move the keys under `prefix` to `target`. All keys are read at one revision, so the prefixes
-    may overlap, as in /a/ to /a/old/. Raises `BadPlan` if a key is both moved and replaced."""
+    """Yield the differences that move the keys under `prefix` to `target`.
+
+    All keys are read at one revision, so the prefixes may overlap, as in /a/ to /a/old/. Raises
+    `BadPlan` if a key would be both moved and replaced."""
     source = parse(prefix)
     new = parse(target)
     revision = reader.newest_revision(prefix_range(source))
@@ -122,11 +124,13 @@ def from_file(
     attaches: bool,
     restores: bool = False,
 ) -> Differences:
-    """Write the keys in the plan's source file, which are under `prefix`. With `deletes`, also
-    delete the other keys under it. With `attaches`, keys keep the leases that the file names, if
-    these still exist. Raises `BadPlan` if the file has no keys and `deletes` is false."""
+    """Yield the differences that import the plan's source file, whose keys are under `prefix`.
+
+    With `deletes`, the other keys under `prefix` are deleted. With `attaches`, keys keep the leases
+    that the file names, if these still exist. Raises `BadPlan` if the file has no keys and
+    `deletes` is false."""
     name = parse(prefix)
-    may_attach = _leases(reader) if attaches else _no_lease
+    may_attach = _lease_checker(reader) if attaches else _no_lease
     seen: set[bytes] = set()
     with plan.source_path.open("rb") as file:
         for block in blocks(read_entries(file, kind)):
@@ -150,11 +154,11 @@ def from_file(
 def to_revision(
     reader: Reader, plan: Plan, prefix: str, revision: int, *, deletes: bool
 ) -> Differences:
-    """Restore the keys under `prefix` to their state at `revision`. Values are read only for keys
-    whose mod_revisions differ (spec/kv.md M4)."""
+    """Yield the differences that restore the keys under `prefix` to their state at `revision`.
+    Values are read only for keys whose mod_revision has changed since then (spec/kv.md M4)."""
     name = parse(prefix)
     keys = prefix_range(name)
-    may_attach = _leases(reader)
+    may_attach = _lease_checker(reader)
     revisions = (revision, reader.newest_revision(keys))
     listings = (walk(reader, keys, at, has_values=False) for at in revisions)
     for block in blocks(paired(*listings)):
@@ -180,14 +184,14 @@ class _Write:
     revision: int
     value: bytes | None = None
 
-    def is_last(self, now: Key | None) -> bool:
+    def is_still_current(self, now: Key | None) -> bool:
         """Whether the key is still as this write left it. `now` is its current version."""
         if now is None or self.is_deletion:
             return now is None and self.is_deletion
         return now.mod_revision == self.revision if self.revision else now.value == self.value
 
 
-def _undone(
+def _undo_differences(
     reader: Reader,
     steps: Iterable[list[_Write]],
     before: int,
@@ -195,7 +199,7 @@ def _undone(
     *,
     moves_edits: bool,
 ) -> Differences:
-    """Restore the keys of one transaction to their state at the revision `before`.
+    """Yield the differences that restore the keys of one transaction to the revision `before`.
 
     A step is either one write, or the two writes of a move: the new name, then the old name. A move
     is undone by moving the key back. A key that was edited after its move is moved back only with
@@ -216,16 +220,17 @@ def _undone(
             if is_move and any(found):
                 new_name, old_name = step
                 moved = now[new_name.key]
-                if moved and (moves_edits or new_name.is_last(moved)):
+                if moved and (moves_edits or new_name.is_still_current(moved)):
                     back = move(moved, old_name.key, now[old_name.key])
                     found = [leaving(back, old[moved.key], may_attach)]
-            has_changed = not all(write.is_last(now[write.key]) for write in step)
+            has_changed = not all(write.is_still_current(now[write.key]) for write in step)
             for undoing in found:
                 yield undoing.with_caution(Caution.CHANGED, when=has_changed) if undoing else None
 
 
 def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
-    """Group the events of a revision. A put and a deletion of the same content are a move."""
+    """Group the events of one revision into steps to undo. A put and a deletion with the same value
+    and lease form one step, a move. Every other event is a separate step."""
     steps: list[list[_Write]] = []
     unpaired: dict[tuple[bool, bytes, int], deque[list[_Write]]] = defaultdict(deque)
     for event in events:
@@ -243,8 +248,9 @@ def _steps_of(events: Iterable[Event]) -> list[list[_Write]]:
 
 
 def _events_at(reader: Reader, revision: int) -> Iterable[Event]:
-    """Read the events of a revision. Previous versions are slow to read, and are only needed to
-    find the moves among puts and deletions."""
+    """Read the events of a revision. If it has both puts and deletions, also read the keys'
+    previous versions, which are needed to detect moves. Otherwise skip them, because they are slow
+    to read."""
     scan = reader.scan(EVERYTHING, start=revision, until=revision).without_prev()
     events = list(scan)
     if scan.covered().is_complete and len({event.is_delete for event in events}) == 1:
@@ -255,8 +261,8 @@ def _events_at(reader: Reader, revision: int) -> Iterable[Event]:
 def before_revision(
     reader: Reader, plan: Plan, start: str, end: str, revision: int, *, only_deleted: bool
 ) -> Differences:
-    """Undo what one revision did to a range, including moves into and out of it. Like the
-    timeline, this covers the permitted keys."""
+    """Yield the differences that undo what `revision` did to the key range from `start` to `end`,
+    including moves into and out of the range. Keys that the etcd user may not read are left out."""
     reader = within_own_ranges(reader)
     keys = KeyRange(parse(start), parse(end))
     reader.count(keys, revision)  # fails for a future revision
@@ -264,7 +270,9 @@ def before_revision(
     events = _events_at(reader, revision)
     steps = _steps_of(event for event in events if event.is_delete or not only_deleted)
     inside = [step for step in steps if any(write.key in keys for write in step)]
-    yield from _undone(reader, inside, revision - 1, _leases(reader), moves_edits=False)
+    yield from _undo_differences(
+        reader, inside, revision - 1, _lease_checker(reader), moves_edits=False
+    )
     if len(inside) < len(steps) and not only_deleted:
         plan.facts.notes.append(
             f"Revision {revision} also changed keys in other folders, which stay as they are."
@@ -272,17 +280,24 @@ def before_revision(
 
 
 def check_cluster(reader: Reader, plan: Plan, key: bytes) -> None:
-    """Raise `BadPlan` if the connection now leads to another cluster. `key` must be readable."""
+    """Raise `BadPlan` if the connection's cluster isn't the one that `plan` was computed for. The
+    etcd user must have read permission on `key`."""
     if reader.cluster_id(key) != plan.facts.cluster_id:
-        raise BadPlan("the connection now leads to another cluster")
+        raise BadPlan(
+            "this change can't be made, because the connection now leads to another cluster than "
+            "the one it was previewed on. Check the connection's endpoints"
+        )
 
 
 def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
-    """Undo the writes, confirmed or not, of the plans with the tokens `applied`. These plans belong
-    to one job and to the jobs that resumed it, newest first."""
+    """Yield the differences that undo a job's writes, including those with an unknown outcome.
+
+    `applied` has the plan tokens of that job and of the jobs that resumed it, newest first."""
     seen: set[bytes] = set()
     try:
-        for found in chain.from_iterable(_undone_plan(reader, token) for token in applied):
+        for found in chain.from_iterable(
+            _undo_differences_of_plan(reader, token) for token in applied
+        ):
             names = {key_digest(change.key) for change in found.changes} if found else set()
             if seen.isdisjoint(names):
                 seen |= names
@@ -299,8 +314,8 @@ def undo(reader: Reader, plan: Plan, applied: list[str]) -> Differences:
             plan.facts.notes.append(f"The change's {len(applied)} jobs are undone together.")
 
 
-def _undone_plan(reader: Reader, token: str) -> Differences:
-    may_attach = _leases(reader)
+def _undo_differences_of_plan(reader: Reader, token: str) -> Differences:
+    may_attach = _lease_checker(reader)
     with open_plan(token) as earlier:
         first = next(earlier.sent(), None)
         if first is not None:
@@ -318,12 +333,13 @@ def _undone_plan(reader: Reader, token: str) -> Differences:
                 ]
                 for row in rows
             )
-            yield from _undone(reader, steps, before, may_attach, moves_edits=True)
+            yield from _undo_differences(reader, steps, before, may_attach, moves_edits=True)
 
 
 def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
-    """Write the selected keys that the plan with the token `applied` has not written."""
-    may_attach = _leases(reader)
+    """Yield the differences that resume a stopped job: the keys that were selected but not written.
+    `applied` is the token of that job's plan."""
+    may_attach = _lease_checker(reader)
     with open_plan(applied) as earlier:
         first = next(earlier.unwritten(), None)
         if first is not None:
@@ -332,10 +348,10 @@ def remainder(reader: Reader, plan: Plan, applied: str) -> Differences:
             names = [change.key for row in block for change in row.difference.changes]
             current = dict(zip(names, reader.keys_at(names, 0), strict=True))
             for row in block:
-                yield _again(row.difference, current, may_attach)
+                yield _recompute_difference(row.difference, current, may_attach)
 
 
-def _again(
+def _recompute_difference(
     old: Difference, current: dict[bytes, Key | None], may_attach: Callable[[int], bool]
 ) -> Difference | None:
     """Recompute a difference from the current keys, without the cautions that the user accepted."""
@@ -376,7 +392,8 @@ COMPARISONS: dict[str, Callable[..., Differences]] = {
 
 
 def differences(reader: Reader, plan: Plan) -> Differences:
-    """Run the plan's comparison, and record which cluster it is about."""
+    """Yield the differences of the plan's comparison, and store the cluster's ID in
+    `plan.facts`."""
     facts = plan.facts
     for found in COMPARISONS[facts.comparison](reader, plan, **facts.arguments):
         if found and not facts.cluster_id:

@@ -44,9 +44,11 @@ CREATE TABLE rows (
     key BLOB, base INT, lease INT, keeps_lease INT, value BLOB
 );
 """
-IS_HELD = "(cautions & ~(SELECT included FROM plan) != 0)"
-"""Whether a row has a caution that the user hasn't accepted for all keys."""
-MATCHES = "instr(name, :text) AND :kind IN ('', kind) AND (cautions & :caution OR NOT :caution)"
+HAS_UNACCEPTED_CAUTION = "(cautions & ~(SELECT included FROM plan) != 0)"
+"""An SQL condition: the row has a `Caution` that the user hasn't accepted with `Plan.include`."""
+MATCHES_FILTER = (
+    "instr(name, :text) AND :kind IN ('', kind) AND (cautions & :caution OR NOT :caution)"
+)
 
 
 class Expired(Exception):
@@ -55,8 +57,9 @@ class Expired(Exception):
 
 @dataclass(slots=True)
 class Facts:
-    """What a plan is about. `kind` is a `Job.Kind`. `comparison` names a function of comparisons.py
-    and `arguments` are its arguments. Keys are byte text."""
+    """The description of a plan. `kind` is a `Job.Kind`. `comparison` names the function in
+    comparisons.py that computes the plan, and `arguments` are passed to that function. etcd keys
+    are stored as escaped text (domain/byte_text.py)."""
 
     kind: str
     title: str
@@ -73,7 +76,8 @@ class Facts:
     same: int = 0
     """The number of keys that need no change."""
     listed_at: int = 0
-    """If nonzero, the rows delete all keys that a range had at this revision, in key order."""
+    """For a plan that deletes a whole range, the revision at which the range was listed; otherwise
+    0. Such a plan has one row for every key of the range, in key order."""
     is_split: bool = False
     """Whether the cluster has rejected this change as one transaction."""
     is_ready: bool = False
@@ -98,8 +102,10 @@ class Filter:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A stored difference. `before` is a revision just before its write was sent, or 0 if it is
-    known to be unwritten. `is_written` says whether the cluster has confirmed the write."""
+    """One difference of a plan, and the state of its write.
+
+    `before` is the cluster's revision shortly before the write was sent, or 0 if the row has
+    certainly not been written. `is_written` says whether the cluster has confirmed the write."""
 
     number: int
     difference: Difference
@@ -195,7 +201,7 @@ class Plan:
                     self._insert(found)
                 else:
                     self.facts.same += 1
-            self._database.execute(f"UPDATE rows SET is_selected = NOT {IS_HELD}")
+            self._database.execute(f"UPDATE rows SET is_selected = NOT {HAS_UNACCEPTED_CAUTION}")
             self.facts.is_ready = True
             self._database.execute("UPDATE plan SET facts = ?", [json.dumps(asdict(self.facts))])
         self.source_path.unlink(missing_ok=True)
@@ -222,7 +228,8 @@ class Plan:
         )
 
     def _rows(self, condition: str, parameters: Any = ()) -> Iterator[Row]:
-        """Read rows one by one, so that the file isn't locked in between."""
+        """Yield the rows that match the SQL `condition`. Each row is read with a separate query, so
+        that the plan's file isn't locked while the caller processes a row."""
         query = f"SELECT number FROM rows WHERE {condition}"
         for wanted in self._database.execute(query, parameters).fetchall():
             [row] = self._database.execute("SELECT * FROM rows WHERE number = ?", wanted).fetchall()
@@ -240,18 +247,23 @@ class Plan:
             yield Row(number, found, bool(is_selected), before, bool(is_written))
 
     def listed(self, shown: Filter, start: int, count: int) -> list[Row]:
-        """A page of the preview: deletions first, and keys that are left alone last."""
-        order = f"ORDER BY {IS_HELD}, kind != 'delete', key LIMIT {count:d} OFFSET {start:d}"
-        return list(self._rows(f"{MATCHES} {order}", shown.parameters))
+        """Return one page of the rows that match `shown`. Deletions come first, and rows with an
+        unaccepted caution come last."""
+        order = (
+            f"ORDER BY {HAS_UNACCEPTED_CAUTION}, kind != 'delete', key "
+            f"LIMIT {count:d} OFFSET {start:d}"
+        )
+        return list(self._rows(f"{MATCHES_FILTER} {order}", shown.parameters))
 
     def counts(self, shown: Filter | None = None, *, only_selected: bool = False) -> dict[str, int]:
         """The number of rows by kind."""
-        condition = f"{MATCHES} AND is_selected" if only_selected else MATCHES
+        condition = f"{MATCHES_FILTER} AND is_selected" if only_selected else MATCHES_FILTER
         query = f"SELECT kind, count(*) FROM rows WHERE {condition} GROUP BY kind"
         return dict(self._database.execute(query, (shown or Filter()).parameters).fetchall())
 
     def selected(self) -> Iterator[Row]:
-        """The rows to write. Deletions come last, so that a stopped job has removed the least."""
+        """Yield the selected rows. Deletions come last, so that a job that stops early has deleted
+        as few keys as possible."""
         return self._rows("is_selected ORDER BY kind = 'delete', number")
 
     def unwritten(self) -> Iterator[Row]:
@@ -278,7 +290,7 @@ class Plan:
         self._database.execute(query, parameters)
 
     def _tick(self, page: Sequence[int], ticked: Sequence[int]) -> None:
-        self._select(f"number IN ({_list(ticked)})", f"number IN ({_list(page)})")
+        self._select(f"number IN ({_sql_list(ticked)})", f"number IN ({_sql_list(page)})")
 
     def tick(self, page: Sequence[int], ticked: Sequence[int]) -> None:
         """Of the rows with the numbers in `page`, select exactly those in `ticked`."""
@@ -293,36 +305,41 @@ class Plan:
         caution (see `include`), or filters by it."""
         is_wanted = "(is_selected OR NOT cautions & ~(:caution | (SELECT included FROM plan)))"
         with self._database:
-            self._select("0" if how == "none" else is_wanted, MATCHES, shown.parameters)
+            self._select("0" if how == "none" else is_wanted, MATCHES_FILTER, shown.parameters)
             if how == "only":
-                self._select("0", f"NOT ({MATCHES})", shown.parameters)
+                self._select("0", f"NOT ({MATCHES_FILTER})", shown.parameters)
 
     def include(self, cautions: int, *, is_included: bool = True) -> None:
-        """Select the rows that are left alone only because of `cautions`, or deselect them."""
+        """Accept `cautions`, a set of `Caution` flags, and select the rows that have them, unless a
+        row has another unaccepted caution. With `is_included=False`, withdraw the acceptance and
+        deselect the rows that have these cautions."""
         with self._database:
             operator = "|" if is_included else "& ~"
             self._database.execute(f"UPDATE plan SET included = included {operator} ?", [cautions])
-            value = f"is_selected OR NOT {IS_HELD}" if is_included else "0"
+            value = f"is_selected OR NOT {HAS_UNACCEPTED_CAUTION}" if is_included else "0"
             self._select(value, "cautions & ?", [cautions])
 
     def ticked(self, page: Sequence[int]) -> list[int]:
         """The numbers of the selected rows of a page."""
-        query = f"SELECT number FROM rows WHERE is_selected AND number IN ({_list(page)})"
+        query = f"SELECT number FROM rows WHERE is_selected AND number IN ({_sql_list(page)})"
         return [number for (number,) in self._database.execute(query)]
 
     def digest(self, page: Sequence[int]) -> str:
-        """Return a hash of the selection on all other pages. A form posts this hash, so that
-        `applying` can detect that the selection has changed."""
-        others = f"SELECT number FROM rows WHERE is_selected AND number NOT IN ({_list(page)})"
+        """Return a hash of the selected rows whose numbers aren't in `page`. The preview's form
+        posts this hash, so that `applying` can detect that the selection on other pages has
+        changed."""
+        others = f"SELECT number FROM rows WHERE is_selected AND number NOT IN ({_sql_list(page)})"
         numbers = self._value(f"SELECT group_concat(number) FROM ({others})") or ""
         return blake2b(numbers.encode(), digest_size=12).hexdigest()
 
     @contextmanager
     def applying(self, page: Sequence[int], ticked: Sequence[int], digest: str) -> Iterator[bool]:
-        """Make the selection of a page final. Other requests wait until the `with` block ends.
+        """Save the selection of the displayed page, and mark the plan as applied.
 
-        Yields False if the plan is already applied, or if the selection on the other pages no
-        longer matches `digest`."""
+        `page` has the numbers of the displayed rows, and `ticked` has the numbers that the user
+        selected. Yields whether the plan was marked. It isn't marked if it was applied before, or
+        if the selection on the other pages no longer matches `digest`. Other requests that change
+        the plan wait until the `with` block ends."""
         with self._database:
             self._tick(page, ticked)
             is_accepted = not self.is_applied and self.digest(page) == digest
@@ -331,5 +348,5 @@ class Plan:
             yield is_accepted
 
 
-def _list(numbers: Sequence[int]) -> str:
+def _sql_list(numbers: Sequence[int]) -> str:
     return ",".join(f"{number:d}" for number in numbers)

@@ -28,12 +28,15 @@ from kvserver.client.key_ranges import KeyRange, after, one_key
 from kvserver.client.txn import Delete, Txn
 
 SKIPPED_SHOWN = 20
-READS_TRIED = 4
+READ_ATTEMPTS_MAX = 4
 RANGE_KEYS_MAX = 10_000
 """The number of keys that one transaction deletes by range. More can stall a cluster."""
 COMMAND_KEYS_MAX = 8
 FULL = "The cluster has reached its quota and accepts no new data."
-TOO_LARGE = "The cluster doesn't allow a transaction of this size. Resume to write in smaller ones."
+TOO_LARGE = (
+    "The cluster doesn't allow a transaction of this size. "
+    "Resume to write the keys in several smaller transactions."
+)
 
 
 def _txn_of(rows: Sequence[Row]) -> Txn:
@@ -74,7 +77,7 @@ class _RetryingWriter(Writer):
     retried."""
 
     def _read(self, call: Any) -> Any:
-        for _ in range(READS_TRIED - 1):
+        for _ in range(READ_ATTEMPTS_MAX - 1):
             try:
                 return super()._read(call)
             except Unreachable:
@@ -101,7 +104,7 @@ class _PlanJob(Worker):
         except (BadPlan, KeyFileError) as error:
             raise Stopped(f"{str(error)[:1].upper()}{str(error)[1:]}.") from None
         except (Expired, FileNotFoundError):
-            raise Stopped("The preview has expired.") from None
+            raise Stopped("The preview has expired. Preview the change again.") from None
         except ClusterError as error:
             if error.is_database_full:
                 raise Stopped(FULL) from None
@@ -149,7 +152,10 @@ class WriteJob(_PlanJob):
             self._write_batch(batch, is_atomic=is_atomic)
 
     def _write_batch(self, rows: list[Row], *, is_atomic: bool) -> None:
-        """Write the unchanged rows, in parts if the cluster has a lower --max-txn-ops."""
+        """Write `rows`, and skip those whose keys have changed since the preview. If the cluster
+        rejects the transaction as too large, send several smaller transactions.
+
+        With `is_atomic`, write either all rows in one transaction or no row."""
         while part := rows[: self.rows_max]:
             try:
                 changed = self._write(part)
@@ -190,8 +196,8 @@ class WriteJob(_PlanJob):
             return False
 
     def _write(self, rows: list[Row]) -> set[int]:
-        """Write all rows. If that is not possible, return the numbers of those that have changed
-        or whose lease has ended."""
+        """Write `rows` in one transaction, and return an empty set. If a key has changed or its
+        lease has ended, write nothing and return the numbers of the affected rows."""
         leases = {row.number: _leases_of(row) for row in rows}
         used = set(chain.from_iterable(leases.values()))
         if ended := {lease for lease in used if self.writer.lease_time(lease).is_gone}:
@@ -207,7 +213,8 @@ class WriteJob(_PlanJob):
         }
 
     def _send(self, rows: list[Row], txn: Txn, command: str) -> TxnResult:
-        """Send a transaction. It is recorded first, so that Undo covers it whatever happens."""
+        """Send the transaction that writes `rows`. The rows are first marked as sent in the plan,
+        so that Undo includes them even if no response arrives or the console stops."""
         self.check_allowed()
         self.step["is_unconfirmed"] = True
         self.save()

@@ -115,9 +115,9 @@ class Command(BaseCommand):
     ) -> None:
         """Run the members and the console as child processes, until SIGINT or SIGTERM or until the
         last member exits. The members keep running if the console is killed."""
-        # Handle SIGTERM like Ctrl-C, but only in the supervisor. The console needs no cleanup
-        # before its reactor installs a handler, and an exception raised in a finalizer would be
-        # lost.
+        # Make SIGTERM raise KeyboardInterrupt, so that the children are stopped. The console
+        # process doesn't do this: it has nothing to clean up until Twisted installs a handler, and
+        # Python ignores an exception that is raised while a finalizer runs.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         host = options["console_host"]
         port = options["console_port"]
@@ -182,7 +182,7 @@ class Command(BaseCommand):
 
     def _announce(self, options: dict[str, Any], endpoints: list[str]) -> None:
         host = options["console_host"]
-        if host in ("0.0.0.0", "::"):  # not addresses for a browser
+        if host in ("0.0.0.0", "::"):  # a browser can't open a wildcard address
             host = "localhost"
         elif ":" in host:  # IPv6
             host = f"[{host}]"

@@ -453,7 +453,7 @@ def test_scheduled_snapshot_runs_once_per_interval(cluster, monkeypatch) -> None
     SnapshotSchedule.objects.update(next_at=moment)
     assert scheduler.start_due_snapshots(moment) == []  # postponed while a snapshot is running
     schedule.refresh_from_db()
-    assert schedule.next_at == moment + timedelta(seconds=scheduler.BUSY_SECONDS)
+    assert schedule.next_at == moment + timedelta(seconds=scheduler.BUSY_RETRY_SECONDS)
     Job.objects.update(state="done")
     SnapshotSchedule.objects.update(is_on=False, next_at=moment)
     assert scheduler.start_due_snapshots(moment) == []
