@@ -1,8 +1,8 @@
 """Compiles the modules of `platform/compiled.py` with mypyc: `python -m kvserver.tools.compile`.
 
 Takes about two minutes of processor time and needs mypy and a C compiler. With `--quick` the C
-compiler optimizes nothing, which takes half the time: for tests. A member uses the result from its
-next start on. `manage.py serve` runs this in the background.
+compiler doesn't optimize, which halves the time and is meant for tests. A member uses the compiled
+modules after its next start. `manage.py serve` runs this program in the background.
 
 `--annotate FILE` compiles nothing and writes the sources as HTML. Lines that stay slow when
 compiled are marked, each with the reason.
@@ -23,7 +23,7 @@ from setuptools import Distribution
 
 from kvserver.platform.compiled import PACKAGE, QUICK, SHARED_LIBRARY, cache_directory, source_files
 
-KEPT = 4
+CACHED_BUILDS_MAX = 4
 """How many directories of earlier mypyc builds stay in the cache."""
 MYPY_OPTIONS = ("--config-file=", "--ignore-missing-imports", "--follow-imports=silent")
 
@@ -42,7 +42,8 @@ def extensions(target: str, *, optimizes: bool = True, annotated: str = "") -> l
         group_name=SHARED_LIBRARY.removesuffix("__mypyc"),
         target_dir=target,
     )
-    for module in modules:  # so that calls within the library need no lookup
+    # Hide the symbols, so that calls within the library need no symbol lookup.
+    for module in modules:
         module.extra_compile_args.append("-fvisibility=hidden")
     return modules
 
@@ -56,7 +57,7 @@ def can_compile() -> bool:
 def main() -> None:
     """Compile the modules, unless the cache already has a build of the same sources."""
     parser = argparse.ArgumentParser(prog="python -m kvserver.tools.compile")
-    parser.add_argument("--quick", action="store_true", help="optimize nothing, for tests")
+    parser.add_argument("--quick", action="store_true", help="compile faster, without optimization")
     parser.add_argument("--annotate", metavar="FILE", help="show which lines are slow, as HTML")
     options = parser.parse_args()
     if options.annotate:
@@ -66,7 +67,7 @@ def main() -> None:
             extensions(work, annotated=annotated)
         return
     if not can_compile():
-        raise SystemExit("Not compiled: this needs gcc and Python's headers (python3-dev).")
+        raise SystemExit("Can't compile Keydeck: install gcc and Python's headers (python3-dev).")
     is_quick = options.quick
     directory = cache_directory()
     if directory.exists():
@@ -76,7 +77,7 @@ def main() -> None:
         if directory.exists():
             return
     directory.parent.mkdir(parents=True, exist_ok=True)
-    for old in sorted(directory.parent.iterdir(), key=os.path.getmtime)[:-KEPT]:
+    for old in sorted(directory.parent.iterdir(), key=os.path.getmtime)[:-CACHED_BUILDS_MAX]:
         shutil.rmtree(old, ignore_errors=True)
     os.chdir(PACKAGE.parent)
     with tempfile.TemporaryDirectory(dir=directory.parent) as work:
@@ -87,7 +88,8 @@ def main() -> None:
         command.build_lib = str(built)
         command.build_temp = f"{work}/o"
         command.ensure_finalized()
-        with ParallelCompile():  # one file on each processor: nearly all belong to one extension
+        # Compile files in parallel, not extensions, because one extension has nearly all files.
+        with ParallelCompile():
             command.run()
         if not directory.exists():
             built.rename(directory)

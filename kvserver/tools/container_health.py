@@ -31,7 +31,8 @@ class Unhealthy(Exception):
 
 
 def problem_of(process: psutil.Process) -> str:
-    """Return why a member or a console is unhealthy; "" if it is healthy or another program."""
+    """Probe a member or console process, and return why it is unhealthy. Return "" if the process
+    is healthy, or is neither a member nor a console."""
     words = process.cmdline()
     if not words or not Path(words[0]).name.lower().startswith("python"):
         return ""
@@ -74,7 +75,8 @@ def _check_member(config: Config) -> None:
         tls.verify_mode = ssl.CERT_NONE
         if certificate := config.client_cert_file or config.cert_file:
             tls.load_cert_chain(certificate, config.client_key_file or config.key_file)
-        # A member may reject its own certificate as a client certificate. It has still responded.
+        # Ignore TLS errors, because a healthy member may reject its own certificate when it is used
+        # as a client certificate.
         with suppress(ssl.SSLError, ConnectionResetError, BrokenPipeError):
             _get(secure[0].hostname, secure[0].port, path, tls)
 

@@ -50,8 +50,8 @@ FALSE = ("0", "f", "F", "false", "FALSE", "False")
 
 
 class CommandFailed(Exception):
-    """Ends the command with a message and an exit code. `endpoint` is the address that has returned
-    the error, if any."""
+    """An error that ends the command with a message and an exit code. If a member returned the
+    error, `endpoint` is that member's address."""
 
     def __init__(self, message: str, code: int = EXIT_FAILED, endpoint: str = "") -> None:
         super().__init__(message)
@@ -76,7 +76,8 @@ def os_reason(error: OSError) -> str:
 
 
 class Text(click.types.UnprocessedParamType):
-    """Any text. Shells complete it as a file name, as they do without a completion script."""
+    """The type of a parameter that accepts any text. Shell completion suggests file names for
+    it."""
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
@@ -95,7 +96,7 @@ class ParsedType(click.ParamType[object]):
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> object:
         if not isinstance(value, str):
-            return value  # a default
+            return value  # a default value, which needs no parsing
         try:
             return self._parse(value)
         except ValueError as error:
@@ -162,7 +163,7 @@ class Settings:
 
     def __init__(self) -> None:
         self.given: set[str] = set()
-        """The names of the options that were set, on the command line or by a variable."""
+        """The names of the options that were set, on the command line or in the environment."""
 
     def store(self, name: str, value: object, source: ParameterSource | None) -> None:
         """Store the value of a global option. The command line overrides the environment."""
@@ -224,8 +225,10 @@ class WithGlobalOptions(click.Command):
 
 
 class Command(WithGlobalOptions):
-    """A command whose callback receives all positional arguments as a tuple and validates them.
-    `arguments` is their description in the usage line."""
+    """A command that validates its positional arguments itself; its callback gets them as a tuple.
+
+    `arguments` describes them in the usage line, such as `<key> [<value>]`. With a single space,
+    the command accepts arguments, but the usage line shows none."""
 
     def __init__(
         self, name: str, *, arguments: str = "", has_program: bool = False, **settings: Any
@@ -243,7 +246,7 @@ class Command(WithGlobalOptions):
         """Whether a program to run may follow `--`. The command's callback gets it as `program`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        words, after = _normalize(_options(self, ctx), args)
+        words, after = _normalize(_options_by_name(self, ctx), args)
         if self.has_program:
             ctx.params["program"] = tuple(after)
         elif after:
@@ -252,8 +255,8 @@ class Command(WithGlobalOptions):
 
 
 class Group(WithGlobalOptions, click.Group):
-    """A command group that accepts abbreviated command names and passes all options to the
-    command."""
+    """A group of subcommands whose names may be abbreviated. Options that come before the
+    subcommand's name are passed on to the subcommand."""
 
     command_class: type[Command] = Command
     group_class = type
@@ -262,7 +265,7 @@ class Group(WithGlobalOptions, click.Group):
     these and one of etcd's commands, etcd's command is chosen."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        options = _options(self, ctx)
+        options = _options_by_name(self, ctx)
         position = _end_of_options(options, args)
         if position < len(args) and args[position] != "--":
             command_first = [args[position], *args[:position], *args[position + 1 :]]
@@ -338,7 +341,7 @@ def help_command(arguments: tuple[str, ...]) -> None:
     print(context.get_help())
 
 
-def _options(command: click.Command, ctx: click.Context) -> dict[str, click.Option]:
+def _options_by_name(command: click.Command, ctx: click.Context) -> dict[str, click.Option]:
     """Return the command's options, indexed by each of their names."""
     options = (param for param in command.get_params(ctx) if isinstance(param, click.Option))
     return {name: option for option in options for name in option.opts}
@@ -396,8 +399,8 @@ def run(
     settings: Settings,
     advise: Callable[[str], list[str]],
 ) -> int:
-    """Run a command and return its exit code. After an error, `advise` gets its message and returns
-    the lines that say what to do."""
+    """Run a command and return its exit code. If the command fails, print the error, followed by
+    the hints that `advise` returns for the error message."""
     endpoint = ""
     try:
         code = command.main(
@@ -443,9 +446,11 @@ def run(
 
 
 def prepare_process() -> None:
-    """Set up the process: exit without a traceback on Ctrl-C or a closed pipe, and escape control
-    characters in terminal output. In a locale with another encoding than UTF-8, start again in
-    Python's UTF-8 mode: names, passwords and values must keep their bytes, as in etcd's tools."""
+    """Set up the signals and standard streams of a command-line tool.
+
+    Afterwards, Ctrl-C or a closed pipe ends the process without a traceback, and control characters
+    are escaped on a terminal. If the locale's encoding isn't UTF-8, the process restarts in
+    Python's UTF-8 mode, so that the bytes of names, passwords and values aren't changed."""
     if sys.getfilesystemencoding() != "utf-8" and sys.orig_argv[1] != "-Xutf8":
         os.execv(sys.executable, [sys.executable, "-Xutf8", *sys.orig_argv[1:]])
     escape_terminal_output()

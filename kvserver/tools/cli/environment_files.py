@@ -7,7 +7,8 @@ import shlex
 from collections.abc import Mapping
 
 KVCTL_DEFAULTS = "/etc/keydeck/kvctl.env"
-"""The endpoints and the certificate of a machine's own cluster. Only root can read the file."""
+"""The file with kvctl's default endpoints and certificate on a member's machine. Only root can read
+the file."""
 ASSIGNMENT = re.compile(r"\s*(?P<name>\w+)\s*=\s*(?P<value>.*?)\s*")
 
 
@@ -30,8 +31,8 @@ def _unquoted(name: str, value: str) -> str:
 
 
 def with_variables(text: str, changes: Mapping[str, str]) -> str:
-    """Return a file's text with changed variables. An empty value removes its variable, and all
-    other lines stay. Raises `ValueError` like `parse_variables`."""
+    """Return `text`, the content of a file, with the variables in `changes` set. A variable whose
+    new value is empty is removed. Raises `ValueError` if a closing quotation mark is missing."""
     present = parse_variables(text)
     changes = {name: value for name, value in changes.items() if present.get(name, "") != value}
     lines = []

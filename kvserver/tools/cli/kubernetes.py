@@ -43,7 +43,7 @@ class ReadKeys(Protocol):
         """Return one key, or with `is_prefix` all keys that begin with `key`, in order."""
 
 
-def decoded(value: bytes, name: str) -> dict[str, Json]:
+def decode_object(value: bytes, name: str) -> dict[str, Json]:
     """Decode a stored Kubernetes object. Raises CommandFailed, with `name` in the message."""
     try:
         return decode(value)
@@ -51,14 +51,14 @@ def decoded(value: bytes, name: str) -> dict[str, Json]:
         raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
 
 
-def text_of(content: Json, form: str) -> str:
+def format_object(content: Json, form: str) -> str:
     return pretty(content) if form == "json" else to_yaml(content)
 
 
 # -- get
 
 
-def get_options(function: Callable[..., None]) -> Callable[..., None]:
+def get_command_options(function: Callable[..., None]) -> Callable[..., None]:
     """Add the options of `get` to a command of `kvctl` or `kvutl`."""
     for option in (
         click.option(
@@ -67,7 +67,7 @@ def get_options(function: Callable[..., None]) -> Callable[..., None]:
             default="default",
             help="the namespace of the objects (default: default)",
         ),
-        Switch.option("--all-namespaces", "-A", help="the objects of all namespaces"),
+        Switch.option("--all-namespaces", "-A", help="print the objects of all namespaces"),
         click.option(
             "--output",
             "-o",
@@ -87,7 +87,7 @@ def get_options(function: Callable[..., None]) -> Callable[..., None]:
     return function
 
 
-def get_objects(
+def print_objects(
     read: ReadKeys,
     arguments: Sequence[str],
     *,
@@ -106,12 +106,12 @@ def get_objects(
         resource_type, _, name = resource_type.partition("/")
         names.insert(0, name)
     if "" in names:
-        bad_arguments("a name can't be empty")
+        bad_arguments("an object's name can't be empty")
     prefix = ("/" + etcd_prefix.lstrip("/")).rstrip("/")
 
     def definitions() -> Iterator[Json]:
         for kv in read(f"{prefix}/{DEFINITIONS}/".encode(), is_prefix=True):
-            yield decoded(kv.value, kv.key.decode(errors="replace"))
+            yield decode_object(kv.value, kv.key.decode(errors="replace"))
 
     try:
         resource = find_resource(resource_type, definitions)
@@ -127,7 +127,7 @@ def get_objects(
         kvs = list(read(key, is_prefix=not name))
         if name and not kvs:
             raise CommandFailed(f'{resource.plural} "{name}" not found')
-        objects += [(kv, decoded(kv.value, kv.key.decode(errors="replace"))) for kv in kvs]
+        objects += [(kv, decode_object(kv.value, kv.key.decode(errors="replace"))) for kv in kvs]
     for kv, content in objects:
         metadata = content.setdefault("metadata", {})
         metadata["resourceVersion"] = str(kv.mod_revision)
@@ -137,7 +137,7 @@ def get_objects(
         contents = [content for _, content in objects]
         listed = {"apiVersion": "v1", "items": contents, "kind": "List", "metadata": LIST_METADATA}
         content = contents[0] if len(names) == 1 else listed
-        write_lines([text_of(content, form).removesuffix("\n")])
+        write_lines([format_object(content, form).removesuffix("\n")])
     elif not objects:
         where = f" in {namespace} namespace" if resource.is_namespaced and namespace else ""
         print(f"No resources found{where}.", file=sys.stderr)
@@ -252,9 +252,10 @@ def _largest_first(item: tuple[str, _Sizes]) -> tuple[int, int, str]:
 @click.option(
     "--output", "-o", "form", type=click.Choice(("yaml", "json", "proto")), default="yaml"
 )
-@Switch.option("--meta-only", help="only the type and the metadata")
+@Switch.option("--meta-only", help="print only the object's type and metadata")
 @Switch.option(
-    "--batch-process", help="read one value in hexadecimal per line, answer OK|… or ERROR:…|"
+    "--batch-process",
+    help="read one hexadecimal value per line, and print OK|JSON or ERROR:REASON| for each",
 )
 def decode_command(path: str | None, form: str, meta_only: bool, batch_process: bool) -> None:
     if batch_process:
@@ -263,12 +264,12 @@ def decode_command(path: str | None, form: str, meta_only: bool, batch_process: 
         for line in sys.stdin:
             print(_batch_response(line, meta_only), flush=True)
         return
-    data = _input(path)
+    data = _read_input(path)
     if form == "proto":
-        sys.stdout.buffer.write(_embedded(data))
+        sys.stdout.buffer.write(_extract_object(data))
         return
-    content = decoded(_embedded(data), path or "standard input")
-    write_lines([text_of(_shortened(content, meta_only), form).removesuffix("\n")])
+    content = decode_object(_extract_object(data), path or "standard input")
+    write_lines([format_object(_select_fields(content, meta_only), form).removesuffix("\n")])
 
 
 @click.command(
@@ -280,20 +281,21 @@ def decode_command(path: str | None, form: str, meta_only: bool, batch_process: 
 @click.option("--file", "-f", "path", help="read this file instead of standard input")
 def encode_command(path: str | None) -> None:
     try:
-        content = from_yaml(_input(path).decode())
+        content = from_yaml(_read_input(path).decode())
         if not isinstance(content, dict):
-            raise ObjectError("expected an object")
+            raise ObjectError("expected an object with fields such as apiVersion and kind")
         value = encode(content)
     except (ObjectError, UnicodeDecodeError) as error:
         raise CommandFailed(f"{path or 'standard input'}: {error}", EXIT_BAD_INPUT) from None
     sys.stdout.buffer.write(value)
 
 
-def _input(path: str | None) -> bytes:
+def _read_input(path: str | None) -> bytes:
     return sys.stdin.buffer.read() if path is None else Path(path).read_bytes()
 
 
-def _embedded(data: bytes) -> bytes:
+def _extract_object(data: bytes) -> bytes:
+    """Return the stored object in `data`, which may be the whole output of `etcdctl get`."""
     try:
         value = embedded(data)
     except ObjectError as error:
@@ -304,7 +306,7 @@ def _embedded(data: bytes) -> bytes:
     return value
 
 
-def _shortened(content: dict[str, Json], is_meta_only: bool) -> dict[str, Json]:
+def _select_fields(content: dict[str, Json], is_meta_only: bool) -> dict[str, Json]:
     if not is_meta_only:
         return content
     return {name: content[name] for name in ("apiVersion", "kind", "metadata") if name in content}
@@ -312,6 +314,6 @@ def _shortened(content: dict[str, Json], is_meta_only: bool) -> dict[str, Json]:
 
 def _batch_response(line: str, is_meta_only: bool) -> str:
     try:
-        return f"OK|{compact(_shortened(decode(embedded(bytes.fromhex(line))), is_meta_only))}"
+        return f"OK|{compact(_select_fields(decode(embedded(bytes.fromhex(line))), is_meta_only))}"
     except ValueError as error:
         return f"ERROR:{error}|"

@@ -19,7 +19,7 @@ from kvserver.tools.cli.terminal import one_line, write_binary
 
 FORMATS = ("fields", "json", "protobuf", "simple", "table")
 Rows = Sequence[Sequence[str]]
-_HTML = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
+_HTML_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,10 +48,12 @@ class Output:
     ) -> None:
         """Print a result in the output format that the user selected.
 
-        `simple` and `fields` are the lines for the formats of those names. `table` has the column
-        titles as its first row; on a terminal, `terminal_table` is used instead. `message` is
-        printed in the JSON and protobuf formats, unless `data` or `protobuf` overrides it. Raises
-        CommandFailed if the argument for the selected format is missing."""
+        Each argument holds the same result for a different format. `simple` and `fields` are lines
+        of text. `table` has the column titles as its first row; on a terminal, `terminal_table` is
+        preferred. The JSON format prints `data`, and the protobuf format prints `protobuf`; both
+        default to `message`.
+
+        Raises `CommandFailed` if the argument for the selected format is missing."""
         rows = terminal_table or table
         if self.is_interactive and rows:
             write_lines(columns([title.upper() for title in rows[0]], rows[1:]))
@@ -89,33 +91,34 @@ def write_lines(lines: Iterable[str | bytes]) -> None:
 
 def json_text(value: object) -> str:
     """Return one line of JSON, with `<`, `>` and `&` escaped as Go's encoder does."""
-    text = json.dumps(_plain(value), ensure_ascii=False, separators=(",", ":"))
-    return text.translate(_HTML)
+    text = json.dumps(_json_value(value), ensure_ascii=False, separators=(",", ":"))
+    return text.translate(_HTML_ESCAPES)
 
 
-def _plain(value: object) -> object:
+def _json_value(value: object) -> object:
     if isinstance(value, Message):
         return json_fields(value)
     if isinstance(value, bytes):
         return base64.b64encode(value).decode()
     if isinstance(value, dict):
-        return {name: _plain(inner) for name, inner in value.items()}
+        return {name: _json_value(inner) for name, inner in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_plain(inner) for inner in value]
+        return [_json_value(inner) for inner in value]
     return value
 
 
 def json_fields(message: Message) -> dict[str, Any]:
-    """Return a message's non-empty fields by their names in the .proto file; enums are numbers."""
+    """Convert a protobuf message to a dict for JSON output. The keys are the field names in the
+    .proto file. Empty fields are left out, and enums become numbers."""
     fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         if field.is_repeated:
             if value:
-                fields[field.name] = [_plain(inner) for inner in value]
+                fields[field.name] = [_json_value(inner) for inner in value]
         elif field.type == FieldDescriptor.TYPE_MESSAGE:
             if message.HasField(field.name):
                 fields[field.name] = json_fields(value)
         elif value:
-            fields[field.name] = _plain(value)
+            fields[field.name] = _json_value(value)
     return fields

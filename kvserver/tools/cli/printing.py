@@ -22,7 +22,8 @@ ESCAPES = {
 
 
 def human_size(size_bytes: int) -> str:
-    """Format a size in powers of 1000, with one decimal below ten: `20 kB`, `1.5 MB`."""
+    """Format a size in powers of 1000, such as `20 kB`. A number below 10 gets one decimal place,
+    such as `1.5 MB`."""
     if size_bytes < 10:
         return f"{size_bytes} B"
     exponent = 0

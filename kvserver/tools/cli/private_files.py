@@ -16,8 +16,8 @@ MODE = 0o600
 
 
 def _refuse_special_file(path: str) -> None:
-    """Fail if `path` is a pipe or a device such as /dev/null: replacing it breaks other
-    programs."""
+    """Raise `OSError` if `path` is a pipe or a device such as /dev/null, because replacing it would
+    break other programs."""
     is_special = os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
     if is_special or os.path.dirname(os.path.abspath(path)) == "/dev":
         raise OSError(errno.EINVAL, "not a regular file", path)
@@ -56,7 +56,8 @@ def atomic_write(path: str) -> Iterator[BinaryIO]:
     """Yield a temporary file that replaces `path` when the block ends, or is removed on error.
     Raises `OSError`."""
     _refuse_special_file(path)
-    partial = f"{path}.{os.urandom(4).hex()}.part"  # another process may write the same path
+    # The name is random, because another process may be writing to the same `path`.
+    partial = f"{path}.{os.urandom(4).hex()}.part"
     descriptor = create_private(partial)
     try:
         with unwinding_on_signals(), os.fdopen(descriptor, "w+b") as file:

@@ -66,9 +66,10 @@ def escape_terminal_output() -> None:
             setattr(sys, name, text)
 
 
-class _Pipe(io.FileIO):
+class _OutputPipe(io.FileIO):
     def write(self, data: Any) -> int:
-        """Write all of `data`. With PYTHONUNBUFFERED, no other layer completes a short write."""
+        """Write all of `data`. Partial writes are continued here, because with PYTHONUNBUFFERED
+        there is no buffer that would continue them."""
         rest = memoryview(data)
         while rest:
             try:
@@ -76,23 +77,25 @@ class _Pipe(io.FileIO):
             except BlockingIOError:
                 select.select([], [self], [])
             except BrokenPipeError:
-                os._exit(128 + signal.SIGPIPE)  # works from any thread
+                os._exit(128 + signal.SIGPIPE)  # unlike sys.exit, this works in any thread
         return len(data)
 
 
 def exit_on_closed_output() -> None:
-    """Exit quietly if the reader of stdout is gone, as after `| head`. SIGPIPE must stay ignored,
-    because a connection that a server has reset raises it too."""
+    """Make the process exit quietly when it writes to a closed stdout, as after `| head`.
+
+    SIGPIPE can't be used for this, because writing to a connection that a server has reset raises
+    the same signal."""
     stream = sys.stdout
     if isinstance(stream, io.TextIOWrapper) and not stream.isatty():
-        pipe = _Pipe(stream.fileno(), "w", closefd=False)
+        pipe = _OutputPipe(stream.fileno(), "w", closefd=False)
         buffer = pipe if stream.write_through else io.BufferedWriter(pipe)
         sys.stdout = io.TextIOWrapper(
             buffer, stream.encoding, "surrogateescape", write_through=stream.write_through
         )
 
 
-class _Input(io.RawIOBase):
+class _BlockingInput(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         while True:
             try:
@@ -114,9 +117,9 @@ def make_input_blocking() -> None:
     """Make reads of stdin wait, because Python treats an empty non-blocking pipe as the end of the
     input. The descriptor's mode isn't changed, because other processes share it."""
     if stream := sys.stdin:
-        buffer = io.BufferedReader(_Input())
+        buffer = io.BufferedReader(_BlockingInput())
         sys.stdin = io.TextIOWrapper(buffer, stream.encoding, stream.errors, newline="\n")
-    else:  # closed
+    else:  # the process was started without stdin
         sys.stdin = io.TextIOWrapper(io.BytesIO())
 
 

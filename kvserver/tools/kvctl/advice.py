@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from kvserver import guides
 
-FIND_OUT = "recovery#find-out-what-is-wrong"
+DIAGNOSIS_GUIDE = "recovery#find-out-what-is-wrong"
 
 
 class Advice(NamedTuple):
     pattern: str
-    """A regular expression for the error messages that this applies to."""
+    """A regular expression for the error messages that get this advice."""
     next_step: str
     guide: str = ""
 
@@ -21,7 +21,7 @@ ADVICE = (
     Advice(
         "the write may have been applied",
         "Check the result before you repeat the command. To check the cluster: kvctl doctor",
-        FIND_OUT,
+        DIAGNOSIS_GUIDE,
     ),
     Advice(
         "(client|server's|shows a) certificate|(use|requires) TLS|TLS handshake",
@@ -31,30 +31,30 @@ ADVICE = (
     Advice(
         "signing in failed at all of",
         "Signing in needs a quorum. To see which members are down: kvctl doctor",
-        FIND_OUT,
+        DIAGNOSIS_GUIDE,
     ),
     Advice(
         ": connection refused|: the socket doesn't exist",
         "Nothing listens there. Start the member, or correct the address (--endpoints)",
-        FIND_OUT,
+        DIAGNOSIS_GUIDE,
     ),
     Advice("host name can't be resolved", "Check the spelling of the address, and your DNS"),
     Advice("not a client port", "Use one of the member's --advertise-client-urls (port 2379)"),
     Advice(
         "no route to host|connection (attempt timed out|failed|was closed)",
         "Check that the member runs, and that no firewall or proxy blocks it: kvctl doctor",
-        FIND_OUT,
+        DIAGNOSIS_GUIDE,
     ),
     Advice(
         "deadline exceeded|request timed out|no endpoint answers|signing in takes too long",
         "The member is unreachable or busy, or its cluster has no quorum. To find out which: "
         "kvctl doctor. To wait longer: --command-timeout",
-        FIND_OUT,
+        DIAGNOSIS_GUIDE,
     ),
     Advice(
         "etcdserver: no leader|unhealthy cluster|not enough started members",
         "To see which members have a problem: kvctl doctor",
-        FIND_OUT,
+        DIAGNOSIS_GUIDE,
     ),
     Advice("leader changed|too many requests", "Try again in a few seconds"),
     Advice("not supported for learner", "Use the address of a voter: kvctl member list"),
@@ -83,13 +83,13 @@ ADVICE = (
     Advice("Received message larger", "Read fewer keys at once, or raise --max-recv-bytes"),
     Advice(
         "request is too large|message larger than max",
-        "Send less at once, or raise --max-request-bytes of both kvctl and the members",
+        "Send a smaller request, or raise --max-request-bytes of both kvctl and the members",
     ),
     Advice("too many operations in txn", "Split the transaction, or raise --max-txn-ops"),
-    Advice("lease not found", "It may have expired. To see the leases: kvctl lease list"),
+    Advice("lease not found", "The lease may have expired. To see the leases: kvctl lease list"),
     Advice(
         "member not found|bad member ID|^strconv.ParseUint",
-        "No member has this name or ID. To see them: kvctl member list",
+        "No member has this name or ID. To see the members: kvctl member list",
     ),
     Advice(
         "in sync with leader",
@@ -102,7 +102,7 @@ ADVICE = (
     Advice('"status" for "kvctl snapshot"', "Use kvutl snapshot status", "backup"),
     Advice('"verify" for "kvctl snapshot"', "Use kvutl snapshot verify", "backup"),
 )
-"""The first entry that matches is used."""
+"""The hints for known errors. An error gets the first hint whose pattern matches its message."""
 
 
 def advice_for(message: str) -> list[str]:

@@ -25,11 +25,15 @@ READS = (auth_pb2.Permission.READ, auth_pb2.Permission.READWRITE)
 WRITES = (auth_pb2.Permission.WRITE, auth_pb2.Permission.READWRITE)
 
 
-def _change(settings: CtlSettings, change: Callable[[Client], Any], done: str) -> None:
-    """Make a change whose response has only a header, and print the message `done`."""
+def _change_and_print(
+    settings: CtlSettings, change: Callable[[Client], Any], success_message: str
+) -> None:
+    """Call `change`, which modifies a user or a role, and print `success_message`."""
     connection = Connection(settings)
     response = change(connection.client)
-    connection.output.show([done], response, fields=header_fields(response.header, settings.hex))
+    connection.output.show(
+        [success_message], response, fields=header_fields(response.header, settings.hex)
+    )
 
 
 # -- auth
@@ -79,14 +83,16 @@ def auth_status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 INTERACTIVE = Switch.option(
-    "--interactive", default=True, help="ask for the password; false: read it from standard input"
+    "--interactive",
+    default=True,
+    help="prompt for the password; with --interactive=false, read it from standard input",
 )
 user = CtlGroup("user", help="Manage users and their roles.")
 
 
 @user.command("add", arguments="<name>[:<password>]", help="Create a user.")
 @INTERACTIVE
-@click.option("--new-user-password", default="", help="the password")
+@click.option("--new-user-password", default="", help="the password of the new user")
 @Switch.option("--no-password", help="the user can only sign in with a certificate")
 def add_user(
     settings: CtlSettings,
@@ -108,21 +114,22 @@ def add_user(
             name = before
             password = after
         else:
-            password = _new_password(name, is_interactive=interactive)
-    _change(
+            password = _read_new_password(name, is_interactive=interactive)
+    _change_and_print(
         settings,
         lambda client: client.add_user(name, None if no_password else password),
         f"User {name} created",
     )
 
 
-def _new_password(name: str, *, is_interactive: bool) -> str:
+def _read_new_password(name: str, *, is_interactive: bool) -> str:
     """Prompt twice for a new password or, if not interactive, read it from standard input."""
     if not is_interactive:
         words = sys.stdin.readline().split()
         if not words:
             bad_arguments("empty password")
-        if len(words) > 1:  # etcdctl would use only the first word
+        # Reject spaces, because etcdctl would use only the first word of the same input.
+        if len(words) > 1:
             bad_arguments("a password on standard input can't contain spaces")
         return words[0]
     first = ask_password(f"Password of {name}", default="")
@@ -137,8 +144,8 @@ def _new_password(name: str, *, is_interactive: bool) -> str:
 @user.command("delete", arguments="<name>", help="Delete a user.")
 def delete_user(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "user delete command requires user name as its argument")
-    done = f"User {arguments[0]} deleted"
-    _change(settings, lambda client: client.delete_user(arguments[0]), done)
+    success_message = f"User {arguments[0]} deleted"
+    _change_and_print(settings, lambda client: client.delete_user(arguments[0]), success_message)
 
 
 @user.command("get", arguments="<name>", help="Print the roles of a user.")
@@ -170,8 +177,8 @@ def list_users(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 @INTERACTIVE
 def change_password(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
     expect_count(arguments, 1, "user passwd command requires user name as its argument")
-    password = _new_password(arguments[0], is_interactive=interactive)
-    _change(
+    password = _read_new_password(arguments[0], is_interactive=interactive)
+    _change_and_print(
         settings, lambda client: client.change_password(arguments[0], password), "Password updated"
     )
 
@@ -182,16 +189,16 @@ def grant_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         arguments, 2, "user grant command requires user name and role name as its argument"
     )
     name, role = arguments
-    done = f"Role {role} is granted to user {name}"
-    _change(settings, lambda client: client.grant_role(name, role), done)
+    success_message = f"Role {role} is granted to user {name}"
+    _change_and_print(settings, lambda client: client.grant_role(name, role), success_message)
 
 
 @user.command("revoke-role", arguments="<user> <role>", help="Take a role from a user.")
 def revoke_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 2, "user revoke-role requires user name and role name as its argument")
     name, role = arguments
-    done = f"Role {role} is revoked from user {name}"
-    _change(settings, lambda client: client.revoke_role(name, role), done)
+    success_message = f"Role {role} is revoked from user {name}"
+    _change_and_print(settings, lambda client: client.revoke_role(name, role), success_message)
 
 
 # -- role
@@ -203,13 +210,15 @@ role = CtlGroup("role", help="Manage roles and their permissions.")
 @role.command("add", arguments="<name>", help="Create a role.")
 def add_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "role add command requires role name as its argument")
-    _change(settings, lambda client: client.add_role(arguments[0]), f"Role {arguments[0]} created")
+    _change_and_print(
+        settings, lambda client: client.add_role(arguments[0]), f"Role {arguments[0]} created"
+    )
 
 
 @role.command("delete", arguments="<name>", help="Delete a role.")
 def delete_role(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "role delete command requires role name as its argument")
-    _change(
+    _change_and_print(
         settings, lambda client: client.delete_role(arguments[0]), f"Role {arguments[0]} deleted"
     )
 
@@ -236,11 +245,13 @@ def _role_lines(name: str, permissions: Sequence[auth_pb2.Permission]) -> Iterat
         if name == ROOT and not permissions:
             yield "\t[, <open ended>"
         yield from (
-            b"\t" + _range(permission) for permission in permissions if permission.permType in kinds
+            b"\t" + _range_text(permission)
+            for permission in permissions
+            if permission.permType in kinds
         )
 
 
-def _range(permission: auth_pb2.Permission) -> bytes:
+def _range_text(permission: auth_pb2.Permission) -> bytes:
     key = permission.key
     end = permission.range_end
     if not end:
@@ -280,7 +291,7 @@ def grant_permission(
     if kind.upper() not in PERMISSION_TYPES:
         bad_arguments(f"invalid permission type: {kind}")
     key, end = permission_range(keys, is_prefix=prefix, is_from_key=from_key)
-    _change(
+    _change_and_print(
         settings,
         lambda client: client.grant_permission(name, kind, key, end),
         f"Role {name} updated",
@@ -311,15 +322,18 @@ def revoke_permission(
         what = f"range [{shown}, <open ended>"
     else:
         what = f"range [{shown}, {shown_end})"
-    done = f"Permission of {what} is revoked from role {name}"
-    _change(settings, lambda client: client.revoke_permission(name, key, end), done)
+    success_message = f"Permission of {what} is revoked from role {name}"
+    _change_and_print(
+        settings, lambda client: client.revoke_permission(name, key, end), success_message
+    )
 
 
 def permission_range(
     keys: Sequence[str], *, is_prefix: bool, is_from_key: bool
 ) -> tuple[bytes, bytes]:
-    """Return a permission's (key, range_end). With `is_prefix` or `is_from_key`, "" is all keys.
-    Raises `CommandFailed` if the arguments conflict."""
+    """Convert the key arguments of a permission to (key, range_end). With `is_prefix` or
+    `is_from_key`, an empty key selects all keys. Raises `CommandFailed` if the arguments
+    conflict."""
     if is_prefix and is_from_key:
         bad_arguments("--from-key and --prefix flags are mutually exclusive")
     key = os.fsencode(keys[0])

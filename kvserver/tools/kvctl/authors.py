@@ -18,20 +18,21 @@ from kvserver.tools.cli.arguments import CommandFailed, bad_arguments
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_all_members
 
 NOT_RECORDED = (
-    "these endpoints don't say when and by whom keys are changed: only Keydeck members do, not "
+    "these endpoints don't report who changed a key or when: only Keydeck members do, not "
     "etcd or its gRPC proxy"
 )
 
 
 def authors_of(members: Connection, revisions: Iterable[int]) -> Mapping[int, changes_pb2.Author]:
-    """Return the known authors by revision. `members` is from `connect_to_all_members`. Raises
-    `CommandFailed` if none of them records authors, or `CallFailed`."""
-    with _asking(members) as ask:
+    """Return who wrote each of `revisions`, as far as it is known. `members` must come from
+    `connect_to_all_members`. Raises `CommandFailed` if no member records authors, and `CallFailed`
+    if the request fails."""
+    with _author_requests(members) as ask:
         return read_authors(ask, revisions)
 
 
 @contextmanager
-def _asking(members: Connection) -> Iterator[AskMembers]:
+def _author_requests(members: Connection) -> Iterator[AskMembers]:
     try:
         yield partial(members.fan_out, lambda stubs: stubs.changes.Authors)
     except CallFailed as error:
@@ -41,23 +42,29 @@ def _asking(members: Connection) -> Iterator[AskMembers]:
 
 
 def revision_at(settings: CtlSettings, at: str, revision: int) -> int:
-    """Return the revision that was current at the time `at`, and print it to standard error.
-    Without `at`, return `revision`. Raises `CommandFailed` if the members' records begin later."""
+    """Return the revision that the options `--at` and `--rev` select.
+
+    If `at` is empty, return `revision`. Otherwise, find the revision that was current at that time,
+    and also print it to standard error. Raises `CommandFailed` if the members' records don't go
+    back to that time."""
     if not at:
         return revision
     if revision:
         bad_arguments("choose a time or a revision, not both")
     moment = parse_moment(at)
-    around = _search(connect_to_all_members(settings), moment)
+    around = _changes_around(connect_to_all_members(settings), moment)
     if around.before:
-        _note(f"Reading {_described(around.before)}")
+        _print_note(f"Reading {_describe_change(around.before)}")
         if around.unknown:
-            _note(f"Warning: {_without_time(around.unknown)}, so the state may have been newer")
+            _print_note(
+                f"Warning: {_describe_missing_times(around.unknown)}, "
+                "so the state may have been newer"
+            )
         return around.revision
     if around.revision:
-        _note(f"Reading revision {around.revision}, from before the first change")
+        _print_note(f"Reading revision {around.revision}, from before the first change")
         return around.revision
-    oldest = f"; the oldest is {_described(around.after)}" if around.after else ""
+    oldest = f"; the oldest is {_describe_change(around.after)}" if around.after else ""
     raise CommandFailed(
         f"the members have no record of a change before {format_time(moment, None)}{oldest}. "
         "Choose a later time or a revision, or read a continuous backup with --backup"
@@ -67,38 +74,41 @@ def revision_at(settings: CtlSettings, at: str, revision: int) -> int:
 def first_revision_since(members: Connection, moment: datetime) -> int:
     """Return the first revision that may have been written at `moment` or later, and print it to
     standard error. If nothing has changed since then, return the next revision."""
-    around = _search(members, moment)
+    around = _changes_around(members, moment)
     if around.after:
-        _note(f"Changes from {_described(around.after)}")
+        _print_note(f"Changes from {_describe_change(around.after)}")
     elif around.before:
-        _note(f"The last recorded change is {_described(around.before)}")
+        _print_note(f"The last recorded change is {_describe_change(around.before)}")
     if around.unknown:
-        _note(f"Warning: {_without_time(around.unknown)}, so older changes may be included")
+        _print_note(
+            f"Warning: {_describe_missing_times(around.unknown)}, so older changes may be included"
+        )
     return around.unknown.start
 
 
 def parse_moment(text: str, *, is_since: bool = False) -> datetime:
-    """Parse a time of the command line, as `parse_time` does. Raises `CommandFailed`."""
+    """Parse the value of `--at` or `--since`, such as `17:00`. Raises `CommandFailed` if it isn't a
+    valid time."""
     try:
         return parse_time(text, datetime.now(UTC), None, is_since=is_since)
     except BadTime as error:
         bad_arguments(str(error))
 
 
-def _search(members: Connection, moment: datetime) -> Around:
-    with _asking(members) as ask:
+def _changes_around(members: Connection, moment: datetime) -> Around:
+    with _author_requests(members) as ask:
         return find_revision(ask, moment.timestamp(), members.client.revision())
 
 
-def _described(change: changes_pb2.Author) -> str:
+def _describe_change(change: changes_pb2.Author) -> str:
     return f"revision {change.revision}, written at {format_time(utc(change.time), None)}"
 
 
-def _without_time(revisions: range) -> str:
+def _describe_missing_times(revisions: range) -> str:
     if len(revisions) == 1:
         return f"revision {revisions[0]} has no recorded time"
     return f"revisions {revisions[0]} to {revisions[-1]} have no recorded time"
 
 
-def _note(text: str) -> None:
+def _print_note(text: str) -> None:
     print(text, file=sys.stderr)

@@ -46,21 +46,21 @@ LONG_DURATION = ParsedType("duration", parse_long_duration)
 
 
 def refuse_empty(ctx: click.Context, option: click.Parameter, text: str) -> str:
-    """Raise `CommandFailed` if an option is given with an empty value. Otherwise `--at "$TIME"`
-    would select the newest state when the shell variable isn't set."""
+    """Raise `CommandFailed` if an option is given with an empty value. Without this check, `--at
+    "$TIME"` would select the newest state if $TIME isn't set."""
     source = ctx.get_parameter_source(str(option.name))
     if not text and source is click.core.ParameterSource.COMMANDLINE:
-        bad_arguments(f"{option.opts[0]} is empty")
+        bad_arguments(f"{option.opts[0]} is empty; give it a value, or omit the option")
     return text
 
 
-AT = click.option(
+AT_OPTION = click.option(
     "--at",
     default="",
     callback=refuse_empty,
     help=f"use the state at this time, such as {EXAMPLES}",
 )
-TIMELINE = click.option(
+TIMELINE_OPTION = click.option(
     "--timeline",
     type=UNSIGNED,
     default=0,
@@ -80,7 +80,7 @@ def backup_options(command: F) -> F:
     url = click.option(
         "--backup", "backup_url", default="", callback=refuse_empty, metavar="URL", help=text
     )
-    return url(AT(TIMELINE(command)))
+    return url(AT_OPTION(TIMELINE_OPTION(command)))
 
 
 def check_backup_options(url: str, timeline: int) -> None:
@@ -89,13 +89,14 @@ def check_backup_options(url: str, timeline: int) -> None:
 
 
 def moment_options(command: F) -> F:
-    """Add the options that choose a moment of a backup."""
+    """Add the options `--at`, `--rev` and `--timeline`, which select a state in a backup."""
     rev = click.option("--rev", type=UNSIGNED, default=0, help="use the state at this revision")
-    return AT(rev(TIMELINE(command)))
+    return AT_OPTION(rev(TIMELINE_OPTION(command)))
 
 
 def find_moment(url: str, at: str, revision: int, timeline: int) -> Moment:
-    """Return a moment of the backup at `url`; see `moment_in`."""
+    """Open the backup at `url`, and return its state at the time `at` or at `revision`. `moment_in`
+    describes the defaults and the errors."""
     from kvserver.backup import open_target, read_catalog
 
     return moment_in(read_catalog(open_target(url)), at, revision, timeline)
@@ -113,16 +114,17 @@ def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment
         bad_arguments("choose a time or a revision, not both")
     now = datetime.now(UTC)
     try:
-        asked = parse_time(at, now, None) if at else now
+        requested_time = parse_time(at, now, None) if at else now
     except BadTime as error:
         bad_arguments(str(error))
-    time = None if asked == now else asked.timestamp()
+    time = None if requested_time == now else requested_time.timestamp()
     if timeline:
         catalog = catalog.of_timeline(timeline)
     try:
         moment = catalog.find(time=time, revision=revision)
-        after_possible_loss = [period.timeline for period in catalog.candidates[1:]]
-        if moment.period.timeline in after_possible_loss:
+        # The user must choose a later timeline explicitly, because it may follow a loss of data.
+        later_timelines = [period.timeline for period in catalog.candidates[1:]]
+        if moment.period.timeline in later_timelines:
             raise SeveralTimelines("the backup has", catalog.candidates)
         return moment
     except SeveralTimelines as error:
@@ -133,14 +135,14 @@ def moment_in(catalog: Catalog, at: str, revision: int, timeline: int) -> Moment
 def _choice_lines(timelines: list[Timeline]) -> list[str]:
     return [
         *(f"  {timeline}" for timeline in timelines),
-        # An EtcdRestore's status shows only this last line.
+        # The last line must make sense alone, because an EtcdRestore's status shows only that line.
         "The backup has several timelines: choose one with --timeline NUMBER, or delete the others "
         "with `kvctl backup delete URL NUMBER`.",
     ]
 
 
-def report(moment: Moment, restored: Restored) -> list[str]:
-    """Return the lines that say what a restore has produced."""
+def restore_report(moment: Moment, restored: Restored) -> list[str]:
+    """Describe a restored state for the user: its time, number of keys, size and warnings."""
     from kvserver.backup import time_text
 
     local_time = local(moment.time).astimezone()
@@ -148,12 +150,12 @@ def report(moment: Moment, restored: Restored) -> list[str]:
     when = time_text(moment.time)
     if local_time.utcoffset():
         when = f"{local_time:%Y-%m-%d %H:%M:%S %z} ({when})"
-    content = f"{_count(restored.keys, 'key')}, {human_size(restored.size_bytes)}"
+    content = f"{_count_text(restored.keys, 'key')}, {human_size(restored.size_bytes)}"
     notes = [f"Warning: {note}" for note in restored.notes]
-    return [f"It is the state of {when}, {_age(age)}: {content}.", *notes]
+    return [f"It is the state of {when}, {_age_text(age)}: {content}.", *notes]
 
 
-def _age(seconds: float) -> str:
+def _age_text(seconds: float) -> str:
     """Describe an age, such as `3 h ago`, in the largest unit that fits at least twice."""
     direction = "ago" if seconds > -2 else "in the future"
     distance = abs(seconds)
@@ -163,15 +165,16 @@ def _age(seconds: float) -> str:
     return f"{distance:.0f} s {direction}"
 
 
-def _count(number: int, noun: str) -> str:
+def _count_text(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def keys_in_backup(
     url: str, keys: KeyRange, at: str, revision: int, timeline: int
 ) -> tuple[list[kv_pb2.KeyValue], int]:
-    """Return the sorted keys of a range at a moment of a backup, and the moment's revision.
-    Raises `CommandFailed` or `BackupError`."""
+    """Read a key range from the backup at `url`, as it was at the time `at` or at `revision`.
+    Return the key-value pairs in key order, and the revision that was read. Raises `CommandFailed`
+    or `BackupError`."""
     from kvserver.backup import read_keys
 
     moment = find_moment(url, at, revision, timeline)
@@ -191,7 +194,7 @@ def keys_in_backup(
     "--keep",
     type=LONG_DURATION,
     default=7 * 86400.0,
-    help="how far back moments stay restorable (default 7d; 0: forever)",
+    help="how long old states can be restored (default 7d; 0: forever)",
 )
 @click.option(
     "--listen-metrics", default="", metavar="HOST:PORT", help="serve /metrics at this address"
@@ -230,7 +233,7 @@ def run(
 def _stop_on_signals(runner: Runner) -> None:
     def stop(number: int, _frame: object) -> None:
         signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
-        # In a thread, because the interrupted code may hold the lock that `stop` needs.
+        # Use a thread, because the interrupted code may hold the lock that `runner.stop` needs.
         threading.Thread(target=log_and_stop, args=(signal.Signals(number).name,)).start()
 
     def log_and_stop(name: str) -> None:
@@ -256,8 +259,12 @@ def _serve_metrics(runner: Runner, address: str) -> None:
     gauge("lag_seconds", "The age of the newest restorable time.", lambda: progress.lag_seconds)
     gauge("snapshot_timestamp_seconds", "The last snapshot's time.", lambda: progress.snapshot_time)
     gauge("gaps", "The number of gaps since the start.", lambda: progress.gaps)
-    gauge("timelines", "Above 1, a restore needs --timeline.", lambda: progress.timelines)
-    gauge("failing", "1 while something fails and is retried.", lambda: bool(progress.error))
+    gauge(
+        "timelines",
+        "The number of timelines. If there are several, a restore needs --timeline.",
+        lambda: progress.timelines,
+    )
+    gauge("failing", "1 while the backup is retrying after an error.", lambda: bool(progress.error))
     try:
         start_http_server(int(port), host.strip("[]"), registry)
     except OSError as error:
@@ -277,7 +284,7 @@ def list_periods(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         lines.append("Changes are missing, so the newest state can't be restored.")
         age = SystemClock().wall() - rows[-1]["end"]
     else:
-        lines.append(f"The newest restorable time was {_age(age)}.")
+        lines.append(f"The newest restorable time was {_age_text(age)}.")
     problems = list(listed_problems(catalog))
     timelines = []
     if len(catalog.candidates) > 1:
@@ -306,7 +313,7 @@ def _choice_data(timeline: Timeline) -> dict[str, Any]:
 
 def _distinct_rows(catalog: Catalog) -> list[dict[str, Any]]:
     """Return the rows of `backup list`. A row is left out if a later row covers it."""
-    rows = [row for period in catalog.periods for row in _rows(period)]
+    rows = [row for period in catalog.periods for row in _period_rows(period)]
     distinct = []
     for index, row in enumerate(rows):
         later_rows = rows[index + 1 :]
@@ -320,8 +327,9 @@ def _covers(row: dict[str, Any], other: dict[str, Any]) -> bool:
     return set(other["snapshots"]) <= set(row["snapshots"])
 
 
-def _rows(period: Period) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `backup list` for a period: one for each part without missing changes."""
+def _period_rows(period: Period) -> Iterator[dict[str, Any]]:
+    """Yield the rows of `backup list` for a period. Wherever the backup is missing changes, a new
+    row begins."""
     for first, end in period.split_at_missing_changes():
         snapshots = [
             snapshot
@@ -360,11 +368,11 @@ def _period_lines(catalog: Catalog, rows: list[dict[str, Any]]) -> Iterator[str]
         elif earlier and earlier["end"] < row["start"]:
             yield span(earlier["end"], row["start"], "gap")
         revisions = f"revisions {row['firstRevision']} to {row['lastRevision']}"
-        snapshots = _count(len(row["snapshots"]), "snapshot")
+        snapshots = _count_text(len(row["snapshots"]), "snapshot")
         text = f"{revisions}, {snapshots} ({human_size(row['snapshotBytes'])})"
         yield span(row["start"], row["end"], text)
         for start, end in row["gaps"]:
-            yield "  except " + span(start, end, "gap: only --rev works")
+            yield "  except " + span(start, end, "gap: restore with --rev, not --at")
 
 
 @backup.command(
@@ -373,7 +381,7 @@ def _period_lines(catalog: Catalog, rows: list[dict[str, Any]]) -> Iterator[str]
     help="Test a backup by restoring it to a temporary directory. The default is the newest state.",
 )
 @moment_options
-@Switch.option("--all", "reads_all", help="also check every object of all periods")
+@Switch.option("--all", "reads_all", help="also check every file of the backup")
 @click.option(
     "--max-age", type=LONG_DURATION, default=0.0, help="fail if the newest state is older than this"
 )
@@ -400,7 +408,9 @@ def verify(
     end = catalog.newest().end
     age = SystemClock().wall() - end
     if max_age and abs(age) > max_age:
-        raise CommandFailed(f"the backup is out of date: it ends at {time_text(end)}, {_age(age)}")
+        raise CommandFailed(
+            f"the backup is out of date: it ends at {time_text(end)}, {_age_text(age)}"
+        )
     problems = list(find_problems(catalog)) if reads_all else []
     if problems:
         raise CommandFailed("\n".join(problems))
@@ -416,7 +426,7 @@ def verify(
         "sizeBytes": restored.size_bytes,
         "warnings": restored.notes,
     }
-    lines = [f"Restored revision {moment.revision}", *report(moment, restored)]
+    lines = [f"Restored revision {moment.revision}", *restore_report(moment, restored)]
     Output("json" if settings.write_out == "json" else "simple").show(lines, data=data)
 
 
@@ -439,7 +449,9 @@ def download(
             restored = write_snapshot(moment, file)
     except OSError as error:
         raise CommandFailed(f"could not write {path} ({os_reason(error)})") from None
-    print(f"Revision {moment.revision} saved at {path}", *report(moment, restored), sep="\n")
+    print(
+        f"Revision {moment.revision} saved at {path}", *restore_report(moment, restored), sep="\n"
+    )
 
 
 @backup.command(
@@ -459,7 +471,7 @@ def delete(settings: CtlSettings, arguments: tuple[str, ...], yes: bool) -> None
     print(*_deletion_lines(catalog, timeline), sep="\n")
     if not yes and not os.isatty(0):
         raise CommandFailed("nothing was deleted: add --yes to confirm")
-    if not yes and not click.confirm(f"Delete timeline {timeline} for good?", default=False):
+    if not yes and not click.confirm(f"Delete timeline {timeline} permanently?", default=False):
         raise CommandFailed("nothing was deleted")
     delete_timeline(catalog.target, timeline, SystemClock().wall())
     print(f"Timeline {timeline} deleted")

@@ -21,7 +21,7 @@ from kvserver.tools.kvctl.connection import (
     ctl_command,
 )
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.past_changes import ALL, PastChanges
+from kvserver.tools.kvctl.past_changes import ALL_OPTION, PastChanges
 
 
 @ctl_command(
@@ -31,26 +31,26 @@ from kvserver.tools.kvctl.past_changes import ALL, PastChanges
 )
 @Switch.option("--prefix", help="all keys with this prefix")
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
-@ALL
+@ALL_OPTION
 def blame(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int, is_all: bool
 ) -> None:
     if not 1 <= len(arguments) <= 2:
         bad_arguments("blame needs one key, and optionally the end of a range")
-    _show(settings, arguments, is_prefix=prefix, limit=limit, is_all=is_all)
+    _print_changes(settings, arguments, is_prefix=prefix, limit=limit, is_all=is_all)
 
 
 @ctl_command("log", help="Print the newest changes: time, user, address, request and key.")
 @click.option("--prefix", default="", help="only keys with this prefix")
 @click.option("--since", default="", help="only changes since this time, such as 1h or 17:00")
 @click.option("--limit", type=UNSIGNED, default=50, help="the maximum number of changes")
-@ALL
+@ALL_OPTION
 def log(settings: CtlSettings, prefix: str, since: str, limit: int, is_all: bool) -> None:
     moment = parse_moment(since, is_since=True) if since else None
-    _show(settings, (prefix,), is_prefix=True, limit=limit, is_all=is_all, since=moment)
+    _print_changes(settings, (prefix,), is_prefix=True, limit=limit, is_all=is_all, since=moment)
 
 
-def _show(
+def _print_changes(
     settings: CtlSettings,
     arguments: tuple[str, ...],
     *,
@@ -65,14 +65,15 @@ def _show(
     start = 1 if is_all else 0
     if since:
         start = first_revision_since(members, since)
-    read_limit = limit + 1 if limit > 0 else 0  # an extra event shows that there are older changes
+    # Read one extra event to find out whether there are older changes.
+    read_limit = limit + 1 if limit > 0 else 0
     key, range_end = key_range(arguments, is_prefix=is_prefix)
     past = PastChanges(connection.client, key, range_end, replay_from=start)
     events_read = past.read(read_limit)
     events = events_read[:limit] if limit > 0 else events_read
     authors = authors_of(members, [event.kv.mod_revision for event in events])
-    data = [_fields(event, authors.get(event.kv.mod_revision)) for event in events]
-    connection.output.show(_lines(data), data=data)
+    data = [_change_row(event, authors.get(event.kv.mod_revision)) for event in events]
+    connection.output.show(_format_rows(data), data=data)
     if len(events_read) > len(events):
         print("Older changes exist; raise --limit to see them", file=sys.stderr)
     elif past.unread:
@@ -81,7 +82,7 @@ def _show(
         print(f"The changes up to revision {past.compacted} are compacted", file=sys.stderr)
 
 
-def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:
+def _change_row(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str, object]:
     return {
         "revision": event.kv.mod_revision,
         "time": format_time(utc(author.time), None) if author and author.time else "",
@@ -93,7 +94,7 @@ def _fields(event: kv_pb2.Event, author: changes_pb2.Author | None) -> dict[str,
     }
 
 
-def _lines(rows: list[dict[str, object]]) -> list[str]:
+def _format_rows(rows: list[dict[str, object]]) -> list[str]:
     shown_rows = [
         (
             str(row["revision"]),

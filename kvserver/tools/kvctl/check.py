@@ -95,7 +95,7 @@ def write_keys(
 
         def on_done(call: Any) -> None:
             error = call.exception()
-            if _is_token_rejected(error):  # `write` signs in again
+            if _is_token_rejected(error):  # retry with `write`, which signs in again
                 retry = retries.submit(client.write, lambda stubs: stubs.kv.Put, request)
                 retry.add_done_callback(on_done)
                 return
@@ -117,7 +117,8 @@ def write_keys(
         for _ in range(clients):
             free_clients.acquire()
 
-    # A signal must not interrupt the sender: a put that arrives after the clean-up would stay.
+    # Send from a separate thread, which waits for all responses even after a signal. Otherwise a
+    # put could arrive after the clean-up, and its key would never be deleted.
     is_interrupted = threading.Event()
     with ThreadPoolExecutor() as retries, ThreadPoolExecutor(1) as sender, unwinding_on_signals():
         try:
@@ -163,7 +164,7 @@ def paced(requests: Iterator[rpc_pb2.PutRequest], per_second: int, seconds: int)
             yield next(requests)
 
 
-def _load(name: str) -> Load:
+def _load_named(name: str) -> Load:
     load = LOADS.get(LOAD_NAMES.get(name, name))
     if load is None:
         raise CommandFailed(f"unknown load option {name}", EXIT_BAD_FORMAT)
@@ -213,7 +214,7 @@ def _print_errors(results: Results) -> None:
 
 def check_options(prefix: str) -> list[click.Parameter]:
     return [
-        click.Option(["--load"], default="s", help="how much to write: s, m, l or xl (default s)"),
+        click.Option(["--load"], default="s", help="the workload size: s, m, l or xl (default s)"),
         click.Option(
             ["--prefix"],
             default=prefix,
@@ -234,7 +235,7 @@ def check_options(prefix: str) -> list[click.Parameter]:
 def perf(
     settings: CtlSettings, arguments: tuple[str, ...], load: str, prefix: str, **clean_up: bool
 ) -> None:
-    workload = _load(load)
+    workload = _load_named(load)
     key_prefix = os.fsencode(prefix)
     connection = Connection(settings)
     _expect_no_keys(connection, key_prefix, prefix)
@@ -284,7 +285,7 @@ def perf(
 def datascale(
     settings: CtlSettings, arguments: tuple[str, ...], load: str, prefix: str, **clean_up: bool
 ) -> None:
-    workload = _load(load)
+    workload = _load_named(load)
     key_prefix = os.fsencode(prefix)
     connection = Connection(settings)
     _expect_no_keys(connection, key_prefix, prefix)
@@ -315,7 +316,7 @@ def datascale(
 
 def _memory_bytes(connection: Connection, settings: CtlSettings, when: str) -> float:
     """Return the memory usage of the server at the first endpoint."""
-    from kvserver.admin.health.metrics import read_metrics  # a slow import
+    from kvserver.admin.health.metrics import read_metrics  # slow to import
 
     try:
         config = connection.client.config

@@ -17,7 +17,7 @@ from kvserver.tools.cli.output import columns, json_fields
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.kvctl.connection import CtlGroup, CtlSettings, connect_to_all_members
 
-NOT_LISTED = "this cluster can't list its clients: only Keydeck members support that"
+UNSUPPORTED_MESSAGE = "this cluster can't list its clients: only Keydeck members support that"
 COLUMNS = ("ADDRESS", "USER", "CLIENT", "CONNECTED", "REQUESTS", "RECEIVED", "SENT", "WATCHES")
 
 
@@ -35,7 +35,9 @@ def list_clients(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
         bad_arguments("clients list takes at most one address")
     connection = connect_to_all_members(settings)
     with requiring_clients_service():
-        connected = clients_service.list_clients(connection.client, connection.seconds, *arguments)
+        connected = clients_service.list_clients(
+            connection.client, connection.timeout_seconds, *arguments
+        )
     lines = columns(COLUMNS, [client_cells(client) for client in connected])
     for client in connected:
         lines += [
@@ -54,14 +56,14 @@ def disconnect(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 1, "clients disconnect needs the address of a client")
     connection = connect_to_all_members(settings)
     with requiring_clients_service():
-        clients_service.disconnect(connection.client, connection.seconds, arguments[0])
+        clients_service.disconnect(connection.client, connection.timeout_seconds, arguments[0])
     connection.output.show([f"Disconnected {arguments[0]}"], data={"disconnected": arguments[0]})
 
 
 @clients.command(
     "cancel-watch",
     arguments="<address> <watch>",
-    help="Cancel a watch, such as 3/0 in the list. Most clients don't start it again.",
+    help="Cancel a watch by its ID in `clients list`, such as 3/0. Most clients don't restart it.",
 )
 def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     expect_count(arguments, 2, "clients cancel-watch needs the address of a client and a watch")
@@ -72,7 +74,9 @@ def cancel_watch(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     connection = connect_to_all_members(settings)
     numbers = int(stream_id), int(watch_id)
     with requiring_clients_service():
-        clients_service.cancel_watch(connection.client, connection.seconds, address, *numbers)
+        clients_service.cancel_watch(
+            connection.client, connection.timeout_seconds, address, *numbers
+        )
     connection.output.show([f"Cancelled the watch {watch}"], data={"cancelled": watch})
 
 
@@ -84,7 +88,7 @@ def requiring_clients_service() -> Iterator[None]:
         yield
     except CallFailed as failure:
         if failure.code is Code.UNIMPLEMENTED:
-            raise CommandFailed(NOT_LISTED) from None
+            raise CommandFailed(UNSUPPORTED_MESSAGE) from None
         raise
 
 
@@ -102,7 +106,8 @@ def client_cells(client: clients_pb2.ConnectedClient) -> tuple[str, ...]:
 
 
 def range_text(key: bytes, end: bytes) -> str:
-    """Describe a key, a prefix or a key range in words. An `end` of a zero byte means no end."""
+    """Describe a key, a prefix or a key range in words, such as `under '/app/'`. If `end` is a zero
+    byte, the range has no upper limit."""
     if not end:
         return repr(os.fsdecode(key))
     if end == b"\0":

@@ -24,7 +24,9 @@ from kvserver.tools.kvctl.watch import run_program
 SESSION_SECONDS = 60
 
 
-def until_signal(connection: Connection, work: Callable[[AsyncClient], Awaitable[None]]) -> None:
+def run_until_signal(
+    connection: Connection, work: Callable[[AsyncClient], Awaitable[None]]
+) -> None:
     """Run `work` until it ends, or until SIGINT or SIGTERM cancels it."""
 
     async def run() -> None:
@@ -58,8 +60,8 @@ def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
     if not arguments:
         bad_arguments("lock takes a lock name argument and an optional command to execute")
     name, *program = arguments
-    hold(
-        Connection(settings, waits=True),
+    hold_lock(
+        Connection(settings, warns_if_unreachable=True),
         name,
         b"",
         ttl if ttl > 0 else SESSION_SECONDS,
@@ -68,33 +70,41 @@ def lock(settings: CtlSettings, arguments: tuple[str, ...], ttl: int) -> None:
     )
 
 
-def hold(
-    connection: Connection, name: str, value: bytes, ttl: int, expired: str, program: Sequence[str]
+def hold_lock(
+    connection: Connection,
+    name: str,
+    value: bytes,
+    ttl: int,
+    lost_message: str,
+    program: Sequence[str],
 ) -> None:
-    """Acquire the lock or win the election `name`, then run `program`; without one, print the key
-    and wait for a signal. If the lock is lost, raise CommandFailed with the message `expired`."""
-    has_held = False
+    """Acquire the lock or win the election `name`, and hold it while `program` runs.
+
+    If `program` is empty, print the lock's key and hold the lock until a signal arrives. Raises
+    `CommandFailed` with `lost_message` if the lock is lost."""
+    was_acquired = False
 
     async def work(client: AsyncClient) -> None:
-        nonlocal has_held
+        nonlocal was_acquired
         async with client.election(os.fsencode(name), value, ttl_seconds=ttl) as held:
             owned = await client.range(held.key)
-            has_held = True
+            was_acquired = True
             if program:
-                _on_signal(lambda: None)  # the lock is held for as long as the program runs
+                # Ignore signals, so that the lock stays held until the program ends.
+                _on_signal(lambda: None)
                 _run_with_lock(program, held.key, owned.header.revision)
             else:
-                _show(connection, owned)
+                _print_holder(connection, owned)
                 # A signal is the normal way to release the lock. Leave `async with` without an
                 # exception, so that it still raises `LockLost` if the lock was lost.
                 with suppress(asyncio.CancelledError):
                     await held.wait_lost()
 
     try:
-        until_signal(connection, work)
+        run_until_signal(connection, work)
     except LockLost:
-        raise CommandFailed(expired) from None
-    if not has_held:
+        raise CommandFailed(lost_message) from None
+    if not was_acquired:
         raise CommandFailed("context canceled")
 
 
@@ -113,24 +123,27 @@ def _run_with_lock(program: Sequence[str], key: bytes, revision: int) -> None:
 def locks(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     if len(arguments) > 1:
         bad_arguments("locks takes one prefix at most")
-    connection = Connection(settings, waits=True)
+    connection = Connection(settings, warns_if_unreachable=True)
     prefix = os.fsencode(arguments[0]) if arguments else b""
     try:
-        held_locks = find_locks(connection.client, prefix, connection.seconds)
+        held_locks = find_locks(connection.client, prefix, connection.timeout_seconds)
     except TooManyLeases:
-        raise CommandFailed(f"there are more than {LEASES_MAX} leases: name a prefix") from None
+        raise CommandFailed(
+            f"can't list all locks, because there are more than {LEASES_MAX} leases; "
+            "limit the search with `kvctl locks PREFIX`"
+        ) from None
     data = [
         {
             "name": lock.name,
-            "holder": _participant(lock.holder),
-            "waiting": [_participant(waiter) for waiter in lock.waiting],
+            "holder": _participant_data(lock.holder),
+            "waiting": [_participant_data(waiter) for waiter in lock.waiting],
         }
         for lock in held_locks
     ]
     connection.output.show(_lock_lines(held_locks), data=data)
 
 
-def _participant(participant: Participant) -> dict[str, object]:
+def _participant_data(participant: Participant) -> dict[str, object]:
     return {
         "lease": participant.lease_hex,
         "value": participant.value,
@@ -150,7 +163,7 @@ def _lock_lines(held_locks: list[HeldLock]) -> Iterator[str]:
             yield f"  {what} lease {participant.lease_hex}{value} {since}; {end}"
 
 
-def _show(connection: Connection, response: rpc_pb2.RangeResponse) -> None:
+def _print_holder(connection: Connection, response: rpc_pb2.RangeResponse) -> None:
     is_hex = connection.output.is_hex
     connection.output.show(
         kv_lines(response.kvs, is_hex), response, fields=range_fields(response, is_hex)
@@ -173,8 +186,8 @@ def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> No
     connection = Connection(settings)
     if not listen:
         name, proposal = arguments
-        expired = "elect: session expired"
-        hold(connection, name, os.fsencode(proposal), SESSION_SECONDS, expired, ())
+        lost_message = "elect: session expired"
+        hold_lock(connection, name, os.fsencode(proposal), SESSION_SECONDS, lost_message, ())
         return
 
     async def show_leaders(client: AsyncClient) -> None:
@@ -185,6 +198,6 @@ def elect(settings: CtlSettings, arguments: tuple[str, ...], listen: bool) -> No
             if leader is None:
                 continue
             header.revision = max(header.revision, leader.mod_revision)
-            _show(connection, rpc_pb2.RangeResponse(header=header, kvs=[leader]))
+            _print_holder(connection, rpc_pb2.RangeResponse(header=header, kvs=[leader]))
 
-    until_signal(connection, show_leaders)
+    run_until_signal(connection, show_leaders)

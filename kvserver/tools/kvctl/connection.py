@@ -84,16 +84,22 @@ OPTIONS: tuple[GlobalOption, ...] = (
         help="the timeout for a ping (default 6s)",
     ),
     _option(
-        "--max-request-bytes", type=INTEGER, default=0, help="the largest request (default 2 MiB)"
+        "--max-request-bytes",
+        type=INTEGER,
+        default=0,
+        help="the maximum size of a request (default 2 MiB)",
     ),
     _option(
-        "--max-recv-bytes", type=INTEGER, default=0, help="the largest response (default 2 GiB)"
+        "--max-recv-bytes",
+        type=INTEGER,
+        default=0,
+        help="the maximum size of a response (default 2 GiB)",
     ),
     _option(
         "--user", default="", help="NAME[:PASSWORD]; prompts for the password if it is missing"
     ),
     _option("--password", default="", help="the password of --user"),
-    _option("--auth-jwt-token", default="", help="a token instead of --user"),
+    _option("--auth-jwt-token", default="", help="authenticate with this JWT instead of --user"),
     _option("--cacert", default="", help="PEM file with the certificates to trust"),
     _option("--cert", default="", help="PEM file with the client's certificate"),
     _option("--key", default="", help="PEM file with the key of --cert"),
@@ -101,7 +107,7 @@ OPTIONS: tuple[GlobalOption, ...] = (
         "--insecure-transport",
         kind=GlobalSwitch,
         default=True,
-        help="no TLS for endpoints without https:// (default true)",
+        help="don't use TLS unless an endpoint begins with https:// (default true)",
     ),
     _option(
         "--insecure-skip-tls-verify",
@@ -109,7 +115,10 @@ OPTIONS: tuple[GlobalOption, ...] = (
         help="trust any unexpired certificate; only for tests, because any server is accepted",
     ),
     _option(
-        "--discovery-srv", "-d", default="", help="domain whose SRV records have the endpoints"
+        "--discovery-srv",
+        "-d",
+        default="",
+        help="look up the endpoints in this domain's SRV records",
     ),
     _option("--discovery-srv-name", default="", help="suffix of the SRV service's name"),
     _option(
@@ -171,10 +180,11 @@ class CtlGroup(Group):
 
 
 class Connection:
-    """A client for `endpoints`, by default those of the command line, and the output format.
+    """A command's client, together with the output format that the user selected.
 
-    Commands without a time limit pass `waits`, which prints a warning if no endpoint responds.
-    Raises `CommandFailed` if the settings are invalid or signing in fails."""
+    `endpoints` defaults to the endpoints on the command line. Commands without a time limit set
+    `warns_if_unreachable`, so that they don't wait silently if no endpoint responds. Raises
+    `CommandFailed` if the settings are invalid or signing in fails."""
 
     def __init__(
         self,
@@ -182,11 +192,11 @@ class Connection:
         endpoints: Sequence[str] = (),
         *,
         signs_in: bool = True,
-        waits: bool = False,
+        warns_if_unreachable: bool = False,
     ) -> None:
         is_interactive = "write_out" not in settings.given and os.isatty(1)
         self.output = Output(settings.write_out, settings.hex, is_interactive)
-        self.seconds = settings.command_timeout
+        self.timeout_seconds = settings.command_timeout
         self.endpoints = list(endpoints) or endpoint_texts(settings)
         if settings.debug:
             for option in OPTIONS:
@@ -195,9 +205,10 @@ class Connection:
                     shown = "…"
                 print(f"{option.envvar}={shown}", file=sys.stderr)
         self.client = Client(client_config(settings, self.endpoints))
-        if waits:
+        if warns_if_unreachable:
             self._warn_if_unreachable()
         try:
+            # With `signs_in`, asking for the metadata makes the client sign in now.
             self.client.transport.metadata(signs_in=signs_in)
         except CallFailed as failure:
             text = failure_text(failure)
@@ -209,7 +220,7 @@ class Connection:
         try:
             self.client.transport.reachable(deadline_in(self.client.config.connect_seconds))
         except TlsFailed:
-            pass  # the first call reports it
+            pass  # the command's first call will report this error
         except CallFailed as failure:
             text = failure_text(failure)
             print(f"Warning: {text}; still trying", file=sys.stderr)
@@ -225,7 +236,7 @@ class Connection:
             self.client.config.endpoints,
             select_method,
             request,
-            self.seconds if seconds is None else seconds,
+            self.timeout_seconds if seconds is None else seconds,
         )
         return [self._with_tls_explanation(result) for result in results]
 
@@ -262,12 +273,12 @@ def failure_text(failure: CallFailed) -> str:
 
 
 def failure_cause(failure: CallFailed) -> str:
-    """Return `failure_text` for a line that already has the address."""
+    """Return the error text of a failed call, without the endpoint's address in front."""
     return failure_text(failure).removeprefix(f"{failure.endpoint}: ")
 
 
 def print_advice(message: str) -> None:
-    """Say what to do about an error that the command has printed itself."""
+    """Print the hints for the error `message` to standard error, if there are any."""
     for line in advice_for(message):
         print(line, file=sys.stderr)
 
@@ -275,9 +286,12 @@ def print_advice(message: str) -> None:
 def connect_to_all_members(settings: CtlSettings) -> Connection:
     """Connect to all members, for requests that each member answers only about its own clients.
 
-    Through a tunnel, an advertised URL such as localhost:2379 may lead to another cluster, which is
-    left out. The URL of a single-member cluster isn't tried: with default flags, all such clusters
-    have the same IDs. Raises `CommandFailed` or `CallFailed`."""
+    Advertised URLs that lead to another cluster are left out. For example, if the user connects
+    through a tunnel, localhost:2379 may be a cluster on the user's own machine. A single member's
+    advertised URL is never used, because all single-member clusters with default flags have the
+    same ID and can't be told apart.
+
+    Raises `CommandFailed` or `CallFailed`."""
     given = Connection(settings)
     listed = given.client.list_members(serializable=True)
     if len(listed.members) == 1:
@@ -306,9 +320,9 @@ def endpoint_texts(settings: CtlSettings) -> list[str]:
     Raises `CommandFailed` if there are none."""
     if not settings.discovery_srv:
         if not settings.endpoints:
-            raise CommandFailed("a cluster needs at least one endpoint")
+            raise CommandFailed("--endpoints is empty; a cluster needs at least one endpoint")
         return list(settings.endpoints)
-    from kvserver.discovery.srv import SystemDns, client_endpoints  # a slow import
+    from kvserver.discovery.srv import SystemDns, client_endpoints  # slow to import
 
     try:
         return client_endpoints(
@@ -338,9 +352,10 @@ def client_config(settings: CtlSettings, endpoints: Iterable[str]) -> ClientConf
     authority = _read_file(ca_file)
     server_name = None
     if settings.insecure_skip_tls_verify and any(endpoint.is_tls for endpoint in parsed):
-        authority, server_name = _unverified(parsed, settings.dial_timeout)
+        authority, server_name = _trust_any_certificate(parsed, settings.dial_timeout)
     user, password = credentials(settings.user, settings.password, "Password")
-    if user and password:  # so that the command's next connection doesn't ask again
+    # Remember the password, so that the command's next connection doesn't prompt again.
+    if user and password:
         settings.user = user
         settings.password = password
     return ClientConfig(
@@ -387,8 +402,10 @@ def _read_file(path: str) -> bytes | None:
         bad_arguments(f"open {path}: {os_reason(error)}")
 
 
-def _unverified(endpoints: Sequence[Endpoint], seconds: float) -> tuple[bytes, str | None]:
-    from kvserver.discovery.insecure_tls import fetch_certificates_to_trust  # a slow import
+def _trust_any_certificate(
+    endpoints: Sequence[Endpoint], seconds: float
+) -> tuple[bytes, str | None]:
+    from kvserver.discovery.insecure_tls import fetch_certificates_to_trust  # slow to import
 
     try:
         return fetch_certificates_to_trust(endpoints, seconds)

@@ -31,11 +31,11 @@ from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.clients import client_cells, range_text
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, connect_to_all_members
 
-STREAMED = "grpc_server_msg_received_total"
+STREAM_MESSAGES = "grpc_server_msg_received_total"
 ROWS_MAX = 10
-TABLES = 5
-"""The number of tables. Each table needs two lines for its title and header. All except the member
-table can be shortened."""
+TABLE_COUNT = 5
+"""The number of tables in the dashboard. Each needs two lines for its title and header. The member
+table is always shown in full, and the other tables share the remaining lines of the screen."""
 INTERVAL_SECONDS_MAX = 60
 
 
@@ -48,13 +48,13 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
     threading.Thread(target=writes.run, daemon=True).start()
     interval = min(max(interval, 1), INTERVAL_SECONDS_MAX)
     observer = Observer(connection.client, guard=EndpointGuard(connection.client))
-    before = sample(connection, observer)
+    before = take_sample(connection, observer)
     if not os.isatty(1):
-        keys = count_keys(connection, interval)
-        after = sample(connection, observer)
-        Console(width=100, markup=False).print(*tables(before, after, writes.take(), keys))
+        keys = measure_busy_keys(connection, interval)
+        after = take_sample(connection, observer)
+        Console(width=100, markup=False).print(*tables(before, after, writes.take_rates(), keys))
         return
-    # Keys may contain text that rich would interpret as markup.
+    # Markup is off, because keys may contain text that rich would interpret as markup.
     with (
         unwinding_on_signals(),
         Live(
@@ -62,20 +62,22 @@ def show_dashboard(settings: CtlSettings, interval: int, depth: int) -> None:
         ) as live,
     ):
         while True:
-            keys = count_keys(connection, interval)
-            after = sample(connection, observer)
-            free_lines = live.console.height - len(after.members) - 2 * TABLES
-            rows_max = min(max(free_lines // (TABLES - 1), 1), ROWS_MAX)
-            live.update(Group(*tables(before, after, writes.take(), keys, rows_max)), refresh=True)
+            keys = measure_busy_keys(connection, interval)
+            after = take_sample(connection, observer)
+            free_lines = live.console.height - len(after.members) - 2 * TABLE_COUNT
+            rows_max = min(max(free_lines // (TABLE_COUNT - 1), 1), ROWS_MAX)
+            live.update(
+                Group(*tables(before, after, writes.take_rates(), keys, rows_max)), refresh=True
+            )
             before = after
 
 
-def count_keys(connection: Connection, seconds: int) -> Sequence[clients_pb2.BusyKey]:
+def measure_busy_keys(connection: Connection, seconds: int) -> Sequence[clients_pb2.BusyKey]:
     """Wait for `seconds` and return the keys requested most often in that time (Keydeck only)."""
     began = monotonic()
     keys: Sequence[clients_pb2.BusyKey] = ()
     with suppress(CallFailed):
-        keys = busy_keys(connection.client, seconds, connection.seconds)
+        keys = busy_keys(connection.client, seconds, connection.timeout_seconds)
     threading.Event().wait(max(0.0, began + seconds - monotonic()))
     return keys
 
@@ -99,7 +101,7 @@ class WriteCounter:
                 if isinstance(item, Events):
                     self._count(item)
         except CallFailed:
-            return  # the user may not watch everything
+            return  # stop counting: the user may lack permission to watch all keys
 
     def _count(self, item: Events) -> None:
         with self._lock:
@@ -111,7 +113,7 @@ class WriteCounter:
                 self._counts[prefix] += 1
                 self._bytes[prefix] += len(event.kv.value)
 
-    def take(self) -> list[tuple[str, float, float]]:
+    def take_rates(self) -> list[tuple[str, float, float]]:
         """Return (prefix, changes per second, bytes per second) since the last call, busiest
         first."""
         with self._lock:
@@ -141,19 +143,19 @@ class Sample:
     """The connected clients by address. Only Keydeck reports them."""
 
 
-def sample(connection: Connection, observer: Observer) -> Sample:
+def take_sample(connection: Connection, observer: Observer) -> Sample:
     config = connection.client.config
-    seconds = connection.seconds
+    seconds = connection.timeout_seconds
     members = observer.observe(seconds).members
     result = Sample(monotonic(), {member.label: member for member in members})
-    names = (REQUESTS, STREAMED, CPU, MEMORY)
+    names = (REQUESTS, STREAM_MESSAGES, CPU, MEMORY)
     for member in members:
         if member.reached_at.startswith("http"):
             endpoint = Endpoint.parse(member.reached_at)
             with suppress(OSError):
                 result.metrics[member.label] = read_metrics(config, endpoint, seconds, *names)
-    with suppress(CallFailed):  # not Keydeck, or not permitted
-        connected = list_clients(connection.client, connection.seconds)
+    with suppress(CallFailed):  # the server isn't Keydeck, or the user lacks permission
+        connected = list_clients(connection.client, connection.timeout_seconds)
         result.clients = {client.address: client for client in connected}
     return result
 
@@ -249,7 +251,7 @@ def _key_table(keys: Sequence[clients_pb2.BusyKey], seconds: float) -> Table:
 
 def _requests_by_method(metrics: Metrics) -> Counter[str]:
     counts: Counter[str] = Counter()
-    for metric, grpc_type in ((REQUESTS, "unary"), (STREAMED, "bidi_stream")):
+    for metric, grpc_type in ((REQUESTS, "unary"), (STREAM_MESSAGES, "bidi_stream")):
         for labels, value in metrics.values(metric):
             if labels.get("grpc_type") == grpc_type:
                 counts[labels["grpc_method"]] += int(value)

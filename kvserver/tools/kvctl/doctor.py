@@ -41,7 +41,7 @@ PREFIX_SHARE_MAX = 0.5
     help="also check this continuous backup",
 )
 def doctor(settings: CtlSettings, arguments: tuple[str, ...], backup: str) -> None:
-    # This takes a while to import, which `kvctl --help` shouldn't pay for.
+    # Imported here, because the slow import would delay `kvctl --help`.
     from kvserver.admin.health.doctor_checks import examine
 
     connection = Connection(settings, signs_in=False)
@@ -110,7 +110,8 @@ def check_backup(url: str) -> Finding:
 
 
 def check_prefixes(connection: Connection) -> Iterator[Finding]:
-    """Yield a warning if the cluster has very many keys and most of them are in one folder."""
+    """Yield a finding about the number of keys. It is a warning if there are more than `MANY_KEYS`
+    keys and most of them have the same prefix."""
     try:
         count = connection.client.range("", prefix=True, count_only=True).count
         if count <= MANY_KEYS:
@@ -123,7 +124,7 @@ def check_prefixes(connection: Connection) -> Iterator[Finding]:
             folders = kv.key.split(b"/")[:-1]
             counts[b"/".join(folders[:3])] += 1
     except CallFailed:
-        return  # the user may not read everything
+        return  # skip the check: the user may lack permission to read all keys
     [(prefix, largest)] = counts.most_common(1)
     shown = prefix.decode(errors="backslashreplace")
     if prefix and largest > PREFIX_SHARE_MAX * counts.total():

@@ -35,9 +35,9 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
     current = connection.client.get(key)
     before = current.value if current else b""
     revision = current.mod_revision if current else 0
-    kind = format_of(key, before)
-    with draft(before, kind) as path, call_errors():
-        after = edited(path, before, kind)
+    value_format = format_of(key, before)
+    with draft_file(before, value_format) as path, call_errors():
+        after = run_editor(path, before, value_format)
         if after == before:
             print("not changed")
             return
@@ -52,13 +52,13 @@ def edit(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 @contextmanager
-def draft(value: bytes, kind: str) -> Iterator[str]:
+def draft_file(value: bytes, value_format: str) -> Iterator[str]:
     """Write `value` to a temporary file for editing, and yield its path.
 
     The file gets a private directory, because editors write backup copies next to it. Both are
     deleted afterwards, unless the `with` block fails after the file was edited; the error message
     then includes the path."""
-    path = Path(tempfile.mkdtemp(prefix="kvctl-"), f"value.{kind or 'txt'}")
+    path = Path(tempfile.mkdtemp(prefix="kvctl-"), f"value.{value_format or 'txt'}")
     on_interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)
     is_kept = False
     try:
@@ -88,13 +88,14 @@ def editor_command() -> list[str]:
     raise CommandFailed(f"the editor {text!r} is not a command. Check $VISUAL and $EDITOR")
 
 
-def edited(path: str, before: bytes, kind: str) -> bytes:
+def run_editor(path: str, before: bytes, value_format: str) -> bytes:
     """Open the file `path` in the user's editor and return the edited text. If the text has a
     syntax error, the user can edit it again. Raises CommandFailed if there is no new value to
     store."""
     editor = editor_command()
     while True:
-        on_interrupt = signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C is for the editor
+        # Ignore Ctrl-C while the editor runs, because the editor handles it.
+        on_interrupt = signal.signal(signal.SIGINT, lambda *_: None)
         try:
             code = subprocess.run([*editor, path], check=False).returncode
         except OSError as error:
@@ -104,21 +105,22 @@ def edited(path: str, before: bytes, kind: str) -> bytes:
         if code:
             raise CommandFailed(f"{editor[0]} ended with exit status {code}; nothing was stored")
         after = Path(path).read_bytes()
-        if not before.endswith(b"\n"):  # editors add a final line ending
+        if not before.endswith(b"\n"):  # remove the final line ending that editors add
             is_crlf = b"\r\n" in before and after.endswith(b"\r\n") and not before.endswith(b"\r")
             after = after.removesuffix(b"\r\n" if is_crlf else b"\n")
-        reason = problem(after, kind)
-        if not reason or (before and problem(before, kind)):  # the edit didn't break it
+        reason = syntax_error(after, value_format)
+        # Accept an invalid value if the value was already invalid before the edit.
+        if not reason or (before and syntax_error(before, value_format)):
             return after
-        text = f"the value is not valid {kind.upper()}: {reason}"
+        text = f"the value is not valid {value_format.upper()}: {reason}"
         if not os.isatty(0) or not click.confirm(f"{escaped(text)}\nEdit again?", default=True):
             raise CommandFailed(f"{text}. Nothing was stored")
 
 
-def problem(value: bytes, kind: str) -> str:
+def syntax_error(value: bytes, value_format: str) -> str:
     """Describe the syntax error in a value of this format, or return "" if it is valid."""
     try:
-        error = check(kind, value.decode()) if kind else None
+        error = check(value_format, value.decode()) if value_format else None
     except UnicodeDecodeError:
         return "it isn't UTF-8"
     return f"{error.message} (line {error.line}, column {error.column})" if error else ""

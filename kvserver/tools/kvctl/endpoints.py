@@ -32,13 +32,13 @@ from kvserver.tools.kvctl.connection import (
     print_advice,
 )
 
-CLUSTER = GlobalSwitch(
+CLUSTER_OPTION = GlobalSwitch(
     ["--cluster"], envvar="ETCDCTL_CLUSTER", help="use the endpoints of all members"
 )
 
 
 endpoint = CtlGroup(
-    "endpoint", params=[CLUSTER], help="Print the health, status or hash of each endpoint."
+    "endpoint", params=[CLUSTER_OPTION], help="Print the health, status or hash of each endpoint."
 )
 
 
@@ -70,7 +70,7 @@ def _report_failures(
 @endpoint.command(
     "health",
     arguments=" ",
-    params=[CLUSTER],
+    params=[CLUSTER_OPTION],
     help="Check that each endpoint can serve a linearizable read and has no alarm.",
 )
 def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
@@ -114,9 +114,11 @@ def health(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 def _check_health(connection: Connection) -> list[tuple[str, str, str]]:
-    """Return each endpoint with the duration of its read and its problem, if it has one."""
+    """Read a key from each endpoint, and check its alarms. Return (address, duration of the read,
+    problem) for each endpoint. The problem is "" if the endpoint is healthy."""
     try:
-        connection.client.transport.metadata()  # signing in needs a quorum
+        # Asking for the metadata makes the client sign in, which fails without a quorum.
+        connection.client.transport.metadata()
     except CallFailed as failure:
         return [(address, "", failure_cause(failure)) for address in connection.endpoints]
     request = rpc_pb2.RangeRequest(key=b"health")
@@ -150,7 +152,7 @@ def _health_error(result: EndpointResult, alarm: EndpointResult) -> str:
 @endpoint.command(
     "status",
     arguments=" ",
-    params=[CLUSTER],
+    params=[CLUSTER_OPTION],
     help="Print the version, size and Raft state of each endpoint.",
 )
 def status(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
@@ -222,7 +224,7 @@ def status_table(responses: Iterable[tuple[str, Any]], columns: Mapping[str, Any
 @endpoint.command(
     "hashkv",
     arguments=" ",
-    params=[CLUSTER],
+    params=[CLUSTER_OPTION],
     help="Print the hash of each endpoint's history, which is equal for equal data.",
 )
 @click.option("--rev", type=INTEGER, default=0, help="up to this revision (default: the newest)")

@@ -38,7 +38,12 @@ from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvctl.authors import revision_at
 from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
-from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
+from kvserver.tools.kvctl.ranges import (
+    LEASED_OPTION,
+    all_keys,
+    restoring_changes,
+    write_if_unmodified,
+)
 
 KEYS_PER_READ = 100
 """How many keys of an imported file are compared with the cluster in one request."""
@@ -53,7 +58,9 @@ KEYS_PER_READ = 100
     help="Print the keys as folders, with the number of keys in each.",
 )
 @click.option("--depth", type=UNSIGNED, default=2, help="levels to print; 0 for all (default 2)")
-@click.option("--separator", default="/", help="what separates the levels of a key (default /)")
+@click.option(
+    "--separator", default="/", help="the separator between the levels of a key (default /)"
+)
 def tree(settings: CtlSettings, arguments: tuple[str, ...], depth: int, separator: str) -> None:
     if len(arguments) > 1:
         bad_arguments("tree takes at most one prefix")
@@ -88,7 +95,8 @@ class Folder:
         folder.is_key = True
 
     def lines(self, separator: bytes) -> Iterator[str]:
-        stack = [("", deque(self.children.items()))]  # a key may be too deep for recursion
+        # Use a stack, because a key may have too many levels for recursion.
+        stack = [("", deque(self.children.items()))]
         while stack:
             indent, rest = stack.pop()
             if not rest:
@@ -113,7 +121,7 @@ class Folder:
 )
 @click.option(
     "--format",
-    "kind",
+    "file_format",
     type=click.Choice(FORMATS),
     help="the file format (default: from the file name)",
 )
@@ -125,41 +133,41 @@ class Folder:
 def export(
     settings: CtlSettings,
     arguments: tuple[str, ...],
-    kind: str,
+    file_format: str,
     rev: int,
     at: str,
     backup_url: str,
     timeline: int,
     output: str,
 ) -> None:
-    expect_count(arguments, 1, "export needs one prefix; an empty one stands for all keys")
+    expect_count(arguments, 1, "export needs one prefix; use '' for all keys")
     prefix = os.fsencode(arguments[0])
     check_backup_options(backup_url, timeline)
-    kind = kind or _kind_of(output)
+    file_format = file_format or _format_of_file(output)
     kvs: Iterable[kv_pb2.KeyValue]
     if backup_url:
         kvs, _ = keys_in_backup(backup_url, prefix_range(prefix), at, rev, timeline)
     else:
         kvs = all_keys(Connection(settings), prefix, revision_at(settings, at, rev))
     if output == "-":
-        _write(kvs, kind, sys.stdout.buffer)
+        _write(kvs, file_format, sys.stdout.buffer)
         return
     try:
         with atomic_write(output) as file:
-            count = _write(kvs, kind, file)
+            count = _write(kvs, file_format, file)
     except OSError as error:
         raise CommandFailed(f"{output}: {os_reason(error)}") from None
     print(f"{count} {'key' if count == 1 else 'keys'} written to {output}")
 
 
-def _kind_of(name: str) -> str:
+def _format_of_file(name: str) -> str:
     return "yaml" if name.endswith((".yaml", ".yml")) else "ndjson"
 
 
-def _write(kvs: Iterable[kv_pb2.KeyValue], kind: str, file: IO[bytes]) -> int:
+def _write(kvs: Iterable[kv_pb2.KeyValue], file_format: str, file: IO[bytes]) -> int:
     count = 0
     for kv in kvs:
-        file.write(encode_entry(kv, kind))
+        file.write(encode_entry(kv, file_format))
         count += 1
     return count
 
@@ -175,17 +183,17 @@ def _write(kvs: Iterable[kv_pb2.KeyValue], kind: str, file: IO[bytes]) -> int:
 )
 @click.option(
     "--format",
-    "kind",
+    "file_format",
     type=click.Choice(FORMATS),
     help="the file format (default: from the file name)",
 )
-@LEASED
+@LEASED_OPTION
 @Switch.option("--dry-run", help="only print the preview")
 @Switch.option("--yes", "-y", help="don't ask for confirmation")
 def import_keys(
     settings: CtlSettings,
     arguments: tuple[str, ...],
-    kind: str | None,
+    file_format: str | None,
     leased: Leased,
     dry_run: bool,
     yes: bool,
@@ -193,13 +201,13 @@ def import_keys(
     if len(arguments) > 1:
         bad_arguments("import takes at most one file")
     name = arguments[0] if arguments else "-"
-    kind = kind or _kind_of(name)
+    file_format = file_format or _format_of_file(name)
     if name == "-" and not yes and not dry_run:
         bad_arguments("import from standard input needs --yes or --dry-run")
     connection = Connection(settings)
     try:
         with nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
-            differing = _differing(connection, read_entries(file, kind))
+            differing = _differing_entries(connection, read_entries(file, file_format))
             changes = restoring_changes(connection, differing, leased)
     except KeyFileError as error:
         raise CommandFailed(f"{name}: {error}", EXIT_BAD_INPUT) from None
@@ -211,9 +219,9 @@ def import_keys(
     print(f"{new} new, {len(changes) - new} changed")
     if dry_run or not changes:
         return
-    if not yes and not click.confirm("Store them?", default=True):
+    if not yes and not click.confirm("Store these keys?", default=True):
         return
-    stored = write_guarded(connection, changes)
+    stored = write_if_unmodified(connection, changes)
     if stored < len(changes):
         raise CommandFailed(
             f"{stored} of {len(changes)} keys stored; then another client changed one of the rest. "
@@ -222,11 +230,11 @@ def import_keys(
     print(f"{stored} {'key' if stored == 1 else 'keys'} stored")
 
 
-def _differing(
+def _differing_entries(
     connection: Connection, entries: Iterable[KeyFileEntry]
 ) -> Iterator[tuple[bytes, bytes, int, int]]:
-    """Yield (key, value, lease, current mod_revision) for each entry of a file that differs from
-    the cluster."""
+    """Yield (key, value, lease, current mod_revision) for each entry whose key is missing in the
+    cluster or has another value. Print a warning for each key that now has a different lease."""
     entries = iter(entries)
     while group := list(islice(entries, KEYS_PER_READ)):
         response = connection.client.txn(then=[Get(entry.key) for entry in group])

@@ -34,8 +34,13 @@ from kvserver.tools.kvctl.authors import revision_at
 from kvserver.tools.kvctl.backup import backup_options, check_backup_options, keys_in_backup
 from kvserver.tools.kvctl.connection import Connection, CtlSettings, ctl_command
 from kvserver.tools.kvctl.keys import key_range
-from kvserver.tools.kvctl.past_changes import ALL, PastChanges
-from kvserver.tools.kvctl.ranges import LEASED, all_keys, restoring_changes, write_guarded
+from kvserver.tools.kvctl.past_changes import ALL_OPTION, PastChanges
+from kvserver.tools.kvctl.ranges import (
+    LEASED_OPTION,
+    all_keys,
+    restoring_changes,
+    write_if_unmodified,
+)
 
 SHOWN_CHARACTERS = 60
 DELETE = kv_pb2.Event.DELETE
@@ -48,7 +53,7 @@ DELETE = kv_pb2.Event.DELETE
 )
 @Switch.option("--prefix", help="all keys with this prefix")
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of changes")
-@ALL
+@ALL_OPTION
 def history(
     settings: CtlSettings, arguments: tuple[str, ...], prefix: bool, limit: int, is_all: bool
 ) -> None:
@@ -94,11 +99,12 @@ def _history_lines(events: list[kv_pb2.Event], compacted: int) -> Iterator[str]:
 
 
 def _change_summary(key: bytes, before: bytes, after: bytes) -> str:
-    """Describe a version by its first difference. Short plain text is shown whole instead."""
+    """Describe in one line how a key's value changed: the new size and the first difference. If the
+    new value is short plain text, show the whole value instead."""
     differences = summarize(labelled(key, before), labelled(key, after)).differences
     is_plain = not any(difference.path or difference.is_hidden for difference in differences)
     if not differences or (is_plain and len(after) <= SHOWN_CHARACTERS):
-        return _summary(key, after)
+        return _value_summary(key, after)
     text = _change_line(differences[0])
     if len(text) > 2 * SHOWN_CHARACTERS:
         text = text[: 2 * SHOWN_CHARACTERS] + "…"
@@ -107,11 +113,11 @@ def _change_summary(key: bytes, before: bytes, after: bytes) -> str:
 
 
 def _change_line(change: Difference) -> str:
-    # JSON can name a lone surrogate, which has no UTF-8 form.
+    # Escape lone surrogates, which a JSON string can contain but UTF-8 can't encode.
     return str(change).replace("\n", "\\n").encode(errors="backslashreplace").decode()
 
 
-def _summary(key: bytes, value: bytes) -> str:
+def _value_summary(key: bytes, value: bytes) -> str:
     """Describe a value by its size and its quoted first characters. Secrets are masked."""
     content = masked(labelled(key, value))
     shown = quoted(content[: SHOWN_CHARACTERS * 4])[1:-1]
@@ -142,7 +148,7 @@ def diff(
     backup_url: str,
     timeline: int,
 ) -> None:
-    expect_count(arguments, 1, "diff needs one prefix; an empty one stands for all keys")
+    expect_count(arguments, 1, "diff needs one prefix; use '' for all keys")
     prefix = os.fsencode(arguments[0])
     check_backup_options(backup_url, timeline)
     if not (from_rev or at or timeline):
@@ -163,10 +169,10 @@ def diff(
     for _, before, after in paired(old, new):
         if before and after and before.value == after.value:
             continue
-        write_lines(difference(before, after, from_rev, later, is_raw=raw))
+        write_lines(diff_lines(before, after, from_rev, later, is_raw=raw))
 
 
-def difference(
+def diff_lines(
     before: kv_pb2.KeyValue | None,
     after: kv_pb2.KeyValue | None,
     from_rev: int,
@@ -174,8 +180,9 @@ def difference(
     *,
     is_raw: bool,
 ) -> Iterator[str]:
-    """Format the change of one key as its changed fields or words. With `is_raw`, and for a key
-    that was created or deleted, it is a unified diff. Secrets are masked."""
+    """Yield the lines of `kvctl diff` for one key, with secrets masked. They list the changed
+    fields or words. With `is_raw`, or if the key was created or deleted, they are a unified
+    diff."""
     present = before or after
     assert present is not None
     name = quoted(present.key)[1:-1]
@@ -229,8 +236,8 @@ def _readable(value: bytes) -> bytes:
 @click.option(
     "--since-rev", type=UNSIGNED, default=0, help="only keys deleted at this revision or later"
 )
-@ALL
-@LEASED
+@ALL_OPTION
+@LEASED_OPTION
 @Switch.option("--yes", "-y", help="don't ask for confirmation")
 def undelete(
     settings: CtlSettings,
@@ -250,25 +257,29 @@ def undelete(
     newest = {event.kv.key: event for event in reversed(deletions)}
     for kv in connection.client.range(key, range_end, keys_only=True).kvs:
         newest.pop(kv.key, None)
-    lost = [event for event in newest.values() if event.HasField("prev_kv")]
-    missed = ""
+    restorable = [event for event in newest.values() if event.HasField("prev_kv")]
+    unsearched_note = ""
     if past.unread:
-        missed = past.unread_note
+        unsearched_note = past.unread_note
     elif past.compacted >= max(since_rev, 1):
-        missed = f"deletions up to revision {past.compacted} are compacted"
-    if not lost:
-        raise CommandFailed(f"no deleted key found; {missed}" if missed else "no deleted key found")
-    if prefix and missed:
-        click.echo(f"Warning: {missed}", err=True)
-    old = ((event.kv.key, event.prev_kv.value, event.prev_kv.lease, 0) for event in lost)
+        unsearched_note = f"deletions up to revision {past.compacted} are compacted"
+    if not restorable:
+        raise CommandFailed(
+            f"no deleted key found; {unsearched_note}"
+            if unsearched_note
+            else "no deleted key found"
+        )
+    if prefix and unsearched_note:
+        click.echo(f"Warning: {unsearched_note}", err=True)
+    old = ((event.kv.key, event.prev_kv.value, event.prev_kv.lease, 0) for event in restorable)
     changes = restoring_changes(connection, old, leased)
     if not changes:
         raise CommandFailed("nothing was restored, because the deleted keys had leases")
     for change in changes:
-        print(f"{one_line(change.key)}  {_summary(change.key, change.value or b'')}")
+        print(f"{one_line(change.key)}  {_value_summary(change.key, change.value or b'')}")
     if prefix and not yes and not click.confirm(f"Restore {len(changes)} keys?", default=True):
         return
-    restored = write_guarded(connection, changes)
+    restored = write_if_unmodified(connection, changes)
     if restored < len(changes):
         raise CommandFailed(
             f"restored {restored} of {len(changes)} keys, then stopped because a key exists again. "

@@ -36,14 +36,16 @@ from kvserver.tools.kvctl.connection import (
     parse_id,
 )
 
-INTERRUPTIBLE_SECONDS = 2.0
+RANGE_DELETE_DELAY_SECONDS = 2.0
 BOTH_PREFIX_AND_FROM_KEY = "`--prefix` and `--from-key` cannot be set at the same time, choose one"
-TOO_MANY = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
-CONSISTENCY = click.option(
+TOO_MANY_ARGUMENTS = (
+    "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
+)
+CONSISTENCY_OPTION = click.option(
     "--consistency", default="l", help="l (linearizable, the default) or s (serializable)"
 )
-ORDERS = {"": 0, "ASCEND": 1, "DESCEND": 2}
-TARGETS = {"": 0, "KEY": 0, "VERSION": 1, "CREATE": 2, "MODIFY": 3, "VALUE": 4}
+SORT_ORDERS = {"": 0, "ASCEND": 1, "DESCEND": 2}
+SORT_TARGETS = {"": 0, "KEY": 0, "VERSION": 1, "CREATE": 2, "MODIFY": 3, "VALUE": 4}
 SORT_FIELDS = ("key", "version", "create_revision", "mod_revision", "value")
 
 
@@ -53,21 +55,22 @@ def kv_lines(
     """Yield a line with the key (if `has_keys`) and a line with the value for each pair."""
     for kv in kvs:
         if has_keys:
-            yield _shown(kv.key, is_hex)
-        yield _shown(kv.value, is_hex)
+            yield _hex_or_raw(kv.key, is_hex)
+        yield _hex_or_raw(kv.value, is_hex)
 
 
-def _shown(data: bytes, is_hex: bool) -> bytes:
+def _hex_or_raw(data: bytes, is_hex: bool) -> bytes:
     return "".join(f"\\x{byte:02x}" for byte in data).encode() if is_hex else data
 
 
 def key_range(
     arguments: Sequence[str], *, is_prefix: bool, is_from_key: bool = False
 ) -> tuple[bytes, bytes]:
-    """Return a request's (key, range_end). With `is_prefix` or `is_from_key`, "" means all keys.
-    Raises `CommandFailed` if either is combined with a range end."""
+    """Convert a command's key arguments to (key, range_end). With `is_prefix` or `is_from_key`, an
+    empty key selects all keys. Raises `CommandFailed` if one of these two options is combined with
+    a range end."""
     if len(arguments) > 1 and (is_prefix or is_from_key):
-        bad_arguments(TOO_MANY)
+        bad_arguments(TOO_MANY_ARGUMENTS)
     key = os.fsencode(arguments[0])
     range_end = os.fsencode(arguments[1]) if len(arguments) > 1 else b""
     if is_prefix and key:
@@ -137,9 +140,9 @@ def put_lines(response: rpc_pb2.PutResponse, is_hex: bool) -> Iterator[str | byt
     arguments="<key> [<range_end>]",
     help="Print a key or a range of keys. The range doesn't include <range_end>.",
 )
-@CONSISTENCY
-@click.option("--order", default="", help="ASCEND or DESCEND")
-@click.option("--sort-by", default="", help="CREATE, KEY, MODIFY, VALUE or VERSION")
+@CONSISTENCY_OPTION
+@click.option("--order", default="", help="the sort order: ASCEND or DESCEND")
+@click.option("--sort-by", default="", help="sort by CREATE, KEY, MODIFY, VALUE or VERSION")
 @click.option("--limit", type=INTEGER, default=0, help="the maximum number of keys")
 @Switch.option("--prefix", help="all keys with this prefix")
 @Switch.option("--from-key", help="all keys from this one on")
@@ -220,9 +223,9 @@ def range_request(
         bad_arguments("`--keys-only` and `--count-only` cannot be set at the same time, choose one")
     is_serializable = parse_consistency(consistency)
     key, range_end = key_range(arguments, is_prefix=prefix, is_from_key=from_key)
-    if order.upper() not in ORDERS:
+    if order.upper() not in SORT_ORDERS:
         raise CommandFailed(f"bad sort order {order}", EXIT_BAD_FORMAT)
-    if sort_by.upper() not in TARGETS:
+    if sort_by.upper() not in SORT_TARGETS:
         raise CommandFailed(f"bad sort target {sort_by}", EXIT_BAD_FORMAT)
     for name, low, high in (
         ("Create", min_create_rev, max_create_rev),
@@ -231,9 +234,9 @@ def range_request(
         if 0 < high < low:
             text = f"getMin{name}Rev(={low}) > getMax{name}Rev(={high})"
             raise CommandFailed(text, EXIT_BAD_FORMAT)
-    target = TARGETS[sort_by.upper()]
-    direction = ORDERS[order.upper()]
-    if target == TARGETS["KEY"] and direction == ORDERS["ASCEND"]:
+    target = SORT_TARGETS[sort_by.upper()]
+    direction = SORT_ORDERS[order.upper()]
+    if target == SORT_TARGETS["KEY"] and direction == SORT_ORDERS["ASCEND"]:
         direction = 0  # the server's own order, which needs no sorting
     return rpc_pb2.RangeRequest(
         key=key,
@@ -271,7 +274,7 @@ def range_in_backup(
         ("mod_revision", request.min_mod_revision, request.max_mod_revision),
     ):
         kvs = [kv for kv in kvs if low <= getattr(kv, field) <= (high or revision)]
-    descends = request.sort_order == ORDERS["DESCEND"]
+    descends = request.sort_order == SORT_ORDERS["DESCEND"]
     kvs.sort(key=attrgetter(SORT_FIELDS[request.sort_target]), reverse=descends)
     kvs = [] if request.count_only else kvs
     shown = kvs[: request.limit] if request.limit > 0 else kvs
@@ -288,7 +291,11 @@ def streamed_range(connection: Connection, request: rpc_pb2.RangeRequest) -> rpc
     client = connection.client
     endpoint = client.transport.reachable()
     for part in Download(
-        client.transport, endpoint, lambda stubs: stubs.kv.RangeStream, request, connection.seconds
+        client.transport,
+        endpoint,
+        lambda stubs: stubs.kv.RangeStream,
+        request,
+        connection.timeout_seconds,
     ):
         merged.MergeFrom(part.range_response)
     return merged
@@ -326,7 +333,7 @@ def delete_request(
         bad_arguments(BOTH_PREFIX_AND_FROM_KEY)
     if len(arguments) > 1:
         if prefix or from_key:
-            bad_arguments(TOO_MANY)
+            bad_arguments(TOO_MANY_ARGUMENTS)
         if not range:
             print(
                 f"Warning: Keys between {quoted(arguments[0])} and {quoted(arguments[1])} will be "
@@ -335,7 +342,7 @@ def delete_request(
                 file=sys.stderr,
                 flush=True,
             )
-            threading.Event().wait(INTERRUPTIBLE_SECONDS)
+            threading.Event().wait(RANGE_DELETE_DELAY_SECONDS)
     key, range_end = key_range(arguments, is_prefix=prefix, is_from_key=from_key)
     return rpc_pb2.DeleteRangeRequest(key=key, range_end=range_end, prev_kv=prev_kv)
 
@@ -367,7 +374,7 @@ def delete_lines(response: rpc_pb2.DeleteRangeResponse, is_hex: bool) -> Iterato
     put key2 "another key"
     """,
 )
-@Switch.option("--interactive", "-i", help="print what to enter next")
+@Switch.option("--interactive", "-i", help="prompt for each part of the transaction")
 def txn(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) -> None:
     expect_count(arguments, 0, "txn command does not accept argument")
     connection = Connection(settings)
@@ -379,8 +386,8 @@ def txn(settings: CtlSettings, arguments: tuple[str, ...], interactive: bool) ->
 
     request = rpc_pb2.TxnRequest(
         compare=[parse_comparison(line) for line in part("compares:")],
-        success=[_operation(line) for line in part("success requests (get, put, del):")],
-        failure=[_operation(line) for line in part("failure requests (get, put, del):")],
+        success=[_parse_operation(line) for line in part("success requests (get, put, del):")],
+        failure=[_parse_operation(line) for line in part("failure requests (get, put, del):")],
     )
     response = connection.client.write(lambda stubs: stubs.kv.Txn, request)
     is_hex = settings.hex
@@ -410,9 +417,10 @@ _COMPARISON = re.compile(
     re.VERBOSE,
 )
 _WORD = re.compile(r"""\"(?:[^\"\\]|\\.)*\"|'[^']*'|[^'" \t\n\f\r][^ \t\n\f\r]*""")
+# Matches a line without its leading and trailing spaces. `strip` isn't used, because
 # Python's `\s` and `strip` treat more characters as spaces than Go's `\s` and `TrimSpace`.
 _TRIMMED = re.compile(r"[\S\x1c-\x1f](?:.*[\S\x1c-\x1f])?")
-RESULTS = {"=": 0, ">": 1, "<": 2, "!=": 3}
+COMPARISON_OPERATORS = {"=": 0, ">": 1, "<": 2, "!=": 3}
 
 
 def _unquoted(text: str) -> bytes:
@@ -425,11 +433,11 @@ def _unquoted(text: str) -> bytes:
 def parse_comparison(line: str) -> rpc_pb2.Compare:
     """Parse a comparison of a transaction, such as `mod("key") > "0"`. Raises `CommandFailed`."""
     match = _COMPARISON.match(line)
-    if match is None or match["operator"] not in RESULTS:
+    if match is None or match["operator"] not in COMPARISON_OPERATORS:
         raise CommandFailed(f"malformed comparison: {line}", EXIT_BAD_INPUT)
     compare = rpc_pb2.Compare(
         key=_unquoted(match["key"]),
-        result=RESULTS[match["operator"]],  # type: ignore[arg-type]
+        result=COMPARISON_OPERATORS[match["operator"]],  # type: ignore[arg-type]
     )
     value = _unquoted(match["value"])
     target = match["target"]
@@ -457,7 +465,7 @@ def parse_comparison(line: str) -> rpc_pb2.Compare:
     return compare
 
 
-def _operation(line: str) -> rpc_pb2.RequestOp:
+def _parse_operation(line: str) -> rpc_pb2.RequestOp:
     """Parse one `put`, `get` or `del` line of a transaction. The line takes the same options as the
     kvctl command of that name."""
     words = split_words(line)
@@ -474,7 +482,7 @@ def _operation(line: str) -> rpc_pb2.RequestOp:
             words[0], words[1:], obj=CtlSettings(), help_option_names=[]
         ) as context:
             options = dict(context.params)
-            for name in ("stream", "print_value_only"):  # ignored, as by etcdctl
+            for name in ("stream", "print_value_only"):  # etcdctl ignores these options too
                 options.pop(name, None)
             if any(options.pop(name, None) for name in ("at", "backup_url", "timeline")):
                 raise CommandFailed(
@@ -486,8 +494,8 @@ def _operation(line: str) -> rpc_pb2.RequestOp:
 
 
 def split_words(line: str) -> list[str]:
-    """Split a line at spaces. Words in double quotes may contain Go's escapes; others are
-    literal."""
+    """Split a line into words at spaces outside of quotes. Go's escapes are decoded only in words
+    with double quotes."""
 
     def plain(word: str) -> str:
         if word.startswith('"'):

@@ -11,8 +11,8 @@ from kvserver.tools.cli.arguments import bad_arguments
 from kvserver.tools.cli.kubernetes import (
     decode_command,
     encode_command,
-    get_objects,
-    get_options,
+    get_command_options,
+    print_objects,
     print_sizes,
 )
 from kvserver.tools.kvctl.connection import Connection, CtlGroup, CtlSettings
@@ -26,7 +26,7 @@ kubernetes = CtlGroup("kubernetes", help="Read the objects that Kubernetes store
     arguments="<type> [<name>...]",
     help="Print objects as `kubectl get` does, even if no apiserver is running.",
 )
-@get_options
+@get_command_options
 def get(settings: CtlSettings, /, arguments: tuple[str, ...], **options: Any) -> None:
     connection = Connection(settings)
 
@@ -35,7 +35,7 @@ def get(settings: CtlSettings, /, arguments: tuple[str, ...], **options: Any) ->
             return all_keys(connection, key)
         return connection.client.range(key).kvs
 
-    get_objects(read, arguments, **options)
+    print_objects(read, arguments, **options)
 
 
 @kubernetes.command(

@@ -63,7 +63,7 @@ def revoke(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 @lease.command("timetolive", arguments="<leaseID>", help="Print the remaining time of a lease.")
-@Switch.option("--keys", help="also print its keys")
+@Switch.option("--keys", help="also print the keys attached to the lease")
 def time_to_live(settings: CtlSettings, arguments: tuple[str, ...], keys: bool) -> None:
     lease_id = _lease_argument(arguments, "lease timetolive command needs lease ID as argument")
     connection = Connection(settings)
@@ -82,11 +82,14 @@ def time_to_live(settings: CtlSettings, arguments: tuple[str, ...], keys: bool) 
         "keys": list(response.keys) or None,
     }
     connection.output.show(
-        [_remaining(response, has_keys=keys)], data=data, protobuf=response.header, fields=fields()
+        [_time_to_live_line(response, has_keys=keys)],
+        data=data,
+        protobuf=response.header,
+        fields=fields(),
     )
 
 
-def _remaining(response: rpc_pb2.LeaseTimeToLiveResponse, *, has_keys: bool) -> bytes:
+def _time_to_live_line(response: rpc_pb2.LeaseTimeToLiveResponse, *, has_keys: bool) -> bytes:
     name = f"lease {lease_text(response.ID)}".encode()
     if response.grantedTTL == 0 and response.TTL == -1:
         return name + b" already expired"
@@ -112,10 +115,10 @@ def list_leases(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 
 
 @lease.command("keep-alive", arguments="<leaseID>", help="Renew a lease until interrupted.")
-@Switch.option("--once", help="renew it once")
+@Switch.option("--once", help="renew the lease once and exit")
 def keep_alive(settings: CtlSettings, arguments: tuple[str, ...], once: bool) -> None:
     lease_id = _lease_argument(arguments, "lease keep-alive command needs lease ID as argument")
-    connection = Connection(settings, waits=not once)
+    connection = Connection(settings, warns_if_unreachable=not once)
     deadline = monotonic() + ENDLESS_SECONDS
     while True:
         # Retry an unresponsive member for as long as the lease may still exist.

@@ -69,7 +69,8 @@ SECTIONS: dict[str, dict[str, str | click.Command]] = {
     "Users and roles": {"auth": "auth.auth", "user": "auth.user", "role": "auth.role"},
     "Kubernetes": {"kubernetes": "kubernetes.kubernetes"},
 }
-"""The commands in the order of the help. A string is `module.attribute` in this package."""
+"""The commands in each section of `--help`. A string such as "keys.get" names the module in this
+package and the attribute that defines the command."""
 
 
 class LazyCommands(UserDict[str, Any]):
@@ -139,7 +140,8 @@ def run_kvctl(arguments: Sequence[str]) -> int:
 
 
 def _use_machine_defaults() -> None:
-    """On a machine that `keydeck init` or `join` has set up, let root reach that cluster."""
+    """Set missing environment variables from the file `KVCTL_DEFAULTS`, if it is readable. `keydeck
+    init` and `join` write that file, so that root can run kvctl without options."""
     if os.access(KVCTL_DEFAULTS, os.R_OK):
         with open(KVCTL_DEFAULTS) as file:
             for name, value in parse_variables(file.read()).items():
@@ -149,11 +151,13 @@ def _use_machine_defaults() -> None:
 def main() -> NoReturn:
     prepare_process()
     _use_machine_defaults()
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # it would log each failed TLS handshake
+    # Reduce gRPC's logging, because by default it logs each failed TLS handshake.
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     try:
         code = run_kvctl(sys.argv[1:])
     except SystemExit as signalled:
         code = int(signalled.code or 0)
     sys.stdout.flush()
     sys.stderr.flush()
-    os._exit(code)  # gRPC's threads can prevent the interpreter from exiting
+    # Skip the interpreter's normal shutdown, because gRPC's threads can block it.
+    os._exit(code)

@@ -65,7 +65,7 @@ def move_leader(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
 alarm = CtlGroup("alarm", help="List and disarm alarms.")
 
 
-def _alarms(
+def _run_alarm_command(
     settings: CtlSettings, arguments: Sequence[str], name: str, call: Callable[[Client], Any]
 ) -> None:
     expect_count(arguments, 0, f"alarm {name} command accepts no arguments")
@@ -83,12 +83,12 @@ def _alarms(
 
 @alarm.command("list", arguments=" ", help="Print the active alarms.")
 def list_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _alarms(settings, arguments, "list", Client.list_alarms)
+    _run_alarm_command(settings, arguments, "list", Client.list_alarms)
 
 
 @alarm.command("disarm", arguments=" ", help="Disarm all alarms.")
 def disarm_alarms(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _alarms(settings, arguments, "disarm", disarm_all)
+    _run_alarm_command(settings, arguments, "disarm", disarm_all)
 
 
 def disarm_all(client: Client) -> rpc_pb2.AlarmResponse:
@@ -109,33 +109,36 @@ def disarm_all(client: Client) -> rpc_pb2.AlarmResponse:
     help="Give the free space of each endpoint's database back to the file system.",
 )
 def defrag(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    # An etcd member continues after a timeout and serves no requests meanwhile, so starting on
-    # the next one would stop the cluster.
+    # By default, wait without a timeout. After a timeout, an etcd member keeps defragmenting and
+    # serves no requests, so moving on to the next member could make the cluster unavailable.
     seconds = settings.command_timeout if "command_timeout" in settings.given else SECONDS_MAX
     has_failed = False
     for address in member_endpoints(settings):
         connection = Connection(settings, [address], signs_in=False)
         start = monotonic()
         try:
-            connection.client.status()  # a member that is down fails within the usual timeout
+            # Ask for the status first, so that a member that is down fails after the usual timeout.
+            connection.client.status()
             connection.client.with_options(timeout_seconds=seconds).defragment()
         except CallFailed as failure:
             cause = failure_cause(failure)
             has_failed = True
             print(
-                f"Failed to defragment etcd member[{address}]. took {_since(start)}. ({cause})",
+                f"Failed to defragment etcd member[{address}]. "
+                f"took {_elapsed_text(start)}. ({cause})",
                 file=sys.stderr,
             )
             print_advice(failure_text(failure))
         else:
             print(
-                f"Finished defragmenting etcd member[{address}]. took {_since(start)}", flush=True
+                f"Finished defragmenting etcd member[{address}]. took {_elapsed_text(start)}",
+                flush=True,
             )
     if has_failed:
         click.get_current_context().exit(EXIT_FAILED)
 
 
-def _since(start: float) -> str:
+def _elapsed_text(start: float) -> str:
     return format_duration(monotonic() - start)
 
 
@@ -152,7 +155,7 @@ def _downgrade(settings: CtlSettings, action: str, version: str) -> None:
     connection.output.show([text], response)
 
 
-def _target(arguments: Sequence[str]) -> str:
+def _target_version(arguments: Sequence[str]) -> str:
     if not arguments:
         bad_arguments("TARGET_VERSION not provided")
     if len(arguments) > 1:
@@ -164,12 +167,12 @@ def _target(arguments: Sequence[str]) -> str:
 
 @downgrade.command("validate", arguments="<version>", help="Check that a downgrade is possible.")
 def validate_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _downgrade(settings, "validate", _target(arguments))
+    _downgrade(settings, "validate", _target_version(arguments))
 
 
 @downgrade.command("enable", arguments="<version>", help="Begin a downgrade.")
 def enable_downgrade(settings: CtlSettings, arguments: tuple[str, ...]) -> None:
-    _downgrade(settings, "enable", _target(arguments))
+    _downgrade(settings, "enable", _target_version(arguments))
 
 
 @downgrade.command("cancel", arguments=" ", help="Cancel a downgrade that is in progress.")

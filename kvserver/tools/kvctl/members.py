@@ -25,18 +25,18 @@ from kvserver.tools.kvctl.connection import (
     CtlSettings,
     parse_id,
 )
-from kvserver.tools.kvctl.keys import CONSISTENCY, parse_consistency
+from kvserver.tools.kvctl.keys import CONSISTENCY_OPTION, parse_consistency
 
 BAD_MEMBER_ID = "bad member ID arg ({}), expecting ID in Hex"
 FULL_ID = re.compile("[0-9a-fA-F]{14,16}")
-"""Shorter text may be a name, such as db1."""
+"""Text that is always treated as a member ID. Shorter hexadecimal text may be a name, like db1."""
 
 
 member = CtlGroup("member", help="List, add, change and remove members.")
 
 
 @member.command("list", arguments=" ", help="Print all members.")
-@CONSISTENCY
+@CONSISTENCY_OPTION
 def list_members(settings: CtlSettings, arguments: tuple[str, ...], consistency: str) -> None:
     is_serializable = parse_consistency(consistency)
     connection = Connection(settings)
@@ -64,15 +64,18 @@ def hex_members(response: Any) -> dict[str, object]:
     """Return a response's JSON output for `--hex`, with IDs as hexadecimal strings."""
     data: dict[str, Any] = {"header": {}} | json_fields(response)
     ids = {name: f"{getattr(response.header, name):x}" for name in ("cluster_id", "member_id")}
-    data["header"] = ids | data["header"] | ids  # the IDs come first, and replace the numbers
+    # The first `ids` puts the IDs in front. The second replaces their decimal values.
+    data["header"] = ids | data["header"] | ids
     for member in (data.get("member", {}), *data.setdefault("members", [])):
         member["ID"] = f"{member.get('ID', 0):x}"
     return data
 
 
 @member.command("add", arguments="<memberName>", help="Add a member, before it is started.")
-@click.option("--peer-urls", default="", help="its peer URLs, separated by commas")
-@Switch.option("--learner", help="add it as a learner, which doesn't vote until it is promoted")
+@click.option("--peer-urls", default="", help="the new member's peer URLs, separated by commas")
+@Switch.option(
+    "--learner", help="add the member as a learner, which doesn't vote until it is promoted"
+)
 def add_member(
     settings: CtlSettings, arguments: tuple[str, ...], peer_urls: str, learner: bool
 ) -> None:
@@ -86,7 +89,7 @@ def add_member(
         bad_arguments("member peer urls not provided")
     [name] = arguments
     connection = Connection(settings)
-    response = connection.client.add_member(_urls(peer_urls), is_learner=learner)
+    response = connection.client.add_member(_parse_peer_urls(peer_urls), is_learner=learner)
     connection.output.show(
         _member_added_lines(response, name, peer_urls),
         response,
@@ -94,8 +97,8 @@ def add_member(
     )
 
 
-def _urls(text: str) -> list[str]:
-    from kvserver.config.values import parse_urls  # a slow import
+def _parse_peer_urls(text: str) -> list[str]:
+    from kvserver.config.values import parse_urls  # slow to import
 
     try:
         parse_urls(text)
@@ -140,12 +143,12 @@ def find_member_id(client: Client, text: str, error: str = BAD_MEMBER_ID) -> int
 
 
 def _change_member(
-    settings: CtlSettings, name_or_id: str, change: Callable[[Client, int], Any], done: str
+    settings: CtlSettings, name_or_id: str, change: Callable[[Client, int], Any], action_text: str
 ) -> None:
     connection = Connection(settings)
     member_id = find_member_id(connection.client, name_or_id)
     response = change(connection.client, member_id)
-    line = f"Member {member_id:16x} {done} cluster {response.header.cluster_id:16x}"
+    line = f"Member {member_id:16x} {action_text} cluster {response.header.cluster_id:16x}"
     connection.output.show([line], response, data=hex_members(response) if settings.hex else None)
 
 
@@ -168,7 +171,7 @@ def update_member(settings: CtlSettings, arguments: tuple[str, ...], peer_urls: 
     _change_member(
         settings,
         name_or_id,
-        lambda client, member_id: client.update_member(member_id, _urls(peer_urls)),
+        lambda client, member_id: client.update_member(member_id, _parse_peer_urls(peer_urls)),
         "updated in",
     )
 

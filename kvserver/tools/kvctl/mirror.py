@@ -26,24 +26,32 @@ from kvserver.tools.kvctl.connection import (
 )
 from kvserver.tools.kvctl.ranges import all_keys
 
-COUNT_SECONDS = 30.0
+PRINT_COUNT_INTERVAL_SECONDS = 30.0
 
 
 @ctl_command(
     "make-mirror",
     arguments="<destination>",
-    help="Copy the keys to the cluster at another endpoint, then every later change.",
+    help="Copy the keys to another cluster, and then keep copying their changes.",
 )
 @click.option("--prefix", default="", help="copy only keys with this prefix")
 @click.option(
-    "--rev", type=INTEGER, default=0, help="copy no keys, only changes from this revision on"
+    "--rev",
+    type=INTEGER,
+    default=0,
+    help="skip the initial copy, and copy the changes from this revision on",
 )
-@click.option("--dest-prefix", default="", help="replace --prefix with this one in the copies")
-@Switch.option("--no-dest-prefix", help="remove --prefix from the copies' names")
 @click.option(
-    "--max-txn-ops", type=INTEGER, default=128, help="changes per transaction (default 128)"
+    "--dest-prefix", default="", help="replace --prefix with this prefix at the destination"
 )
-@click.option("--dest-user", default="", help="NAME[:PASSWORD] at the destination")
+@Switch.option("--no-dest-prefix", help="remove --prefix from the keys at the destination")
+@click.option(
+    "--max-txn-ops",
+    type=INTEGER,
+    default=128,
+    help="the maximum number of changes per transaction (default 128)",
+)
+@click.option("--dest-user", default="", help="the user at the destination, as NAME[:PASSWORD]")
 @click.option("--dest-password", default="", help="the password of --dest-user")
 @click.option(
     "--dest-cacert", default="", help="PEM file with the certificates to trust at the destination"
@@ -53,7 +61,9 @@ COUNT_SECONDS = 30.0
 )
 @click.option("--dest-key", default="", help="PEM file with the key of --dest-cert")
 @Switch.option(
-    "--dest-insecure-transport", default=True, help="no TLS without https:// (default true)"
+    "--dest-insecure-transport",
+    default=True,
+    help="don't use TLS unless the destination begins with https:// (default true)",
 )
 def make_mirror(
     settings: CtlSettings,
@@ -82,8 +92,8 @@ def make_mirror(
     target.auth_jwt_token = target.discovery_srv = ""
     target.insecure_skip_tls_verify = False
     mirror = Mirror(
-        Connection(settings, waits=True),
-        Connection(target, waits=True),
+        Connection(settings, warns_if_unreachable=True),
+        Connection(target, warns_if_unreachable=True),
         os.fsencode(prefix),
         b"" if no_dest_prefix else os.fsencode(dest_prefix or prefix),
         max_txn_ops,
@@ -118,7 +128,7 @@ class Mirror:
     def print_count(self) -> None:
         """Print the number of copied changes periodically."""
         while True:
-            threading.Event().wait(COUNT_SECONDS)
+            threading.Event().wait(PRINT_COUNT_INTERVAL_SECONDS)
             print(self._count, flush=True)
 
     def copy_keys(self) -> int:

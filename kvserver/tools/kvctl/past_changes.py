@@ -17,14 +17,17 @@ from kvserver.proto import kv_pb2
 from kvserver.tools.cli.arguments import CommandFailed, Switch
 
 REPLAY_SECONDS = 600.0
-ALL = Switch.option(
+ALL_OPTION = Switch.option(
     "--all", "is_all", help="on etcd, also search old revisions, which can delay writes"
 )
 
 
 class PastChanges:
-    """The history of a key or a range. Only revisions from `replay_from` are replayed. If it is 0,
-    `ReplayLimit` chooses the first revision. `compacted` is the compact revision."""
+    """Reads the past changes of a key or a range.
+
+    To *replay* revisions means to read their events with a watch. `replay_from` is the oldest
+    revision to replay; if it is 0, `ReplayLimit` chooses that revision. The attribute `compacted`
+    is the cluster's compact revision."""
 
     def __init__(self, client: Client, key: bytes, range_end: bytes, replay_from: int) -> None:
         self._client = client
@@ -42,30 +45,31 @@ class PastChanges:
         return f"revisions up to {self.unread} were not searched; --all searches them"
 
     def read(self, limit: int = 0, *, deletions_only: bool = False) -> list[kv_pb2.Event]:
-        """Return the newest `limit` events (0: all). With `deletions_only`, they have `prev_kv`.
-        Raises `CommandFailed` if a replay is incomplete, or `CallFailed`."""
+        """Return the newest `limit` events, or all events if `limit` is 0. With `deletions_only`,
+        return only deletions, with the deleted value in `prev_kv`. Raises `CommandFailed` if the
+        history can't be read completely, and `CallFailed` if a request fails."""
         if self._range_end or deletions_only:
-            events = self._replayed(limit, deletions_only=deletions_only)
+            events = self._replayed_events(limit, deletions_only=deletions_only)
         else:
-            events = self._versions()
+            events = self._key_versions()
         try:
             return list(islice(events, limit or None))
         finally:
             self._show_status("")
 
-    def _start(self, until: int) -> int:
+    def _replay_start(self, until: int) -> int:
         """The first revision of a replay that ends at `until`."""
         if self._replay_from:
             return self._replay_from
         return self._limit.recent_start(self._client, self._newest, self.compacted, until)
 
-    def _versions(self) -> Iterator[kv_pb2.Event]:
+    def _key_versions(self) -> Iterator[kv_pb2.Event]:
         history = KeyHistory(
             self._client,
             self._key,
             until=self._newest,
             compacted=self.compacted,
-            replay_from=self._start,
+            replay_from=self._replay_start,
             seconds=REPLAY_SECONDS,
         )
         for event in history:
@@ -74,18 +78,18 @@ class PastChanges:
         if not history.is_complete:
             self.unread = history.unread
 
-    def _replayed(self, limit: int, *, deletions_only: bool) -> Iterator[kv_pb2.Event]:
+    def _replayed_events(self, limit: int, *, deletions_only: bool) -> Iterator[kv_pb2.Event]:
         def collect(start: int, events: Iterator[kv_pb2.Event]) -> tuple[int, list[kv_pb2.Event]]:
             wanted = (event for event in events if event.type == event.DELETE or not deletions_only)
             return start, list(reversed(deque(wanted, maxlen=limit or None)))
 
         replay = partial(self._replay, has_prev=deletions_only)
         oldest = max(self.compacted + 1, 2)
-        first = max(self._start(self._newest), oldest)
+        first = max(self._replay_start(self._newest), oldest)
         if limit:
             for window in replay_backwards(replay, collect, first=first, last=self._newest):
                 yield from window.entries
-        else:  # windows would only read the newer revisions repeatedly
+        else:  # all events are needed, so one replay is cheaper than several windows
             _, events = collect(first, replay(first, self._newest))
             yield from events
         if first > oldest and not self._replay_from:
@@ -106,7 +110,9 @@ class PastChanges:
             yield from batch
             self._show_progress(self._newest - until + min(replay.last_revision, until) - start)
         if not replay.is_complete or replay.compact_revision:
-            raise CommandFailed("reading the history timed out, or it was compacted meanwhile")
+            raise CommandFailed(
+                "reading the history timed out or was interrupted by a compaction; try again"
+            )
 
     def _show_progress(self, revisions_read: int) -> None:
         percent = min(100, 100 * revisions_read // max(1, self._newest - self.compacted))
@@ -114,5 +120,5 @@ class PastChanges:
 
     def _show_status(self, text: str) -> None:
         if sys.stderr.isatty():
-            # sys.stderr would escape the carriage return.
+            # Use sys.__stderr__, because sys.stderr would escape the carriage return.
             print(f"{text:50}", end="\r", file=sys.__stderr__, flush=True)

@@ -26,12 +26,12 @@ def all_keys(
     )
 
 
-LEASED = click.option(
+LEASED_OPTION = click.option(
     "--leased",
     type=click.Choice(Leased, case_sensitive=False),
     default="skip",
-    help="missing keys that had a lease: skip them (default), attach the lease if it still exists, "
-    "or make them permanent",
+    help="how to restore missing keys that had a lease: skip them (default), attach the lease if "
+    "it still exists, or make them permanent",
 )
 
 
@@ -56,12 +56,13 @@ def restoring_changes(
             print(f"! {one_line(key)} had the lease {lease:x}, and {result}")
     if skipped and leased is Leased.SKIP:
         print(
-            "Keys with a lease may be locks. To bring them back, use --leased attach or permanent."
+            "Keys with a lease were skipped, because they may be locks. To restore them, use "
+            "--leased attach or permanent."
         )
     return changes
 
 
-def write_guarded(connection: Connection, changes: Iterable[Change]) -> int:
+def write_if_unmodified(connection: Connection, changes: Iterable[Change]) -> int:
     """Write `changes` in several transactions. Stop if another client has modified one of the keys
     since it was read. Return the number of changes that were written."""
     count = 0

@@ -37,7 +37,7 @@ from kvserver.tools.kvctl.connection import (
 )
 from kvserver.tools.kvctl.keys import key_range, kv_lines, split_words
 
-BAD_COUNT = "bad number of arguments"
+BAD_ARGUMENT_COUNT = "bad number of arguments"
 COMPACTED_MESSAGE = f"etcdserver: mvcc: {COMPACTED}"
 KEY_VARIABLE = "ETCDCTL_WATCH_KEY"
 END_VARIABLE = "ETCDCTL_WATCH_RANGE_END"
@@ -72,12 +72,12 @@ def watch(
     settings.command_timeout = SECONDS_MAX
     from_environment = _range_of_environment()
     if interactive:
-        _read_commands(Connection(settings, waits=True), from_environment)
+        _run_interactively(Connection(settings, warns_if_unreachable=True), from_environment)
     if arguments and from_environment:
-        bad_arguments(f"{BAD_COUNT} (found conflicting environment key)")
+        bad_arguments(f"{BAD_ARGUMENT_COUNT} (found conflicting environment key)")
     request = watch_request([*from_environment, *arguments], is_prefix=prefix, has_prev_kv=prev_kv)
     printer = EventPrinter(
-        Connection(settings, waits=True), program, prints_progress=progress_notify
+        Connection(settings, warns_if_unreachable=True), program, prints_progress=progress_notify
     )
     printer.print_events(request, rev)
     raise CommandFailed("watch is canceled by the server", EXIT_INTERRUPTED)
@@ -96,14 +96,14 @@ def watch_request(
 ) -> rpc_pb2.WatchCreateRequest:
     """Build a watch request. Raises CommandFailed for a wrong number of arguments."""
     if not 1 <= len(arguments) <= 2:
-        bad_arguments(BAD_COUNT)
+        bad_arguments(BAD_ARGUMENT_COUNT)
     if is_prefix and len(arguments) > 1:
         bad_arguments("`range_end` and `--prefix` are mutually exclusive")
     key, range_end = key_range(arguments, is_prefix=is_prefix)
     return rpc_pb2.WatchCreateRequest(key=key, range_end=range_end, prev_kv=has_prev_kv)
 
 
-def _read_commands(connection: Connection, from_environment: Sequence[str]) -> None:
+def _run_interactively(connection: Connection, from_environment: Sequence[str]) -> None:
     """Read `watch` commands from standard input and run the watches until the input ends."""
     printers: list[EventPrinter] = []
     for line in sys.stdin:
@@ -165,7 +165,7 @@ class EventPrinter:
         if not start:
             start = self._connection.client.revision(request.key, request.range_end) + 1
         # A member reports no progress while a watch waits for its first revision (spec/watch.md
-        # W11), so such a watch begins at the current one, whose events are skipped.
+        # W11). To get progress, start at the current revision and skip that revision's events.
         first = start - 1 if self._prints_progress and not revision else start
         resumable = self._watch = ResumableWatch(
             self._connection.client.transport, request, start=first
@@ -175,11 +175,11 @@ class EventPrinter:
                 if isinstance(item, Events):
                     events = [event for event in item.events if event.kv.mod_revision >= start]
                     if events:
-                        _show(output, item.header, events)
+                        _print_response(output, item.header, events)
                         self._run_program(Events(events, item.header))
                 elif isinstance(item, Gap):
                     _print_cancel_reason(COMPACTED_MESSAGE)
-                    _show(output, item.header, [], compact_revision=item.last)
+                    _print_response(output, item.header, [], compact_revision=item.last)
                     return
                 elif isinstance(item, Progress) and item.is_progress and self._prints_progress:
                     print(f"progress notify: {item.revision - 1}", flush=True)
@@ -203,12 +203,12 @@ class EventPrinter:
             if reason:
                 shown = " ".join(map(quoted, self._program))
                 print(f"command [{shown}] error ({reason})", file=sys.stderr, flush=True)
-                os._exit(1)  # works from any thread; all output has been flushed
+                os._exit(1)  # unlike sys.exit, this works in any thread
 
 
 def run_program(program: Sequence[str], environment: dict[str, str]) -> str:
-    """Run a program with the descriptors that kvctl has inherited, except stdin. Return an error
-    message, or "" on success."""
+    """Run a program and wait for it to end. Return an error message, or "" on success. The program
+    gets the file descriptors that kvctl inherited, except for stdin."""
     try:
         code = subprocess.run(
             program,
@@ -228,7 +228,7 @@ def _print_cancel_reason(reason: str) -> None:
     print(f"watch was canceled ({reason})", file=sys.stderr, flush=True)
 
 
-def _show(
+def _print_response(
     output: Output,
     header: rpc_pb2.ResponseHeader,
     events: list[kv_pb2.Event],

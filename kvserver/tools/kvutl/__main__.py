@@ -9,10 +9,12 @@ from kvserver.platform.memory import keep_freed_memory
 def main() -> None:
     """Run `kvutl`, with compiled modules if they exist (`platform/compiled.py`)."""
     use_compiled_modules()
-    # Most commands pass millions of short-lived rows through buffers of the same size.
+    # Collect garbage rarely and keep freed memory for reuse, because most commands allocate
+    # millions of short-lived rows.
     gc.set_threshold(100_000)
     keep_freed_memory()
-    from kvserver.tools.kvutl.main import main  # imports the modules that may be compiled
+    # This import must follow `use_compiled_modules`, or it would load the uncompiled modules.
+    from kvserver.tools.kvutl.main import main
 
     main()
 

@@ -21,7 +21,7 @@ from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import quoted, unquoted
 from kvserver.tools.cli.private_files import create_private
 from kvserver.tools.kvutl.database import BboltDatabase, LmdbDatabase, database_path, open_database
-from kvserver.tools.kvutl.options import one_file, utl_command
+from kvserver.tools.kvutl.options import path_argument, utl_command
 
 FORMATS = ("ascii-encoded", "hex", "bytes", "redacted")
 
@@ -36,7 +36,7 @@ def format_bytes(data: bytes, form: str) -> bytes:
 
 @utl_command("buckets", arguments="<data-dir|file>", help="Print the buckets.")
 def buckets(arguments: tuple[str, ...]) -> None:
-    with open_database(one_file(arguments, "buckets")) as database:
+    with open_database(path_argument(arguments, "buckets")) as database:
         write_lines(database.buckets())
 
 
@@ -65,7 +65,7 @@ def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
     try:
         key = bytes.fromhex(name) if parse_format == "hex" else unquoted(f'"{name}"')
     except ValueError as error:
-        bad_arguments(f"{name} is not hexadecimal" if parse_format == "hex" else str(error))
+        bad_arguments(f"the key {name} is not hexadecimal" if parse_format == "hex" else str(error))
     with open_database(path) as database:
         value = database.get(bucket, key)
     if value is None:
@@ -79,7 +79,7 @@ def get(arguments: tuple[str, ...], parse_format: str, form: str) -> None:
     help="Print the sizes of all buckets.",
 )
 def stats(arguments: tuple[str, ...]) -> None:
-    with open_database(one_file(arguments, "stats")) as database:
+    with open_database(path_argument(arguments, "stats")) as database:
         rows = []
         entries = 0
         pages = 0
@@ -102,10 +102,10 @@ def stats(arguments: tuple[str, ...]) -> None:
     arguments="<data-dir|file>",
     help="Write a copy of a database without its free space.",
 )
-@click.option("--output", "-o", required=True, help="the copy, which must not exist")
+@click.option("--output", "-o", required=True, help="the file to write, which must not exist yet")
 @Switch.option("--no-sync", help="don't wait until the copy is on the disk")
 def compact(arguments: tuple[str, ...], output: str, no_sync: bool) -> None:
-    path = database_path(one_file(arguments, "compact"))
+    path = database_path(path_argument(arguments, "compact"))
     if os.path.lexists(output):
         raise CommandFailed(f"{output} exists already")
     write_compact_copy(path, output, is_synced=not no_sync)

@@ -49,7 +49,7 @@ from kvserver.tools.kvutl.database import (
     open_database,
     refuse_wrong_wal_dir,
 )
-from kvserver.tools.kvutl.options import one_file, utl_command
+from kvserver.tools.kvutl.options import path_argument, utl_command
 
 PROBLEMS_MAX = 20
 GUIDE = "recovery#a-member-doesnt-start"
@@ -68,7 +68,7 @@ ADVICE = (
 )
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
 def check(arguments: tuple[str, ...], wal_dir: str) -> None:
-    path = one_file(arguments, "check")
+    path = path_argument(arguments, "check")
     problems: list[str] = []
     for problem in _problems(path, wal_dir):
         problems.append(problem)
@@ -98,31 +98,32 @@ def _problems(path: str, wal_dir: str) -> Iterator[str]:
             log = _read_log(fs, layout)
             print(f"log: {len(log.contents.entries)} entries, up to index {log.last_index}")
         except DamagedLog as error:
-            yield f"The write-ahead log can't be read: {_reason(error)}"
+            yield f"The write-ahead log can't be read: {_without_advice(error)}"
     try:
         applied = 0
         members: list[bytes] = []
-        if not is_directory or has_content(layout.database):  # else the log may rebuild it
+        # Skip a missing or empty database, because the member may rebuild it from the log.
+        if not is_directory or has_content(layout.database):
             with open_database(path) as database:
                 if isinstance(database, BboltDatabase):
                     database.image.check()
                 yield from check_records(database)
-                applied = _number(database, META, CONSISTENT_INDEX)
+                applied = _read_integer(database, META, CONSISTENT_INDEX)
                 if log is not None:
                     members = [key for pairs in database.items(MEMBERS) for key, _ in pairs]
         if log is not None:
-            yield from _compare(fs, layout, log, applied, members)
+            yield from _compare_log_with_database(fs, layout, log, applied, members)
     except (DamagedDatabase, ImageError, CommandFailed) as error:
-        yield f"The database can't be read: {_reason(error)}"
+        yield f"The database can't be read: {_without_advice(error)}"
 
 
 def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
-    """Read the log as `app.bootstrap.recover` does. Raises `DamagedLog` if the log is damaged.
-    Other errors don't indicate damage."""
+    """Read the write-ahead log as a starting member does. Raises `DamagedLog` if the log is damaged
+    or missing. Any other error, such as for a wrong `--wal-dir`, doesn't mean damage."""
     record = MemberRecord(0, 0)
     end = None
     if not holds_etcd_database(fs, layout):
-        has_format(fs, layout)
+        has_format(fs, layout)  # raises an error if the format is unsupported
         record = read_record(fs, layout.member) or record
         end = read_end(fs, layout.member)
     refuse_wrong_wal_dir(fs, layout, record)
@@ -139,14 +140,15 @@ def _read_log(fs: FileSystem, layout: DataDir) -> StoredLog:
     return log
 
 
-def _compare(
+def _compare_log_with_database(
     fs: FileSystem, layout: DataDir, log: StoredLog, applied: int, members: list[bytes]
 ) -> Iterator[str]:
     """Yield messages if the log doesn't match the database's applied index or member IDs."""
     received = Snapshotter(fs, layout.snap).database_path(log.snapshot_index)
-    if applied < log.snapshot_index and fs.exists(received):  # the next start installs it
+    # Check a received snapshot instead of the database if the next start will install the snapshot.
+    if applied < log.snapshot_index and fs.exists(received):
         with open_database(received) as database:
-            applied = max(log.snapshot_index, _number(database, META, CONSISTENT_INDEX))
+            applied = max(log.snapshot_index, _read_integer(database, META, CONSISTENT_INDEX))
             members = []
     try:
         # A member that was still stopping may have appended to the log since it was read.
@@ -154,28 +156,29 @@ def _compare(
         if not has_log_grown:
             check_indexes(log, applied)
     except (DamagedDatabase, DamagedLog) as error:
-        yield f"The database doesn't match the log: {_reason(error)}"
+        yield f"The database doesn't match the log: {_without_advice(error)}"
     member = f"{decode_metadata(log.contents.metadata).node_id:x}"
     if members and member.encode() not in members:
         print(f"! The database doesn't list member {member}: it was removed, or is catching up")
 
 
-def _reason(error: Exception) -> str:
-    return str(error).split(". ")[0]  # without the advice
+def _without_advice(error: Exception) -> str:
+    return str(error).split(". ")[0]  # the advice follows the first sentence
 
 
 def check_records(database: Database, *, is_backup: bool = False) -> Iterator[str]:
-    """Check the database's `key` bucket, and yield a message for each problem. It finds misordered
-    revisions, unreadable records and gaps in a key's version numbers.
+    """Check the database's `key` bucket, and yield a message for each problem, such as an invalid
+    revision, an unreadable record or a gap in a key's version numbers.
 
-    A key without its lease is only a warning in a backup, which can still be restored."""
+    With `is_backup`, a key whose lease is missing only causes a printed warning, because the backup
+    can still be restored."""
     with key_table() as seen:
         yield from _check_records(database, seen, is_backup)
 
 
 def _check_records(database: Database, seen: KeyTable[bytes], is_backup: bool) -> Iterator[str]:
-    compacted = _number(database, META, SCHEDULED_COMPACT_REVISION)
-    leases = _leases(database)
+    compacted = _read_integer(database, META, SCHEDULED_COMPACT_REVISION)
+    leases = _lease_ids(database)
     missing_leases: dict[bytes, int] = {}
     revision = 0
     records = 0
@@ -196,7 +199,7 @@ def _check_records(database: Database, seen: KeyTable[bytes], is_backup: bool) -
             except DecodeError:
                 yield f"Revision {main} is not readable"
                 continue
-            yield from _check_version(kv, revision_key, _replace(seen, kv), compacted)
+            yield from _check_version(kv, revision_key, _record_version(seen, kv), compacted)
             missing_leases.pop(kv.key, None)
             if kv.lease and kv.lease not in leases:
                 missing_leases[kv.key] = kv.lease
@@ -210,7 +213,7 @@ def _check_records(database: Database, seen: KeyTable[bytes], is_backup: bool) -
         print(f"database ({database.format}): {records} records, up to revision {revision}")
 
 
-def _replace(seen: KeyTable[bytes], kv: kv_pb2.KeyValue) -> kv_pb2.KeyValue | None:
+def _record_version(seen: KeyTable[bytes], kv: kv_pb2.KeyValue) -> kv_pb2.KeyValue | None:
     """Store a key's version and create revision, and return the previous ones."""
     before = seen.get(kv.key)
     numbers = kv_pb2.KeyValue(version=kv.version, create_revision=kv.create_revision)
@@ -249,7 +252,7 @@ def _items_if_present(database: Database, bucket: str) -> Iterator[list[Pair]]:
         yield from database.items(bucket)
 
 
-def _leases(database: Database) -> set[int]:
+def _lease_ids(database: Database) -> set[int]:
     return {
         lease_pb2.Lease.FromString(record).ID
         for pairs in _items_if_present(database, LEASE)
@@ -257,7 +260,7 @@ def _leases(database: Database) -> set[int]:
     }
 
 
-def _number(database: Database, bucket: str, key: bytes) -> int:
+def _read_integer(database: Database, bucket: str, key: bytes) -> int:
     """Read the integer that is stored at `key` in `bucket`, or 0 if the key is missing. For a
     stored revision, return the main revision."""
     value = database.get(bucket, key) if bucket in database.buckets() else None

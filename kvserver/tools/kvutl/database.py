@@ -29,14 +29,15 @@ from kvserver.storage.member_record import MemberRecord
 from kvserver.storage.wal.segment import has_segments
 from kvserver.tools.cli.arguments import CommandFailed
 
-COMPRESSIONS = {
+COMPRESSION_MAGICS = {
     b"\x1f\x8b": "gzip",
     bytes.fromhex("28b52ffd"): "zstd",
     b"\xfd7zXZ": "xz",
     b"BZh": "bzip2",
     b"PK\x03\x04": "zip",
 }
-"""Compression programs by the first bytes of their files. A database begins with zeros."""
+"""Maps the first bytes of a compressed file to the compression program. A database never matches,
+because it begins with zeros."""
 
 
 class TreeStats(NamedTuple):
@@ -82,15 +83,17 @@ def data_directory(path: str, wal_dir: str = "") -> DataDir:
 def refuse_wrong_wal_dir(
     fs: FileSystem, layout: DataDir, record: MemberRecord, *, may_have_moved: bool = True
 ) -> None:
-    """Raise `FatalError` if the member last kept its log elsewhere. With `may_have_moved`, a log
-    in `layout` is accepted, although it may be an old copy."""
-    earlier = os.path.abspath(os.path.join(layout.member, record.wal_dir))
-    is_elsewhere = record.member_id and earlier != os.path.abspath(layout.wal)
+    """Raise `FatalError` if the member last ran with a log directory other than `layout.wal`.
+
+    With `may_have_moved`, `layout.wal` is still accepted if it contains a log, even though that log
+    could be an outdated copy."""
+    last_wal_dir = os.path.abspath(os.path.join(layout.member, record.wal_dir))
+    is_elsewhere = record.member_id and last_wal_dir != os.path.abspath(layout.wal)
     if is_elsewhere and not (may_have_moved and has_segments(fs, layout.wal)):
         raise FatalError(
-            f"the member last ran with --wal-dir {earlier}, not {layout.wal}. If the data "
+            f"the member last ran with --wal-dir {last_wal_dir}, not {layout.wal}. If the data "
             "directory was moved or copied since, set --wal-dir to the log's current directory. "
-            f"If the log is lost, set it to {earlier}"
+            f"If the log is lost, set it to {last_wal_dir}"
         )
 
 
@@ -99,8 +102,8 @@ def refuse_compressed(path: str) -> None:
     if not os.path.isfile(path):
         return
     with open(path, "rb") as file:
-        head = file.read(max(map(len, COMPRESSIONS)))
-    for magic, program in COMPRESSIONS.items():
+        head = file.read(max(map(len, COMPRESSION_MAGICS)))
+    for magic, program in COMPRESSION_MAGICS.items():
         if head.startswith(magic):
             raise CommandFailed(f"{path} is compressed with {program}. Unpack it first")
 
@@ -131,7 +134,8 @@ def open_database(path: str) -> Iterator[Database]:
 
 
 def _refuse_wrong_digest(file: SnapshotFile) -> None:
-    # etcd can run on a snapshot that was copied into its directory, and leaves the old digest.
+    # Don't check a member's own database. If it began as a copied snapshot, etcd has changed the
+    # file without updating the digest.
     if not file.has_digest or os.path.abspath(file.path).endswith("/snap/db"):
         return
     try:
@@ -194,20 +198,20 @@ class LmdbDatabase:
     def buckets(self) -> list[str]:
         return self.reader.tables
 
-    def _known(self, bucket: str) -> str:
+    def _require_bucket(self, bucket: str) -> str:
         if bucket not in self.reader.tables:
             raise CommandFailed("bucket not found")
         return bucket
 
     def items(self, bucket: str) -> Iterator[list[Pair]]:
-        return self.reader.items(self._known(bucket))
+        return self.reader.items(self._require_bucket(bucket))
 
     def newest_first(self, bucket: str) -> Iterator[Pair]:
-        return self.reader.descending(self._known(bucket))
+        return self.reader.descending(self._require_bucket(bucket))
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
-        return self.reader.get(self._known(bucket), key)
+        return self.reader.get(self._require_bucket(bucket), key)
 
     def stats(self, bucket: str) -> TreeStats:
-        stat = self.reader.stat(self._known(bucket))
+        stat = self.reader.stat(self._require_bucket(bucket))
         return TreeStats(*(stat[name] for name in TreeStats._fields))

@@ -65,14 +65,14 @@ from kvserver.wire.wal_frame import RecordType
 dump_db = Group("dump-db", help="Print the content of a database, bucket by bucket.")
 
 
-def _arguments(arguments: tuple[str, ...], count: int, usage: str) -> tuple[str, ...]:
+def _expect_arguments(arguments: tuple[str, ...], count: int, usage: str) -> tuple[str, ...]:
     expect_count(arguments, count, f"Must provide at least {count} arguments ({usage})")
     return arguments
 
 
 @dump_db.command("list-bucket", arguments="<data-dir|file>", help="Print the names of all buckets.")
 def list_bucket(arguments: tuple[str, ...]) -> None:
-    [path] = _arguments(arguments, 1, "<data-dir|file>")
+    [path] = _expect_arguments(arguments, 1, "<data-dir|file>")
     with open_database(path) as database:
         write_lines(database.buckets())
 
@@ -85,10 +85,10 @@ def list_bucket(arguments: tuple[str, ...]) -> None:
 @click.option("--limit", type=UNSIGNED, default=0, help="the maximum number of records")
 @Switch.option("--decode", help="decode the records instead of printing their bytes")
 def iterate_bucket(arguments: tuple[str, ...], limit: int, decode: bool) -> None:
-    path, bucket = _arguments(arguments, 2, "<data-dir|file> <bucket>")
+    path, bucket = _expect_arguments(arguments, 2, "<data-dir|file> <bucket>")
     with open_database(path) as database:
         pairs = islice(database.newest_first(bucket), limit or None)
-        show = DECODERS.get(bucket, _raw) if decode else _raw
+        show = DECODERS.get(bucket, _format_raw) if decode else _format_raw
         write_lines(show(key, value) for key, value in pairs)
 
 
@@ -99,13 +99,13 @@ def iterate_bucket(arguments: tuple[str, ...], limit: int, decode: bool) -> None
     "pages that are no longer used.",
 )
 def scan_keys(arguments: tuple[str, ...]) -> None:
-    path, start = _arguments(arguments, 2, "<data-dir|file> <start revision>")
+    path, start = _expect_arguments(arguments, 2, "<data-dir|file> <start revision>")
     if not start.isdecimal():
         raise CommandFailed(f"strconv.ParseInt: parsing {quoted(start)}: invalid syntax")
     with open_database(path) as database:
         for pairs in database.items(KEY):
             write_lines(
-                _key_record(key, value) for key, value in pairs if main_of(key) >= int(start)
+                _format_key(key, value) for key, value in pairs if main_of(key) >= int(start)
             )
 
 
@@ -113,7 +113,7 @@ def scan_keys(arguments: tuple[str, ...]) -> None:
 def hash_database(arguments: tuple[str, ...]) -> None:
     """Print the CRC-32C of all bucket names, keys and values, except for the applied Raft position
     and the storage version."""
-    [path] = _arguments(arguments, 1, "<data-dir|file>")
+    [path] = _expect_arguments(arguments, 1, "<data-dir|file>")
     with open_database(path) as database:
         print(f"db path: {database.path}\nHash: {database_hash(database)}")
 
@@ -131,11 +131,11 @@ def database_hash(database: Database) -> int:
     return value
 
 
-def _raw(key: bytes, value: bytes) -> str:
+def _format_raw(key: bytes, value: bytes) -> str:
     return f"key={quoted(key)}, value={quoted(value)}"
 
 
-def _key_record(key: bytes, value: bytes) -> str:
+def _format_key(key: bytes, value: bytes) -> str:
     kv = kv_pb2.KeyValue.FromString(value)
     deleted = str(is_tombstone(key)).lower()
     return (
@@ -145,19 +145,19 @@ def _key_record(key: bytes, value: bytes) -> str:
     )
 
 
-def _lease(key: bytes, value: bytes) -> str:
+def _format_lease(key: bytes, value: bytes) -> str:
     lease = lease_pb2.Lease.FromString(value)
     return f"lease ID={lease.ID:016x}, TTL={lease.TTL}s, remaining TTL={lease.RemainingTTL}s"
 
 
-def _auth(key: bytes, value: bytes) -> str:
+def _format_auth(key: bytes, value: bytes) -> str:
     if key == b"authRevision":
         return f"key={quoted(key)}, value={int.from_bytes(value)}"
     is_enabled = value in (b"1", b"\x01")
     return f"key={quoted(key)}, value={str(is_enabled).lower()}"
 
 
-def _role(key: bytes, value: bytes) -> str:
+def _format_role(key: bytes, value: bytes) -> str:
     role = auth_pb2.Role.FromString(value)
     permissions = " ".join(
         message_text(permission, quoted).strip() for permission in role.keyPermission
@@ -165,28 +165,28 @@ def _role(key: bytes, value: bytes) -> str:
     return f"role={quoted(role.name)}, keyPermission=[{permissions}]"
 
 
-def _user(key: bytes, value: bytes) -> str:
+def _format_user(key: bytes, value: bytes) -> str:
     user = auth_pb2.User.FromString(value)
     roles = " ".join(map(quoted, user.roles))
     options = message_text(user.options, quoted).strip()
     return f"user={quoted(user.name)}, roles=[{roles}], option={options}"
 
 
-def _meta(key: bytes, value: bytes) -> str:
+def _format_meta(key: bytes, value: bytes) -> str:
     if key in (CONSISTENT_INDEX, TERM):
         return f"key={quoted(key)}, value={int.from_bytes(value)}"
     if key.endswith(b"CompactRev"):
         return f"key={quoted(key)}, value={{{main_of(value)} {sub_of(value)}}}"
-    return _raw(key, value)
+    return _format_raw(key, value)
 
 
 DECODERS: dict[str, Callable[[bytes, bytes], str]] = {
-    KEY: _key_record,
-    LEASE: _lease,
-    AUTH: _auth,
-    AUTH_ROLES: _role,
-    AUTH_USERS: _user,
-    META: _meta,
+    KEY: _format_key,
+    LEASE: _format_lease,
+    AUTH: _format_auth,
+    AUTH_ROLES: _format_role,
+    AUTH_USERS: _format_user,
+    META: _format_meta,
 }
 
 
@@ -240,7 +240,7 @@ def dump_logs(
     stream_decoder: str,
     raw: bool,
 ) -> None:
-    [path] = _arguments(arguments, 1, "<data-dir>")
+    [path] = _expect_arguments(arguments, 1, "<data-dir>")
     types = entry_type.split(",")
     for name in types:
         if name not in ENTRY_TYPES:
@@ -256,7 +256,7 @@ def dump_logs(
         return
     log = _read_log(layout, start_index)
     entries = [entry for entry in log.contents.entries if not end_index or entry.index < end_index]
-    write_lines(_head(log, entries, start_index))
+    write_lines(_header_lines(log, entries, start_index))
     shown = [entry for entry in entries if any(_has_type(entry, name) for name in types)]
     if stream_decoder:
         with decoder(stream_decoder) as columns:
@@ -267,7 +267,8 @@ def dump_logs(
 
 
 def _read_log(layout: DataDir, start_index: int) -> StoredLog:
-    """Read the log from `start_index` on, or for 0 after the newest snapshot."""
+    """Read the log from `start_index` on. If `start_index` is 0, begin after the newest
+    snapshot."""
     fs = RealFileSystem()
     if not start_index and fs.is_dir(layout.snap):
         return read_stored_log(fs, layout.wal, Snapshotter(fs, layout.snap), None)
@@ -287,8 +288,9 @@ def _read_log(layout: DataDir, start_index: int) -> StoredLog:
 
 
 def _wal_records(directory: str, index: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and data of each record, from the segment with `index` or the oldest one.
-    Purged segments and received snapshots leave gaps, which don't count as damage."""
+    """Yield the type and data of each WAL record. Begin with the segment that contains `index`, or
+    with the oldest segment if `index` is older. Gaps in the indexes are accepted, because purged
+    segments and received snapshots cause them."""
     fs = RealFileSystem()
     crc = 0
     names, _ = list_segments(fs, directory)
@@ -301,7 +303,7 @@ def _wal_records(directory: str, index: int) -> Iterator[tuple[int, bytes]]:
         crc = segment.crc
 
 
-def _head(log: StoredLog, entries: list[Entry], start_index: int) -> Iterator[str]:
+def _header_lines(log: StoredLog, entries: list[Entry], start_index: int) -> Iterator[str]:
     if start_index:
         yield f"Start dumping log entries from index {start_index}."
     else:
@@ -344,7 +346,7 @@ def _conf_name(entry: Entry) -> str:
     return "ConfChange" if entry.type == EntryType.CONF_CHANGE else "ConfChangeV2"
 
 
-def _request(entry: Entry) -> internal_pb2.InternalRaftRequest | None:
+def _decode_request(entry: Entry) -> internal_pb2.InternalRaftRequest | None:
     """Decode the request in a Raft entry; None for a configuration change or a v2 API request."""
     if entry.type != EntryType.NORMAL:
         return None
@@ -359,7 +361,7 @@ def _has_type(entry: Entry, name: str) -> bool:
         return entry.type != EntryType.NORMAL
     if name == "Normal":
         return entry.type == EntryType.NORMAL
-    request = _request(entry)
+    request = _decode_request(entry)
     if name == "Request":
         return entry.type == EntryType.NORMAL and request is None
     if request is None:
@@ -371,7 +373,7 @@ def _entry_line(entry: Entry) -> str:
     place = f"{entry.term:4}\t{entry.index:10}"
     if entry.type != EntryType.NORMAL:
         return f"{place}\tconf\t{_conf_text(entry)}"
-    request = _request(entry)
+    request = _decode_request(entry)
     return f"{place}\tnorm\t{'???' if request is None else _request_text(request)}"
 
 
@@ -389,14 +391,14 @@ def _conf_text(entry: Entry) -> str:
 def _request_text(request: internal_pb2.InternalRaftRequest) -> str:
     """Format a request without passwords, hashes or tokens. The header comes first, as in etcd."""
     for secret in (request.authenticate, request.auth_user_add, request.auth_user_change_password):
-        _without_passwords(secret)
+        _clear_passwords(secret)
     header = internal_pb2.InternalRaftRequest(header=request.header)
     has_header = request.HasField("header")
     request.ClearField("header")
     return (message_text(header) if has_header else "") + message_text(request)
 
 
-def _without_passwords(message: Any) -> None:
+def _clear_passwords(message: Any) -> None:
     for field, _ in message.ListFields():
         if "password" in field.name.lower() or field.name == "simple_token":
             message.ClearField(field.name)
@@ -416,7 +418,8 @@ def decoder(command: str) -> Iterator[Callable[[Entry], str]]:
 
     def columns(entry: Entry) -> str:
         assert process.stdin is not None and process.stdout is not None
-        # The program may fill its output pipe before it has read the whole line.
+        # Read in another thread to avoid a deadlock: the program may fill its output pipe before it
+        # has read the whole line.
         answer = reader.submit(process.stdout.readline)
         print(entry.data.hex(), file=process.stdin, flush=True)
         status, bar, text = answer.result().rstrip("\n").partition("|")

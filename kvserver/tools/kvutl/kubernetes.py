@@ -22,19 +22,19 @@ from kvserver.tools.cli.arguments import (
 )
 from kvserver.tools.cli.kubernetes import (
     decode_command,
-    decoded,
+    decode_object,
     encode_command,
-    get_objects,
-    get_options,
+    format_object,
+    get_command_options,
+    print_objects,
     print_sizes,
-    text_of,
 )
 from kvserver.tools.cli.output import write_lines
 from kvserver.tools.cli.printing import aligned, human_size
 from kvserver.tools.cli.terminal import one_line
 from kvserver.tools.kvutl.database import Database, open_database
 from kvserver.tools.kvutl.maintenance import check_revision, hash_history
-from kvserver.tools.kvutl.options import one_file
+from kvserver.tools.kvutl.options import path_argument
 
 FILE = "<data-dir|file>"
 REVISION = click.option(
@@ -84,13 +84,13 @@ class FileKeys:
     arguments=f"{FILE} <type> [<name>...]",
     help="Print objects as `kubectl get` does.",
 )
-@get_options
+@get_command_options
 @REVISION
 def get(arguments: tuple[str, ...], revision: int, **options: Any) -> None:
     if not arguments:
         bad_arguments("get needs a file and a type of resource, such as pods")
     with open_database(arguments[0]) as database:
-        get_objects(FileKeys(database, revision).read, arguments[1:], **options)
+        print_objects(FileKeys(database, revision).read, arguments[1:], **options)
 
 
 @kubernetes.command(
@@ -99,10 +99,10 @@ def get(arguments: tuple[str, ...], revision: int, **options: Any) -> None:
     help="Print the object of a key, or the keys with a prefix. Older versions can be read until "
     "they are compacted.",
 )
-@click.option("--key", "-k", default="", help="the object of this key")
+@click.option("--key", "-k", default="", help="print the object stored at this key")
 @click.option("--keys-by-prefix", default="", help="list the keys with this prefix")
 @REVISION
-@click.option("--version", "-v", type=UNSIGNED, default=0, help="this version of the key")
+@click.option("--version", "-v", type=UNSIGNED, default=0, help="print this version of the key")
 @Switch.option("--list-versions", help="list the versions of the key")
 @Switch.option("--print-key", help="print the key before the object")
 @Switch.option("--raw", help="print the value as it is stored")
@@ -118,7 +118,7 @@ def extract(
     raw: bool,
     form: str,
 ) -> None:
-    path = one_file(arguments, "extract")
+    path = path_argument(arguments, "extract")
     if bool(key) == bool(keys_by_prefix):
         bad_arguments("extract needs either --key or --keys-by-prefix")
     name = key.encode()
@@ -146,7 +146,7 @@ def extract(
     if raw:
         sys.stdout.buffer.write(value)
     else:
-        write_lines([text_of(decoded(value, key), form).removesuffix("\n")])
+        write_lines([format_object(decode_object(value, key), form).removesuffix("\n")])
 
 
 @kubernetes.command(
@@ -173,7 +173,7 @@ def analyze(arguments: tuple[str, ...], revision: int) -> None:
 )
 @REVISION
 def checksum(arguments: tuple[str, ...], revision: int) -> None:
-    with open_database(one_file(arguments, "checksum")) as database:
+    with open_database(path_argument(arguments, "checksum")) as database:
         result = hash_history(database, revision)
     print(f"checksum: {result.hash}")
     print(f"compact-revision: {result.compact_revision}")

@@ -20,7 +20,7 @@ from kvserver.tools.kvutl import buckets, check, dump, kubernetes, maintenance, 
 from kvserver.tools.kvutl.options import OPTIONS, UtlSettings
 
 GUIDES = {"snapshot": "backup", "migrate": "migration#move-back-to-etcd"}
-"""The guide that helps if a command fails."""
+"""Maps a command to the guide that is suggested when the command fails."""
 
 
 class RootGroup(Group):

@@ -29,7 +29,7 @@ from kvserver.tools.cli.arguments import INTEGER, CommandFailed
 from kvserver.tools.cli.output import Output
 from kvserver.tools.kvutl.buckets import write_compact_copy
 from kvserver.tools.kvutl.database import Database, open_database
-from kvserver.tools.kvutl.options import UtlSettings, one_file, utl_command
+from kvserver.tools.kvutl.options import UtlSettings, path_argument, utl_command
 from kvserver.wire.key_value import decode_kv
 
 RETRY_SECONDS = 0.1
@@ -42,7 +42,7 @@ def locked(layout: DataDir, wait_seconds: float) -> Iterator[None]:
     fs = RealFileSystem()
     clock = SystemClock()
     if not fs.exists(layout.database):
-        raise CommandFailed(f"{layout.root!r} isn't a member's data directory")
+        raise CommandFailed(f"{layout.root!r} isn't a member's data directory: it has no database")
     deadline = clock.monotonic() + wait_seconds
     while True:
         try:
@@ -91,7 +91,7 @@ def defrag(settings: UtlSettings, arguments: tuple[str, ...], data_dir: str) -> 
 @click.option("--rev", type=INTEGER, default=0, help="up to this revision (default: the newest)")
 @click.pass_obj
 def hashkv(settings: UtlSettings, arguments: tuple[str, ...], rev: int) -> None:
-    path = one_file(arguments, "hashkv")
+    path = path_argument(arguments, "hashkv")
     with open_database(path) as database:
         result = hash_history(database, rev)
     row = (str(result.hash), str(result.revision), str(result.compact_revision))
@@ -115,20 +115,20 @@ class KeyTableScanner:
     """Reads the key-value records of a database file in order, for computing HashKV."""
 
     def __init__(self, database: Database) -> None:
-        self._pieces = database.items(KEY)
-        self._waiting: list[Pair] = []
+        self._batches = database.items(KEY)
+        self._buffered: list[Pair] = []
 
     def scan(self, first: bytes, last: bytes, limit: int, bytes_max: int = 0) -> list[Pair]:
         """Return the next batch of key-value records. It may exceed `bytes_max`."""
-        while len(self._waiting) < limit:
-            if 0 < bytes_max <= sum(len(record) for _, record in self._waiting):
+        while len(self._buffered) < limit:
+            if 0 < bytes_max <= sum(len(record) for _, record in self._buffered):
                 break
-            piece = next(self._pieces, None)
-            if piece is None:
+            batch = next(self._batches, None)
+            if batch is None:
                 break
-            self._waiting += piece
-        taken = [(key, record) for key, record in self._waiting[:limit] if key < last]
-        del self._waiting[: len(taken)]
+            self._buffered += batch
+        taken = [(key, record) for key, record in self._buffered[:limit] if key < last]
+        del self._buffered[: len(taken)]
         return taken
 
 
@@ -190,7 +190,8 @@ class LiveRecordFilter:
 @utl_command(
     "migrate",
     arguments=" ",
-    help="Convert a stopped member's data directory for etcd, or back. Its identity and data stay.",
+    help="Convert a stopped member's data directory to etcd's or Keydeck's format. The member "
+    "keeps its identity and its data.",
 )
 @click.option(
     "--to",
@@ -205,10 +206,10 @@ class LiveRecordFilter:
     "--quota-backend-bytes",
     type=INTEGER,
     default=0,
-    help="the member's value of this kvserver flag",
+    help="the --quota-backend-bytes that the member runs with",
 )
 @click.option(
-    "--max-learners", type=INTEGER, default=1, help="the member's value of this kvserver flag"
+    "--max-learners", type=INTEGER, default=1, help="the --max-learners that the member runs with"
 )
 @click.option(
     "--v2-deprecation",

@@ -18,7 +18,8 @@ def octal_quoted(data: bytes) -> str:
 def message_text(message: Message, quote: Callable[[bytes], str] = octal_quoted) -> str:
     """Format every field that is set, each followed by a space."""
     pieces = []
-    pending: list[Message | str] = [message]  # a stack, because nesting is unlimited
+    # Use a stack, because messages may be nested too deeply for recursion.
+    pending: list[Message | str] = [message]
     while pending:
         item = pending.pop()
         if isinstance(item, str):

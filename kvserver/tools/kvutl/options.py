@@ -26,12 +26,13 @@ OPTIONS = (
 
 
 class UtlSettings(CtlSettings):
-    """The values of kvutl's global options, and of kvctl's, which `snapshot save` uses."""
+    """The values of kvutl's global options. kvctl's options are included, because `kvutl snapshot
+    save` connects to a cluster."""
 
     timeout: float
     """How many seconds to wait for a running member to stop; 0 waits forever."""
 
 
-def one_file(arguments: tuple[str, ...], command: str) -> str:
+def path_argument(arguments: tuple[str, ...], command: str) -> str:
     expect_count(arguments, 1, f"{command} requires exactly one argument")
     return arguments[0]

@@ -37,22 +37,25 @@ LEARNERS_MAX = 1000
 
 
 class IntactLog(NamedTuple):
-    """The entries after some index, up to the log's end or its first damage."""
+    """The readable part of a write-ahead log: the entries from a given index up to the end of the
+    log, or up to the first damaged record."""
 
     entries: list[Entry]
     commit: int
     problem: str
     """Why further entries may be missing; empty if the log is intact."""
     has_all_writes: bool
-    """Whether the cluster had no data before these entries."""
+    """Whether `entries` go back to the empty cluster, so that they can rebuild the database."""
     member_id: int = 0
-    """The log's owner; 0 if it is unknown."""
+    """The ID of the member that wrote the log, or 0 if it is unknown."""
 
 
 def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) -> IntactLog:
-    """Read the entries after the one with the index `after` and the given `term`, without changing
-    or locking a file. Raises `OSError` if the log may be intact, but can't be read, and
-    `FatalError` if it belongs to another member."""
+    """Read the log's intact entries that follow the index `after`. `term` is the term of the entry
+    at that index. No file is changed or locked.
+
+    Damage is reported in the result's `problem`. Raises `OSError` if a file can't be read for
+    another reason, and `FatalError` if the log belongs to another member."""
     reader = LogReader((after, None))
     end = read_end(fs, layout.member)
     problem = ""
@@ -65,7 +68,7 @@ def read_intact_log(fs: FileSystem, layout: DataDir, after: int, term: int = 0) 
         if end is not None and end.lost_term and last_term <= end.lost_term:
             problem = "the member hasn't finished its repair"
     except (WalDamaged, FileNotFoundError) as error:
-        problem = str(error).split(". ")[0]  # without the advice
+        problem = str(error).split(". ")[0]  # drop the advice after the first sentence
     contents = reader.contents
     record = read_record(fs, layout.member) if contents.metadata else None
     if record:
@@ -109,13 +112,13 @@ class Replay:
             membership=membership,
             auth=AuthApplier(auth, Checker(auth, state.lease_keys)),
             quota_bytes=-1,
-            on_compaction=lambda job: None,  # `_finish_work` finds it in the store
+            on_compaction=lambda job: None,  # `_finish_work` runs the store's compaction jobs
         )
 
     def apply(self, entries: list[Entry]) -> None:
         """Apply the entries and flush the backend."""
         for entry in entries:
-            with suppress(RequestError):  # the member has rejected this entry, too
+            with suppress(RequestError):  # the member got the same error and continued
                 self._apply(entry)
             self._finish_work()
         self._flusher.flush()
@@ -130,6 +133,7 @@ class Replay:
             self._applier.apply(kind, request, 0.0, identity, entry.index, is_awaited=False)
 
     def _finish_work(self) -> None:
+        """Complete the deletions and compactions that a member would run in the background."""
         store = self.state.store
         store.take_events()
         store.take_long_deletes()

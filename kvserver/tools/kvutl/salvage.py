@@ -35,7 +35,7 @@ from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.printing import quoted
 from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.kvutl.database import data_directory, refuse_wrong_wal_dir
-from kvserver.tools.kvutl.options import one_file, utl_command
+from kvserver.tools.kvutl.options import path_argument, utl_command
 from kvserver.tools.kvutl.replay import IntactLog, Replay, read_intact_log
 from kvserver.tools.kvutl.snapshot import new_cluster
 
@@ -50,7 +50,11 @@ SET_ASIDE_GUIDE = "damage#get-back-the-data-that-a-repair-has-set-aside"
     "doesn't change the damaged directory.",
 )
 @click.option("--output", "-o", required=True, help="the new data directory")
-@click.option("--wal-dir", default="", help="the damaged member's log, if outside its directory")
+@click.option(
+    "--wal-dir",
+    default="",
+    help="the damaged member's log directory, if it is outside of the data directory",
+)
 @click.option("--name", default="default", help="the new member's name")
 @click.option(
     "--initial-advertise-peer-urls",
@@ -61,7 +65,7 @@ SET_ASIDE_GUIDE = "damage#get-back-the-data-that-a-repair-has-set-aside"
 def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, urls: str) -> None:
     fs = RealFileSystem()
     target = DataDir.at(output)
-    source = data_directory(one_file(arguments, "salvage"), wal_dir)
+    source = data_directory(path_argument(arguments, "salvage"), wal_dir)
     members = ",".join(f"{name}={url}" for url in urls.split(","))
     cluster = new_cluster(name, members, random_token(), urls)
     _check_directories(fs, source, target)
@@ -88,13 +92,14 @@ def salvage(arguments: tuple[str, ...], output: str, wal_dir: str, name: str, ur
 
 
 def copy_intact_data(fs: FileSystem, source: DataDir, path: str) -> list[str]:
-    """Write what is intact in a data directory to a new database at `path`, and return a sentence
-    for each loss. Raises `CommandFailed` if nothing is usable, `FatalError` or `OSError`."""
-    rows, log = _read(fs, source)
+    """Copy the intact data of a data directory to a new database at `path`. Return messages that
+    describe the lost data. Raises `CommandFailed` if no data is usable, and `FatalError` or
+    `OSError` if the files don't belong together or can't be read."""
+    rows, log = _read_intact_data(fs, source)
     size = os.path.getsize(source.database) if rows else 0
     with closing(LmdbBackend(path, map_bytes(size))) as backend:
-        losses = list(_copy(rows, backend)) if rows else []
-        return [*losses, *_replay(log, backend)]
+        losses = list(_copy_intact_rows(rows, backend)) if rows else []
+        return [*losses, *_replay_log(log, backend)]
 
 
 def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None:
@@ -104,14 +109,16 @@ def _check_directories(fs: FileSystem, source: DataDir, target: DataDir) -> None
         raise CommandFailed("--output must be outside of the damaged data directory")
     refuse_used_target(fs, target)
     lock = os.path.join(source.member, LOCK_NAME)
-    if os.access(lock, os.W_OK):  # else it is missing, or on a read-only copy
+    # Skip the check for a running server if the lock file is missing or read-only.
+    if os.access(lock, os.W_OK):
         with closing_handle(fs, fs.open(lock)) as handle:
             if not fs.lock(handle):
                 raise CommandFailed(f"{source.root!r} is in use by a server: stop it first")
 
 
-def _read(fs: FileSystem, source: DataDir) -> tuple[IntactRows | None, IntactLog]:
-    """Return the rows to start from, if any, and the entries to apply to them."""
+def _read_intact_data(fs: FileSystem, source: DataDir) -> tuple[IntactRows | None, IntactLog]:
+    """Return the database's intact rows, and the log entries to apply on top of them. The rows are
+    None if the database is rebuilt from the log alone."""
     rows = read_intact_rows(source.database) if fs.exists(source.database) else None
     meta = dict(rows.items(META)) if rows else {}
     position = meta.get(CONSISTENT_INDEX)
@@ -132,8 +139,8 @@ def _read(fs: FileSystem, source: DataDir) -> tuple[IntactRows | None, IntactLog
     return rows, read_intact_log(fs, source, applied, int.from_bytes(meta.get(TERM, b"")))
 
 
-def _copy(rows: IntactRows, backend: Backend) -> Iterator[str]:
-    """Copy the intact rows, and yield a sentence for each loss."""
+def _copy_intact_rows(rows: IntactRows, backend: Backend) -> Iterator[str]:
+    """Copy the intact rows, and yield messages that describe the lost data."""
     flusher = Importer(backend)
     for revision, record in rows.items(KEY):
         backend.append(revision, record)
@@ -156,10 +163,10 @@ def _copy(rows: IntactRows, backend: Backend) -> Iterator[str]:
         last = f"revision {main_of(after)}" if after else "the end"
         yield f"Changes of keys lost between {first} and {last}: {count}"
     for table, key, value in rows.unreadable:
-        yield f"Damaged: {_describe(table, key, value)}"
+        yield f"Damaged: {_describe_row(table, key, value)}"
 
 
-def _describe(table: str, key: bytes, value: bytes) -> str:
+def _describe_row(table: str, key: bytes, value: bytes) -> str:
     if table != KEY:
         return f"the row {quoted(key)} of the table {table}"
     try:
@@ -169,16 +176,19 @@ def _describe(table: str, key: bytes, value: bytes) -> str:
     return f"revision {int.from_bytes(key[:8])} of {name}"
 
 
-def _replay(log: IntactLog, backend: Backend) -> Iterator[str]:
-    """Apply the committed entries, and yield a sentence for each loss."""
+def _replay_log(log: IntactLog, backend: Backend) -> Iterator[str]:
+    """Apply the committed entries, and yield messages that describe the lost data."""
     replay = Replay(backend)
     replay.apply([entry for entry in log.entries if entry.index <= log.commit])
-    rest = [entry for entry in log.entries if entry.index > log.commit]
+    uncommitted = [entry for entry in log.entries if entry.index > log.commit]
     voters = {member.id for member in replay.state.membership.members() if not member.is_learner}
     if len(voters) <= 1:
-        replay.apply(rest)  # the only voter commits an entry by writing it
-    elif any(entry.data for entry in rest):
-        yield f"The last {len(rest)} entries of the log are left out: they may not be committed"
+        replay.apply(uncommitted)  # the only voter commits an entry by writing it
+    elif any(entry.data for entry in uncommitted):
+        yield (
+            f"The last {len(uncommitted)} entries of the log are left out: "
+            "they may not be committed"
+        )
     is_in_every_quorum = log.member_id in voters and len(voters) <= 2
     if log.problem or not is_in_every_quorum:
         reason = log.problem or "the other members may have continued without this one"

@@ -32,16 +32,17 @@ from kvserver.tools.cli.output import Output
 from kvserver.tools.cli.printing import human_size
 from kvserver.tools.cli.private_files import unwinding_on_signals
 from kvserver.tools.cli.progress import progress_bar
-from kvserver.tools.kvctl.backup import find_moment, moment_options, report
+from kvserver.tools.kvctl.backup import find_moment, moment_options, restore_report
 from kvserver.tools.kvctl.snapshot import save
 from kvserver.tools.kvutl.check import check_records
 from kvserver.tools.kvutl.database import open_database, refuse_compressed
-from kvserver.tools.kvutl.options import UtlSettings, one_file
+from kvserver.tools.kvutl.options import UtlSettings, path_argument
 
 BUMP_MAX = 2**62
-GROWTH_MAX = 1.1
+GROWTH_FACTOR_MAX = 1.1
 GROWTH_BYTES_MAX = 4_000_000
-"""A restore warns if the database exceeds the snapshot by both that factor and this size."""
+"""A restore prints a warning if the database is larger than the snapshot by more than both
+`GROWTH_FACTOR_MAX` and `GROWTH_BYTES_MAX`."""
 
 
 snapshot = Group("snapshot", help="Save, check and restore backups.")
@@ -55,7 +56,7 @@ snapshot.add_command(save)
 )
 @click.pass_obj
 def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
-    path = one_file(arguments, "snapshot status")
+    path = path_argument(arguments, "snapshot status")
     refuse_compressed(path)
     out = Output(settings.write_out)
     if not os.path.exists(path):
@@ -95,7 +96,7 @@ def status(settings: UtlSettings, arguments: tuple[str, ...]) -> None:
     help="Read a whole backup and check the digest, every page and every record.",
 )
 def verify(arguments: tuple[str, ...]) -> None:
-    path = one_file(arguments, "snapshot verify")
+    path = path_argument(arguments, "snapshot verify")
     refuse_compressed(path)
     with open_snapshot_file(path) as file:
         file.verify_digest()
@@ -114,7 +115,7 @@ def verify(arguments: tuple[str, ...]) -> None:
     "continuous backup is restored to its newest state.",
 )
 @moment_options
-@click.option("--data-dir", default="", help="where to restore to (default NAME.etcd)")
+@click.option("--data-dir", default="", help="the data directory to create (default NAME.etcd)")
 @click.option("--wal-dir", default="", help="a log directory outside of the data directory")
 @click.option("--name", default="default", help="this member's name")
 @click.option(
@@ -135,7 +136,8 @@ def verify(arguments: tuple[str, ...]) -> None:
 @Switch.option(
     "--new-cluster",
     "is_new_cluster",
-    help="choose a random token, and a revision above all that clients have seen; for one member",
+    help="restore as a new cluster of one member, with a random token and a higher revision than "
+    "any client has seen",
 )
 @click.option("--bump-revision", type=INTEGER, default=0, help="raise the revision by this amount")
 @Switch.option(
@@ -159,7 +161,7 @@ def restore(
     mark_compacted: bool,
     initial_memory_map_size: int,
 ) -> None:
-    path = one_file(arguments, "snapshot restore")
+    path = path_argument(arguments, "snapshot restore")
     refuse_compressed(path)
     root = data_dir or f"{name}.etcd"
     if initial_cluster_token is None:
@@ -171,7 +173,7 @@ def restore(
         bump = ClockBump(SystemClock().wall())
     fs = RealFileSystem()
     target = DataDir.at(root, wal_dir)
-    refuse_used_target(fs, target)  # before a long download
+    refuse_used_target(fs, target)  # fail now, not after a long download
     write = partial(restore_files, fs, target=target, cluster=cluster, bump=bump)
     if "://" not in path and not os.path.isdir(path):
         if at or rev or timeline:
@@ -187,7 +189,9 @@ def restore(
                 file=sys.stderr,
             )
         return _warn_of_growth(os.path.getsize(path), target)
-    if len(cluster.peer_urls) > 1:  # even one revision can differ in TTLs and passwords
+    # Members must not restore from a continuous backup separately, because two restores of the same
+    # revision can differ in lease TTLs and passwords.
+    if len(cluster.peer_urls) > 1:
         raise CommandFailed(
             "all members must restore the same file: write one with "
             "`kvctl backup download URL FILE`, and copy it to each of them"
@@ -197,7 +201,7 @@ def restore(
         with unwinding_on_signals(), progress_bar(counts_bytes=True) as update:
             write(file, on_progress=update)
         done = f"restored revision {moment.revision} of {moment.target.url} to {root}"
-        print(done, *report(moment, restored), sep="\n", file=sys.stderr)
+        print(done, *restore_report(moment, restored), sep="\n", file=sys.stderr)
     _warn_of_growth(restored.size_bytes, target)
 
 
@@ -214,8 +218,9 @@ def _check_new_cluster(cluster: NewCluster, bump: Bump | None) -> None:
 
 
 def _checksum(path: str, cluster: NewCluster, bump_revision: int) -> str:
-    """Return a checksum of all that must be equal on the members of a restored cluster. The members
-    don't compare their data when they start."""
+    """Return a checksum of the snapshot file, the member IDs and the revision bump. These must be
+    equal on all members of a restored cluster. The user has to compare the checksums, because the
+    members don't compare their data when they start."""
     with open(path, "rb") as file:
         digest = hashlib.file_digest(file, "sha256")
     for member in cluster.members():
@@ -228,10 +233,10 @@ def _warn_of_growth(snapshot_bytes: int, target: DataDir) -> None:
     """Warn if the database is much larger than the snapshot. Values of a few kilobytes take more
     space in Keydeck than in etcd, so the old quota may be too small."""
     size_bytes = os.path.getsize(target.database)
-    if size_bytes > max(snapshot_bytes * GROWTH_MAX, snapshot_bytes + GROWTH_BYTES_MAX):
+    if size_bytes > max(snapshot_bytes * GROWTH_FACTOR_MAX, snapshot_bytes + GROWTH_BYTES_MAX):
         print(
-            f"Warning: The database takes {human_size(size_bytes)}, the snapshot only "
-            f"{human_size(snapshot_bytes)}. Make sure that --quota-backend-bytes leaves room.",
+            f"Warning: The database takes {human_size(size_bytes)}, but the snapshot only "
+            f"{human_size(snapshot_bytes)}. Make sure that --quota-backend-bytes is large enough.",
             file=sys.stderr,
         )
 
@@ -260,9 +265,12 @@ def new_cluster(name: str, initial_cluster: str, token: str, advertised_urls: st
 
 
 def bump_of(revisions: int, *, is_marked: bool) -> Bump | None:
-    """Return the bump for `--bump-revision`, if any. Raises `CommandFailed` for invalid options."""
+    """Validate `--bump-revision` and `--mark-compacted`. Return how far a restore raises the
+    revision, or None if it doesn't. Raises `CommandFailed` for invalid options."""
     if bool(revisions) != is_marked:
-        raise CommandFailed("--mark-compacted required if --bump-revision, and the other way round")
+        raise CommandFailed(
+            "--mark-compacted required if --bump-revision is set, and the other way round"
+        )
     if not 0 <= revisions <= BUMP_MAX:
         raise CommandFailed(f"--bump-revision must be between 1 and {BUMP_MAX}")
     return FixedBump(revisions) if revisions else None

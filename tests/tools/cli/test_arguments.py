@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvserver.admin.values.value_check import format_of
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.printing import aligned, quoted, unquoted
-from kvserver.tools.kvctl.edit import problem
+from kvserver.tools.kvctl.edit import syntax_error
 from kvserver.tools.kvctl.keys import parse_comparison, split_words
 from kvserver.tools.kvctl.main import kvctl, run_kvctl
 from kvserver.tools.kvutl.main import kvutl
@@ -145,7 +145,7 @@ def test_edit_command_detects_the_format_of_a_value(name: str, value: bytes, kin
 
 
 def test_edit_command_reports_syntax_errors_of_a_value() -> None:
-    assert "line 1, column 2" in problem(b"{", "json")
-    assert "line 1" in problem(b"a: ]", "yaml")
-    assert "NaN" in problem(b"[NaN]", "json")
-    assert problem(b"{", "") == ""
+    assert "line 1, column 2" in syntax_error(b"{", "json")
+    assert "line 1" in syntax_error(b"a: ]", "yaml")
+    assert "NaN" in syntax_error(b"[NaN]", "json")
+    assert syntax_error(b"{", "") == ""

@@ -22,7 +22,7 @@ from kvserver.client.transport import Transport
 from kvserver.proto import rpc_pb2
 from kvserver.tools.cli.arguments import CommandFailed
 from kvserver.tools.cli.private_files import atomic_write
-from kvserver.tools.kvctl.edit import edited
+from kvserver.tools.kvctl.edit import run_editor
 from kvserver.tools.kvctl.mirror import Mirror
 from kvserver.tools.kvctl.watch import run_program
 from tests.support.members.clusters import running_cluster
@@ -77,14 +77,14 @@ def test_edit_drops_only_the_line_ending_that_editors_add(
 ) -> None:
     monkeypatch.setenv("VISUAL", editor("true"))
     (path := tmp_path / "value").write_bytes(saved)
-    assert edited(str(path), before, "") == stored
+    assert run_editor(str(path), before, "") == stored
 
 
 @pytest.mark.parametrize("command", [" ", "vi '"])
 def test_edit_refuses_an_editor_that_is_no_command(command: str, monkeypatch) -> None:
     monkeypatch.setenv("VISUAL", command)
     with pytest.raises(CommandFailed, match="is not a command"):
-        edited("/no/such/file", b"", "")
+        run_editor("/no/such/file", b"", "")
 
 
 def test_edit_command_creates_a_missing_key(done: Done, editor: Callable[[str], str]) -> None:
