@@ -36,7 +36,8 @@ class PasswordForm(Form):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         if self.request.user.must_change_password:
-            del self.fields["current"]  # this session has just signed in with it
+            # Don't ask for the temporary password, because the user has just signed in with it.
+            del self.fields["current"]
 
     def clean(self) -> None:
         if self.errors:
@@ -44,7 +45,7 @@ class PasswordForm(Form):
         account = self.request.user
         data = self.cleaned_data
         if "current" in self.fields:
-            self._check_current(account)
+            self._check_current_password(account)
         if data["new"] != data["again"]:
             raise forms.ValidationError({"again": "The new passwords don't match."})
         if account.check_password(data["new"]):
@@ -54,7 +55,7 @@ class PasswordForm(Form):
         except forms.ValidationError as error:
             self.add_error("new", " ".join(error.messages))
 
-    def _check_current(self, account: Account) -> None:
+    def _check_current_password(self, account: Account) -> None:
         try:
             attempt = sign_in_attempts.begin(
                 account.username, f"account:{account.pk}", is_known=True
@@ -81,11 +82,13 @@ class NameForm(Form):
 
 
 def identity_of(subject: str) -> str:
-    """The `Account.identity` of a user ID at the configured provider."""
+    """Return the `Account.identity` for the user ID `subject` at the OpenID provider."""
     return f"{settings.OIDC_ISSUER.rstrip('/')}|{subject}"
 
 
 class LinkForm(Form):
+    """Links an existing account to a user of the OpenID provider, for single sign-on."""
+
     subject = forms.CharField(
         label="User ID at the provider", widget=CodeInput, max_length=255, strip=False
     )
@@ -122,7 +125,7 @@ class AccountForm(NameForm):
         required=False,
     )
     shown = forms.CharField(widget=forms.HiddenInput, required=False)
-    """The account's access at the time the form was opened."""
+    """The account's access when the form was opened, to detect a change by another admin."""
 
     def __init__(self, *args: Any, account: Account, **options: Any) -> None:
         super().__init__(*args, account=account, **options)

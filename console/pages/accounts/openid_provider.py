@@ -21,9 +21,9 @@ from joserfc.errors import JoseError
 
 from console.domain.accounts.group_roles import EVERYBODY
 
-REQUEST_SECONDS = 30
+REQUEST_TIMEOUT_SECONDS = 30
 STARTED_SIGN_INS_MAX = 20
-"""The most unfinished sign-ins in a session. Each tab can start one, and authlib sets no limit."""
+"""How many unfinished sign-ins a session keeps. Each tab can start one; authlib sets no limit."""
 
 
 class ProviderError(Exception):
@@ -44,7 +44,7 @@ def claims_of(request: HttpRequest) -> dict[str, Any]:
     """Return the user's claims for the provider's callback request. Raises `ProviderError`."""
     with _as_provider_error():
         client = _client()
-        # authlib reports the URL's error text before it checks the state.
+        # Check the state first, because authlib would report the error text of a forged URL.
         if not client.framework.get_state_data(request.session, request.GET.get("state")):
             raise ProviderError("it has expired or was started in another browser")
         token = client.authorize_access_token(request)
@@ -71,8 +71,10 @@ class _Client(DjangoOAuth2App):
         return super().fetch_jwk_set(force=True)
 
     def fetch_access_token(self, redirect_uri: Any = None, **options: Any) -> Any:
-        """Send the client's credentials unchanged and, if they are rejected, percent-encoded. Only
-        some providers decode them as RFC 6749 §2.3.1 requires, and their error codes differ."""
+        """Request the access token. If that fails, retry with percent-encoded client credentials.
+
+        Both forms are tried because only some providers decode the credentials as RFC 6749 §2.3.1
+        requires. Providers report wrong credentials with different error codes."""
         plain = (self.client_id, self.client_secret)
         try:
             return super().fetch_access_token(redirect_uri, **options)
@@ -101,8 +103,9 @@ def _registered_client(issuer: str, client_id: str, client_secret: str) -> Any:
             "scope": settings.OIDC_SCOPE,
             "code_challenge_method": "S256",
             "encode_client_credentials": False,  # see `fetch_access_token`
-            "default_timeout": REQUEST_SECONDS,
-            "verify": ssl.get_default_verify_paths().cafile or True,  # requests has its own list
+            "default_timeout": REQUEST_TIMEOUT_SECONDS,
+            # Trust the system's CA certificates instead of the list that `requests` includes.
+            "verify": ssl.get_default_verify_paths().cafile or True,
         },
     )
 

@@ -48,7 +48,7 @@ def sso_start(request: HttpRequest) -> HttpResponse:
 
     Raises `Http404` if single sign-on is off, and `BadRequest` if the Host header is too long."""
     provider = _provider()
-    # Any visitor can create this session. It stores the host, whose port may have any length.
+    # Limit the host's length, because the session stores it and any visitor can create a session.
     if len(request.get_host()) > HOST_CHARACTERS_MAX:
         raise BadRequest("The Host header is too long.")
     if not request.user.is_authenticated:
@@ -108,8 +108,8 @@ def account_of(claims: Mapping[str, Any]) -> Account:
     access = access_of(settings.OIDC_ROLES, [name for name in groups if isinstance(name, str)])
     identity = identity_of(claims["sub"])
     if not access.is_any:
-        for former in Account.objects.filter(identity=identity):
-            _revoke_access(former)
+        for known_account in Account.objects.filter(identity=identity):
+            _revoke_access(known_account)
         raise NotAllowed("None of your groups has a role in this console. Contact a console admin.")
     name = name_of(claims)
     if not Account.objects.filter(identity=identity).exists():

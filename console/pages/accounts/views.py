@@ -26,6 +26,7 @@ from console.web.layout import THEME_COOKIE
 from console.web.redirects import next_path
 
 KNOWN_BROWSER_SECONDS = 365 * 24 * 3600
+THEME_COOKIE_SECONDS = 365 * 24 * 3600
 
 
 @allow(Who.ANYONE, "GET", "POST")
@@ -37,7 +38,7 @@ def sign_in(request: HttpRequest) -> HttpResponse:
     if not form.is_valid():
         return _sign_in_page(form, next_url, "", form.status)
     username = form.cleaned_data["username"]
-    browser = _known_browser(request, username)
+    browser = _known_browser_id(request, username)
     try:
         attempt = sign_in_attempts.begin(
             username, browser or client_address(request), is_known=bool(browser)
@@ -57,7 +58,8 @@ def sign_in(request: HttpRequest) -> HttpResponse:
 
 def start_session(request: HttpRequest, account: Account) -> None:
     if request.user == account:
-        request.session.cycle_key()  # `login` would keep the key, and so renew a stolen cookie
+        # Change the session key, because `login` would keep it and so renew a stolen cookie.
+        request.session.cycle_key()
     login(request, account)
     # Use a fixed date, because a maximum age would restart with every change of the session.
     request.session.set_expiry(timezone.now() + timedelta(seconds=settings.SESSION_COOKIE_AGE))
@@ -89,7 +91,8 @@ def password(request: HttpRequest) -> HttpResponse:
         context = {"title": "Change password", "crumbs": crumbs, "form": form}
         return render(request, "accounts/password.html", context, status=form.status)
     account = cast(Account, request.user)  # `allow` requires a signed-in user
-    # Hashing takes long enough for an admin to disable the account or reset its password.
+    # Save only if the account is unchanged, because an admin may disable it or reset its password
+    # while the new password is being hashed.
     unchanged = Account.objects.filter(pk=account.pk, password=account.password, is_active=True)
     account.set_password(form.cleaned_data["new"])
     if not unchanged.update(password=account.password, must_change_password=False):
@@ -105,24 +108,26 @@ def theme(request: HttpRequest) -> HttpResponse:
     response = redirect(next_path(request) or reverse("home"))
     if (form := ThemeForm.posted(request)).is_valid():
         chosen = form.cleaned_data["theme"]
-        response.set_cookie(THEME_COOKIE, chosen, max_age=31_536_000, samesite="Lax", httponly=True)
+        response.set_cookie(
+            THEME_COOKIE, chosen, max_age=THEME_COOKIE_SECONDS, samesite="Lax", httponly=True
+        )
     return response
 
 
-def _known_browser(request: HttpRequest, username: str) -> str:
+def _known_browser_id(request: HttpRequest, username: str) -> str:
     """Return the browser's ID from its cookie, or "" if `username` has never signed in with it.
 
     Attempts from a known browser are throttled separately, so that failed attempts by others, even
     from the same network address, don't lock the account's owner out."""
     token = request.get_signed_cookie(
-        _browser_cookie(username), default="", salt=username, max_age=KNOWN_BROWSER_SECONDS
+        _browser_cookie_name(username), default="", salt=username, max_age=KNOWN_BROWSER_SECONDS
     )
     return f"browser:{token}" if token else ""
 
 
 def _remember_browser(response: HttpResponse, username: str) -> None:
     response.set_signed_cookie(
-        _browser_cookie(username),
+        _browser_cookie_name(username),
         secrets.token_urlsafe(16),
         salt=username,
         max_age=KNOWN_BROWSER_SECONDS,
@@ -133,6 +138,6 @@ def _remember_browser(response: HttpResponse, username: str) -> None:
     )
 
 
-def _browser_cookie(username: str) -> str:
+def _browser_cookie_name(username: str) -> str:
     digest = hashlib.sha256(username.encode()).hexdigest()[:16]
     return f"keydeck_known_{digest}_{settings.COOKIE_SUFFIX}"

@@ -32,7 +32,7 @@ def new_account(request: HttpRequest) -> HttpResponse:
     account = Account()
     form = AccountForm.posted(request, account=account)
     if not form.is_valid():
-        return _form(form)
+        return _render_form(form)
     account.username = form.cleaned_data["username"]
     password = account.set_temporary_password()
     with as_console_admin(request):
@@ -46,7 +46,7 @@ def account(request: HttpRequest, pk: int) -> HttpResponse:
     edited = get_object_or_404(Account, pk=pk)
     form = AccountForm.posted(request, account=edited)
     if not form.is_valid():
-        return _form(form)
+        return _render_form(form)
     with as_console_admin(request):
         form.save()
     note(request, "change account", edited.username, detail=_roles_text(edited))
@@ -91,10 +91,10 @@ def link_account(request: HttpRequest, pk: int) -> HttpResponse:
     requests = _link_requests().filter(account=account)
     if subject := request.GET.get("subject"):
         requests = requests.filter(identity=identity_of(subject))
-    waiting = requests.first()
-    initial = {"subject": waiting.subject} if waiting else {}
+    link_request = requests.first()
+    initial = {"subject": link_request.subject} if link_request else {}
     form = LinkForm.posted(request, account=account, initial=initial)
-    # An admin who links their own account to the wrong ID could lock out the last admin.
+    # Admins can't link their own account, because a wrong ID could lock out the last admin.
     is_possible = bool(settings.OIDC_ISSUER) and account != request.user
     if not (is_possible and form.is_valid()):
         context = page_context("accounts", account.username) | {
@@ -102,7 +102,7 @@ def link_account(request: HttpRequest, pk: int) -> HttpResponse:
             "account": account,
             "issuer": settings.OIDC_ISSUER,
             "is_possible": is_possible,
-            "waiting": waiting,
+            "waiting": link_request,
         }
         return render(request, "accounts/link.html", context, status=form.status)
     before = account.identity or "a password"
@@ -131,7 +131,7 @@ def delete_account(request: HttpRequest, pk: int) -> HttpResponse:
 
 
 def _link_requests() -> QuerySet[LinkRequest]:
-    """The requests that came from the configured provider, newest first."""
+    """Return the pending requests to link an account to the OpenID provider, newest first."""
     requests = LinkRequest.objects.filter(identity__startswith=identity_of(""))
     return requests.select_related("account").order_by("-at")
 
@@ -147,7 +147,7 @@ def _roles_text(account: Account) -> str:
     )
 
 
-def _form(form: AccountForm) -> HttpResponse:
+def _render_form(form: AccountForm) -> HttpResponse:
     context = page_context("accounts", form.account.username or "New account")
     context |= {"form": form, "account": form.account if form.account.pk else None}
     context["issuer"] = settings.OIDC_ISSUER

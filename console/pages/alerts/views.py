@@ -29,13 +29,13 @@ RESOLVED_SHOWN = 50
 
 @allow(Who.SIGNED_IN)
 def alerts(request: ConsoleRequest) -> HttpResponse:
-    return _list(request)
+    return _render_list(request)
 
 
-def _list(request: ConsoleRequest) -> HttpResponse:
+def _render_list(request: ConsoleRequest) -> HttpResponse:
     account = request.user
     visible = Alert.objects.visible_to(account)
-    targets = _targets(account)
+    targets = _possible_silences(account)
     silences = [
         silence for silence in Silence.active() if _has_role(account, silence.cluster, Role.VIEWER)
     ]
@@ -65,16 +65,16 @@ def _list(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.VIEWER, before_etcd_sign_in=True)
 def cluster_alerts(request: ConsoleRequest) -> HttpResponse:
     """Show the alerts in the context of a cluster, for links from its pages."""
-    return _list(request)
+    return _render_list(request)
 
 
 @allow(Who.SIGNED_IN, "GET", "POST")
 def silence(request: ConsoleRequest) -> HttpResponse:
     """Silence one alert, or all alerts of a cluster."""
-    targets = _targets(request.user)
+    targets = _possible_silences(request.user)
     choices = [(value, str(target)) for value, target in targets.items()]
     if request.method == "GET" and request.GET.get("target", "") not in ("", *targets):
-        # The form would preselect another alert, or a whole cluster.
+        # Don't show the form, because it would preselect another alert or a whole cluster.
         messages.info(request, "This alert is no longer firing.")
         return redirect("alerts")
     form = SilenceForm.posted(
@@ -108,15 +108,18 @@ def end_silence(request: ConsoleRequest) -> HttpResponse:
 
 
 def _has_role(account: Account, cluster: Cluster | None, needed: Role) -> bool:
-    """Check a role. Everyone may view the console's own alerts; only admins may silence them."""
+    """Whether the account has at least the role `needed` on `cluster`.
+
+    `cluster` is None for alerts about the console itself. All accounts may view these alerts, but
+    only admins may silence them."""
     if cluster is None:
         return account.is_admin or needed is Role.VIEWER
     role = account.role_on(cluster)
     return role is not None and role >= needed
 
 
-def _targets(account: Account) -> dict[str, Silence]:
-    """The silences that an account may create, by their value in the form."""
+def _possible_silences(account: Account) -> dict[str, Silence]:
+    """Map each choice of the form, such as "alert-7", to the silence that it would create."""
     targets = {
         f"alert-{alert.pk}": Silence(cluster=alert.cluster, kind=alert.kind, title=alert.title)
         for alert in Alert.objects.visible_to(account).firing()

@@ -27,7 +27,7 @@ class _DayField(forms.DateField):
 
 
 class FilterForm(Form):
-    """`since` and `until` are inclusive dates in the user's zone."""
+    """Filters the audit log. `since` and `until` are inclusive dates in the user's time zone."""
 
     q = forms.CharField(
         required=False,
@@ -59,7 +59,7 @@ class FilterForm(Form):
 
     def rows(self) -> QuerySet[AuditRow]:
         """The rows that match the valid fields, newest first."""
-        self.is_valid()
+        self.is_valid()  # fills `cleaned_data`
         given = self.cleaned_data
         rows = AuditRow.objects.all()
         if text := given.get("q"):

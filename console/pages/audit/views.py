@@ -24,19 +24,19 @@ EXPORT_CHUNK_ROWS = 500
 def export(request: HttpRequest) -> StreamingHttpResponse:
     """Stream the rows that match the filter as NDJSON, newest first."""
     rows = FilterForm(request, request.GET).rows()
-    response = StreamingHttpResponse(_chunks(rows), content_type="application/x-ndjson")
+    response = StreamingHttpResponse(_ndjson_chunks(rows), content_type="application/x-ndjson")
     return as_download(response, "audit.ndjson")
 
 
-async def _chunks(rows: QuerySet[AuditRow]) -> AsyncIterator[str]:
+async def _ndjson_chunks(rows: QuerySet[AuditRow]) -> AsyncIterator[str]:
     """Read each chunk with a separate query, so that a slow download keeps no cursor open."""
     remaining = rows
     while chunk := [row async for row in remaining[:EXPORT_CHUNK_ROWS]]:
-        yield "".join(map(_line, chunk))
+        yield "".join(map(_ndjson_line, chunk))
         remaining = rows.filter(id__lt=chunk[-1].id)
 
 
-def _line(row: AuditRow) -> str:
+def _ndjson_line(row: AuditRow) -> str:
     fields = {
         "id": row.pk,
         "at": row.at.isoformat(),

@@ -11,7 +11,7 @@ from console.web.forms import Form
 UNITS = {"minutes": 1, "hours": 60, "days": 24 * 60}
 EVERY_MINUTES_MAX = 366 * 24 * 60
 COUNT_MAX = 10_000
-NEEDS_USER = "This needs a stored etcd user. Add one to this connection."
+NEEDS_USER = "Automatic backups need a stored etcd user. Add one to this connection."
 
 
 class ScheduleForm(Form):
@@ -55,6 +55,6 @@ class _NameForm(Form):
 
 
 def file_name_of(request: Any) -> str:
-    """The name of the backup in a posted form or else in the URL; empty if there is none."""
+    """Return the snapshot's file name from the posted form or the URL, or "" if neither has it."""
     name: str = _NameForm.posted(request)["file"].value() or request.GET.get("file", "")
     return name

@@ -51,7 +51,7 @@ def browse(request: ConsoleRequest) -> HttpResponse:
     try:
         path = file_of(request.cluster, name)
         if request.method == "POST":
-            return _open(request, name)
+            return _start_indexing(request, name)
         prefix_text = request.GET.get("prefix", "")
         prefix = bytes_of(prefix_text)
         after = bytes_of(request.GET.get("after", ""))
@@ -85,7 +85,7 @@ def browse(request: ConsoleRequest) -> HttpResponse:
     return render(request, "backups/backup.html", context)
 
 
-def _open(request: ConsoleRequest, name: str) -> HttpResponse:
+def _start_indexing(request: ConsoleRequest, name: str) -> HttpResponse:
     try:
         job = worker.create(request, Job.Kind.OPEN, open_backup.stages(name))
     except worker.Busy:
@@ -122,7 +122,9 @@ def snapshot_key(request: WriteRequest) -> HttpResponse:
     operation = f"Reading the key {show(key)}"
     with attempt(operation, **page_context("snapshots")):
         if request.method == "POST":
-            return _put(request, saved, SeenForm.posted(request).checked()["base"], name, context)
+            return _restore_key(
+                request, saved, SeenForm.posted(request).checked()["base"], name, context
+            )
         return _render_preview(request, saved, context)
 
 
@@ -148,7 +150,7 @@ def _render_preview(
     return render(request, "backups/backup_key.html", context, status=status)
 
 
-def _put(
+def _restore_key(
     request: WriteRequest, saved: Key, base: int, file: str, context: dict[str, Any]
 ) -> HttpResponse:
     put = restoring_put(request, saved, base)

@@ -38,14 +38,14 @@ LEVELS = {"verified": "ok", "failed": "danger", "writing": "info", "removed": ""
 
 @allow(Role.OPERATOR, all_keys=True)
 def snapshots(request: ConsoleRequest) -> HttpResponse:
-    return _page(request)
+    return _render_page(request)
 
 
-def _page(request: ConsoleRequest, **rejected: Form) -> HttpResponse:
-    """Render the page. `rejected` passes an invalid form by name, such as `schedule_form=form`."""
+def _render_page(request: ConsoleRequest, **invalid_forms: Form) -> HttpResponse:
+    """Render the page. To show a form's errors, pass the form by name: `schedule_form=form`."""
     continuous = backup_state(request.cluster)
     schedule = _schedule(request)
-    initial = _fields(schedule, continuous.setting)
+    initial = _initial_form_values(schedule, continuous.setting)
     health = sampler.poll(request.cluster).health
     rows = request.cluster.snapshots.all()[:SNAPSHOTS_SHOWN]
     running = Job.objects.filter(
@@ -69,15 +69,18 @@ def _page(request: ConsoleRequest, **rejected: Form) -> HttpResponse:
         "upload_days": uploads.KEPT.days,
         "sources": [row.member for row in health.rows if row.member.reached_at],
         "chosen": member,
-        "last": _verified(request).first(),
+        "last": _verified_snapshots(request).first(),
         "command": command,
     }
     return render(
-        request, "backups/snapshots.html", context | rejected, status=422 if rejected else 200
+        request,
+        "backups/snapshots.html",
+        context | invalid_forms,
+        status=422 if invalid_forms else 200,
     )
 
 
-def _verified(request: ConsoleRequest) -> QuerySet[Snapshot]:
+def _verified_snapshots(request: ConsoleRequest) -> QuerySet[Snapshot]:
     return Snapshot.objects.filter(cluster=request.cluster, state=Snapshot.State.VERIFIED)
 
 
@@ -113,7 +116,9 @@ def _schedule(request: ConsoleRequest) -> SnapshotSchedule:
     return schedule or SnapshotSchedule(cluster=request.cluster)
 
 
-def _fields(schedule: SnapshotSchedule, continuous: ContinuousBackup) -> dict[str, Any]:
+def _initial_form_values(
+    schedule: SnapshotSchedule, continuous: ContinuousBackup
+) -> dict[str, Any]:
     every = schedule.every_minutes
     unit = next(u for u in ("days", "hours", "minutes") if every % UNITS[u] == 0)
     return {
@@ -132,7 +137,7 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
     """Save the snapshot schedule. This changes only the console's settings."""
     form = ScheduleForm.posted(request)
     if not form.is_valid():
-        return _page(request, schedule_form=form)
+        return _render_page(request, schedule_form=form)
     fields = form.cleaned_data
     every = fields["every_minutes"]
     count = fields["keep_count"]
@@ -164,10 +169,10 @@ def schedule_snapshots(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.OPERATOR, "POST", all_keys=True)
 def continuous_backup(request: ConsoleRequest) -> HttpResponse:
-    """Save the settings of the continuous backup; jobs/backups/continuous.py follows them."""
+    """Save the settings of the continuous backup; jobs/backups/continuous.py applies them."""
     form = ContinuousForm.posted(request)
     if not form.is_valid():
-        return _page(request, continuous_form=form)
+        return _render_page(request, continuous_form=form)
     is_on = form.cleaned_data["is_continuous"]
     days = form.cleaned_data["days"]
     values = {"is_on": is_on, "keep_days": days, "error": ""}
@@ -181,7 +186,7 @@ def continuous_backup(request: ConsoleRequest) -> HttpResponse:
 def _next_due(request: ConsoleRequest, every_minutes: int) -> datetime:
     """Return when the next snapshot is due: one interval after the last successful one, or now if
     that time has passed or there is no snapshot."""
-    last = _verified(request).first()
+    last = _verified_snapshots(request).first()
     due = last.taken_at + timedelta(minutes=every_minutes) if last else now()
     return max(due, now())
 

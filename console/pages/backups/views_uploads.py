@@ -1,4 +1,4 @@
-"""Uploads a backup from the user's machine, opens and deletes it."""
+"""Views that upload a snapshot from the user's machine, and delete an uploaded snapshot."""
 
 from __future__ import annotations
 

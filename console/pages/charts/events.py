@@ -12,16 +12,18 @@ from console.domain.charts.series import SlotSample, Span, runs
 from console.models import Alert, AuditRow, Cluster, LeaderChange
 
 EVENTS_MAX = 60
-"""The most events of each kind; the newest are kept."""
-MAINTENANCE = (
+"""The maximum number of events of each kind. The newest events are kept."""
+MAINTENANCE_FILTER = (
     Q(action__in=("compact", "disarm alarm", "move leader")) | Q(action__contains=" member")
 ) & Q(outcome__in=(AuditRow.Outcome.DONE, AuditRow.Outcome.SENT))
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A moment or a period, in Unix seconds. `kind` is danger or warn for a problem, info for
-    maintenance, leader, or gap for a time without samples."""
+    """A moment or a period that is marked on the charts. `first` and `until` are Unix times.
+
+    `kind` is "danger" or "warn" for a problem, "info" for maintenance, "leader" for a leader
+    change, and "gap" for a period without samples."""
 
     first: int
     until: int
@@ -74,7 +76,7 @@ def sample_events(samples: Sequence[SlotSample], span: Span, alerts: list[Event]
 def change_events(cluster: Cluster, span: Span) -> list[Event]:
     """The maintenance that was done through the console, and the leader changes."""
     period = _time(span.first), _time(span.until)
-    rows = AuditRow.objects.filter(MAINTENANCE, cluster=cluster, at__range=period)
+    rows = AuditRow.objects.filter(MAINTENANCE_FILTER, cluster=cluster, at__range=period)
     changes = LeaderChange.objects.filter(cluster=cluster, second__range=(span.first, span.until))
     events = []
     for row in rows[:EVENTS_MAX]:

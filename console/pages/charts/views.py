@@ -47,8 +47,10 @@ DEFAULT_SPAN = "1h"
 TABLE_ROWS = 12
 UNIX_SECONDS_MAX = 2**33
 OVERVIEW_CHARTS = 3
-"""The overview has room for one row of charts."""
-SLOW = {name: (("Slow if sustained", 1000 * limit),) for name, limit in SLOW_SECONDS.items()}
+"""The number of charts on the overview page, which has room for one row."""
+SLOW_THRESHOLDS = {
+    name: (("Slow if sustained", 1000 * limit),) for name, limit in SLOW_SECONDS.items()
+}
 
 
 class PeriodForm(Form):
@@ -176,20 +178,20 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
 
 def _span_of(cluster: Cluster, first: int, until: int, *, now: int, is_zoomed: bool) -> Span:
     """Divide a period into time slots. Unless the user has zoomed, start at the oldest sample."""
-    oldest = _rows(cluster).filter(second__gte=first).aggregate(at=Min("second"))["at"]
+    oldest = _sample_rows(cluster).filter(second__gte=first).aggregate(at=Min("second"))["at"]
     is_coarse = max(first, oldest or 0) < now - FINE_KEPT_SECONDS
     slot_seconds_min = COARSE_SECONDS if is_coarse else 0
     return series.fitted_span(first, until, None if is_zoomed else oldest, slot_seconds_min)
 
 
-def _rows(cluster: Cluster) -> QuerySet[Sample]:
+def _sample_rows(cluster: Cluster) -> QuerySet[Sample]:
     # The condition on `grain_seconds` lets the query use the index.
     return Sample.objects.filter(cluster=cluster, grain_seconds__in=(FINE_SECONDS, COARSE_SECONDS))
 
 
 def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
     """Return the worst values of each member in each time slot."""
-    rows = _rows(cluster).filter(second__gte=span.first, second__lt=span.until)
+    rows = _sample_rows(cluster).filter(second__gte=span.first, second__lt=span.until)
     return [
         SlotSample(
             second=row["slot"] * span.slot_seconds,
@@ -210,17 +212,27 @@ def charts_of(slot_samples: list[SlotSample], span: Span, size: Line, quota: int
         "In use", slot_samples, span, lambda sample: sample.db_in_use_bytes
     )
     revisions = series.over_members("Revisions", slot_samples, span, lambda sample: sample.revision)
-    full = ("Almost full", QUOTA_SHARE_MAX * quota), ("Quota", quota)
+    quota_thresholds = ("Almost full", QUOTA_SHARE_MAX * quota), ("Quota", quota)
     free = series.by_member(slot_samples, span, series.free_percent)
     return [
         Chart("Requests per second", "", by_member("requests_per_second")),
-        Chart("Log writes (fsync, 99th percentile)", "ms", by_member("fsync_ms"), SLOW["fsync"]),
-        Chart("Largest database", "bytes", [size, in_use], full),
+        Chart(
+            "Log writes (fsync, 99th percentile)",
+            "ms",
+            by_member("fsync_ms"),
+            SLOW_THRESHOLDS["fsync"],
+        ),
+        Chart("Largest database", "bytes", [size, in_use], quota_thresholds),
         Chart("Reachable members", "", [series.answering("Members", slot_samples, span)]),
         Chart("Revisions per second", "", [series.rate(revisions, span.slot_seconds)]),
         Chart("Apply lag (entries)", "", by_member("applied_lag")),
         Chart("Round trip from the console", "ms", by_member("round_trip_ms")),
-        Chart("Database commits (99th percentile)", "ms", by_member("commit_ms"), SLOW["commit"]),
+        Chart(
+            "Database commits (99th percentile)",
+            "ms",
+            by_member("commit_ms"),
+            SLOW_THRESHOLDS["commit"],
+        ),
         Chart("Request apply time (99th percentile)", "ms", by_member("apply_ms")),
         Chart("Free pages in the file", "%", free, (("Fragmented", 100 * FREE_SHARE_MAX),)),
     ]
@@ -241,7 +253,7 @@ def member_charts(slot_samples: list[SlotSample], span: Span) -> list[Chart]:
         Chart("Requests and errors per second", "", requests),
         Chart("Request latency (99th percentile)", "ms", durations),
         Chart("Disk syncs (99th percentile)", "ms", syncs),
-        Chart("Round trips to peers (99th percentile)", "ms", peers, SLOW["network"]),
+        Chart("Round trips to peers (99th percentile)", "ms", peers, SLOW_THRESHOLDS["network"]),
         Chart("Processor", "%", [line("Share of one core", "cpu_percent")]),
         Chart("Memory", "bytes", [line("Resident", "memory_bytes")]),
         Chart("Watchers", "", [line("Watchers", "watchers")]),

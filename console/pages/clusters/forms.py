@@ -86,8 +86,8 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
         return "\n".join(dict.fromkeys(checked))
 
     def clean_colour(self) -> str:
-        usual = ENVIRONMENT_COLOURS.get(self.cleaned_data.get("environment", ""), "teal")
-        return self.cleaned_data["colour"] or usual
+        default_colour = ENVIRONMENT_COLOURS.get(self.cleaned_data.get("environment", ""), "teal")
+        return self.cleaned_data["colour"] or default_colour
 
     def clean_name(self) -> str:
         """Reject names with invisible or misleading characters, because users type the name to
@@ -114,7 +114,7 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
                 " can't be reused after the endpoints or TLS settings change. If the console"
                 " generated it, first set a new one under Access, or enter another user.",
             )
-        if bool(data.get("tls_certificate")) != self._has_key(data):
+        if bool(data.get("tls_certificate")) != self._has_tls_key(data):
             self.add_error("tls_certificate", "Enter both the client certificate and its key.")
         for name in ("tls_ca", "tls_certificate"):
             if "PRIVATE KEY-----" in data.get(name, ""):
@@ -137,7 +137,7 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
             for name in ("tls_ca", "tls_server_name")
         )
 
-    def _has_key(self, data: dict[str, Any]) -> bool:
+    def _has_tls_key(self, data: dict[str, Any]) -> bool:
         stored = self.instance.tls_key_encrypted and not data.get("forget_secrets")
         return bool(data.get("tls_key") or stored)
 
@@ -151,8 +151,8 @@ class ClusterForm(Form, forms.ModelForm):  # type: ignore[type-arg]  # not gener
     def unsaved_cluster(self) -> Cluster:
         """Return the connection with the entered settings, without saving it."""
         cluster = super().save(commit=False)
-        is_moved = set(cluster.endpoint_list).isdisjoint(self._stored.endpoint_list)
-        if is_moved or self.cleaned_data["is_replaced"]:
+        are_all_endpoints_new = set(cluster.endpoint_list).isdisjoint(self._stored.endpoint_list)
+        if are_all_endpoints_new or self.cleaned_data["is_replaced"]:
             cluster.etcd_cluster_id = ""
         if self.cleaned_data["forget_secrets"]:
             cluster.etcd_password_encrypted = cluster.tls_key_encrypted = ""

@@ -70,14 +70,14 @@ def new_cluster(request: HttpRequest) -> HttpResponse:
         )
         messages.success(request, f"Connection {cluster.name} was added.")
         return redirect("overview", cluster.slug)
-    return _form(request, form, None)
+    return _render_form(request, form, None)
 
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
 def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
     existing = get_object_or_404(Cluster, slug=slug)
     initial = {}
-    if request.method == "GET" and "members" in request.GET:  # "Use all members"
+    if request.method == "GET" and "members" in request.GET:  # the link "Use all members"
         if existing.asks_sign_in:
             existing.credentials = recall(request.session, existing)
         initial["endpoints"] = "\n".join([*existing.endpoint_list, *endpoints_to_add(existing)])
@@ -96,7 +96,7 @@ def edit_cluster(request: HttpRequest, slug: str) -> HttpResponse:
         )
         messages.success(request, f"Connection {cluster.name} was saved.")
         return redirect(next_path(request) or "clusters")
-    return _form(request, form, Cluster.objects.get(pk=existing.pk))
+    return _render_form(request, form, Cluster.objects.get(pk=existing.pk))
 
 
 @allow(Who.CONSOLE_ADMIN, "GET", "POST")
@@ -140,10 +140,10 @@ def _test_connection(
         )
     if is_fragment:
         return render(request, "clusters/_probe.html", result)
-    return _form(request, form, cluster, {**result, "is_page": True})
+    return _render_form(request, form, cluster, {**result, "is_page": True})
 
 
-def _form(
+def _render_form(
     request: HttpRequest,
     form: ClusterForm,
     cluster: Cluster | None,

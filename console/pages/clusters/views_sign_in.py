@@ -27,7 +27,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
         return redirect("overview", cluster.slug)
     form = EtcdSignInForm.posted(request)
     if not form.is_valid():
-        return _form(form, next_url, "", form.status)
+        return _render_form(form, next_url, "", form.status)
     name = form.cleaned_data["user"]
     # Throttle attempts, so that the console can't be used to guess passwords. They are counted per
     # console account, so that one account can't lock out the others.
@@ -36,7 +36,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
             f"etcd:{cluster.pk}:{name}"[:150], f"account:{request.user.pk}", is_known=True
         )
     except sign_in_attempts.TooManyAttempts as error:
-        return _form(form, next_url, str(error), 429)
+        return _render_form(form, next_url, str(error), 429)
     credentials = PersonalCredentials(name, form.cleaned_data["password"])
     cluster.credentials = credentials
     try:
@@ -47,7 +47,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
     except ClusterError as error:
         note(request, "sign in to etcd", name, outcome=Outcome.REFUSED, cluster=cluster)
         text = f"{cluster.name} rejected the sign-in: {error.message.removeprefix('etcdserver: ')}."
-        return _form(form, next_url, text, 401)
+        return _render_form(form, next_url, text, 401)
     attempt.succeeded()
     remember(request.session, cluster, credentials)
     # The new credentials replace any that were saved for this account.
@@ -56,7 +56,7 @@ def etcd_sign_in(request: ConsoleRequest) -> HttpResponse:
     return redirect(next_url) if next_url else redirect("keys", cluster.slug)
 
 
-def _form(form: EtcdSignInForm, next_url: str, error: str, status: int) -> HttpResponse:
+def _render_form(form: EtcdSignInForm, next_url: str, error: str, status: int) -> HttpResponse:
     request = form.request
     context = {
         "title": f"Sign in to {request.cluster.name}",

@@ -1,4 +1,4 @@
-"""The list of guides, and one guide."""
+"""Views that list the guides and render a guide's Markdown as HTML."""
 
 from __future__ import annotations
 
@@ -58,9 +58,9 @@ def to_html(text: str) -> SafeString:
         if token.type == "th_open" and not following.content:
             token.attrSet("aria-hidden", "true")
         if token.children:
-            token.children = list(_with_console_addresses(token.children))
+            token.children = list(_with_console_urls(token.children))
     html: str = markdown.renderer.render(tokens, markdown.options, {})
-    # Wide tables and examples scroll, also with the keyboard.
+    # Let wide tables and examples scroll. `tabindex` allows scrolling with the keyboard.
     return mark_safe(
         html.replace("<pre>", '<pre class="panel scroll" tabindex="0">')
         .replace("<table>", '<div class="panel scroll" tabindex="0"><table>')
@@ -68,7 +68,7 @@ def to_html(text: str) -> SafeString:
     )
 
 
-def _with_console_addresses(tokens: Sequence[Token]) -> Iterator[Token]:
+def _with_console_urls(tokens: Sequence[Token]) -> Iterator[Token]:
     """Point links and images to the console's URLs.
 
     A link to a file that isn't installed becomes plain text."""
@@ -77,13 +77,14 @@ def _with_console_addresses(tokens: Sequence[Token]) -> Iterator[Token]:
         if token.type == "image":
             token.attrSet("src", static(f"guides/{PurePosixPath(str(token.attrs['src'])).name}"))
         elif token.type == "link_open":
-            address = _address(str(token.attrs["href"]))
+            address = _console_url(str(token.attrs["href"]))
             token.attrSet("href", address)
         if address or token.tag != "a":
             yield token
 
 
-def _address(target: str) -> str:
+def _console_url(target: str) -> str:
+    """Return the URL for a link in a guide, or "" if the linked file isn't installed."""
     parts = urlsplit(target)
     if parts.scheme or not parts.path:
         return target

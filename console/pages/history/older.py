@@ -17,8 +17,10 @@ from console.web.key_urls import Pairs, pairs_url
 
 @dataclass(frozen=True, slots=True)
 class OlderSearch:
-    """A search of the revisions up to `unread`. `fields` are the parameters of its next request,
-    and `percent` is the share of the history that is newer."""
+    """The state of a search that goes backwards through the older history.
+
+    `unread` is the newest revision that hasn't been searched yet, and `percent` is the share of the
+    history after it. `fields` are the query parameters of the next request."""
 
     unread: int
     percent: int
@@ -28,17 +30,17 @@ class OlderSearch:
     delays_writes: bool
 
 
-def is_asked(request: ConsoleRequest) -> bool:
+def wants_older_history(request: ConsoleRequest) -> bool:
     """Whether the request asks for a search of the older history."""
     return "older" in request.GET
 
 
 def replay_from(request: ConsoleRequest, newest: int, compacted: int) -> int:
     """The oldest revision that this request may replay."""
-    return 1 if is_asked(request) else request.reader.recent_start(newest, compacted)
+    return 1 if wants_older_history(request) else request.reader.recent_start(newest, compacted)
 
 
-def address_of(request: ConsoleRequest, *without: str) -> Pairs:
+def query_pairs(request: ConsoleRequest, *without: str) -> Pairs:
     """The request's parameters, except empty ones and the names in `without`."""
     pairs = [(name, text) for name, texts in request.GET.lists() for text in texts]
     return [(name, text) for name, text in pairs if text and name not in without]
@@ -53,17 +55,22 @@ def older_search(
     has_found: bool,
     size: int = 1,
 ) -> OlderSearch:
-    """Describe the next step, which begins by reading `size` revisions up to `unread`."""
-    fields = [*address_of(request, "at", "older", "a", "b"), ("at", str(unread))]
+    """Return the state of the search through older history, for history/_older.html.
+
+    The next request starts at the revision `unread` and searches backwards, `size` revisions at
+    first. `has_found` means that this request has found a change, which pauses the search."""
+    fields = [*query_pairs(request, "at", "older", "a", "b"), ("at", str(unread))]
     has_advanced = request.GET.get("at") != str(unread)
     delays_writes = request.reader.replay_delays_writes()
-    starts_unasked = not delays_writes and "at" not in request.GET and unread < newest
-    is_running = (is_asked(request) or starts_unasked) and has_advanced and not has_found
+    starts_automatically = not delays_writes and "at" not in request.GET and unread < newest
+    is_running = (
+        (wants_older_history(request) or starts_automatically) and has_advanced and not has_found
+    )
     return OlderSearch(
         unread=unread,
         percent=100 * (newest - unread) // max(1, newest - compacted),
         fields=[*fields, ("older", str(size))],
-        cancel_url=pairs_url(request.path, fields if is_running else address_of(request, "older")),
+        cancel_url=pairs_url(request.path, fields if is_running else query_pairs(request, "older")),
         is_running=is_running,
         delays_writes=delays_writes,
     )

@@ -17,7 +17,7 @@ from console.domain.history.versions import window
 from console.models import Cluster
 from console.monitoring.authors import changes_of
 from console.monitoring.time_lookup import revision_bounds
-from console.pages.history.older import address_of, is_asked, older_search
+from console.pages.history.older import older_search, query_pairs, wants_older_history
 from console.web.access import ConsoleRequest
 from console.web.change_filter import ChangeFilter
 from console.web.change_rows import Row
@@ -28,7 +28,8 @@ from kvserver.client.key_ranges import KeyRange, after
 
 ROWS_MAX = 40
 FOLDED_ROWS_MAX = 200
-"""A page reaches past the heartbeats only if it has a row for each key that sends them."""
+"""The row limit if repeated changes of a key share a row. It is higher than `ROWS_MAX`, because
+keys that change all the time (heartbeats) would otherwise fill the page and hide rare changes."""
 FIRST_WRITE_REVISION = 2
 FILTERS = ("text", "author", "since", "until", "hide", "hide_prefix")
 PERIODS = (
@@ -40,7 +41,9 @@ PERIODS = (
 
 
 def rows_of(cluster: Cluster, entries: Iterable[TimelineEntry], **options: object) -> list[Row]:
-    """Return a row for each entry, without its changed lines. `options` go into `restore_url`."""
+    """Return a table row without a diff for each entry.
+
+    `options` become query parameters of each row's `restore_url`."""
     return _rows(cluster, [Fold(entry, {}, entry.revision) for entry in entries], **options)
 
 
@@ -76,10 +79,10 @@ def timeline(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str
             break
     rows = _rows(request.cluster, sorted(folded.rows, key=lambda row: row.has_only_heartbeats))
     authors.update(row.change.author for row in rows)
-    any_time = address_of(request, "since", "until", "at", "older")
+    any_time = query_pairs(request, "since", "until", "at", "older")
     return {
         **search.context(has_found=bool(rows)),
-        **change_filter.context(request.path, address_of(request)),
+        **change_filter.context(request.path, query_pairs(request)),
         "rows": rows,
         "authors": sorted(authors - {""}),
         "has_unknown_authors": "" in authors,
@@ -107,7 +110,7 @@ class Search:
         self._compacted = compacted
         self._is_approximate = any(bounds and not bounds.is_exact for bounds in (since, until))
         self._first = max(since.first if since else 0, compacted + 1, FIRST_WRITE_REVISION)
-        self._recent = request.reader.recent_start(newest, compacted)
+        self._recent_start = request.reader.recent_start(newest, compacted)
         self._last = min(until.last if until else newest, position or newest, newest)
         self._size = number_of(request.GET.get("older", ""))
         self.unread = self._last
@@ -115,7 +118,11 @@ class Search:
 
     def batches(self, shows: Callable[[bytes], bool] = bool) -> Iterator[list[TimelineEntry]]:
         """Yield the entries for the keys that `shows` accepts, newest first."""
-        first = self._first if is_asked(self._request) else max(self._first, self._recent)
+        first = (
+            self._first
+            if wants_older_history(self._request)
+            else max(self._first, self._recent_start)
+        )
         reader = self._request.reader
         for part in windows(
             reader, self._keys, first=first, last=self._last, size=self._size, shows=shows
@@ -129,7 +136,7 @@ class Search:
         request = self._request
         newest = self.newest
         compacted = self._compacted
-        address = address_of(request, "at", "older")
+        address = query_pairs(request, "at", "older")
         has_more = self.unread >= self._first
         context: dict[str, Any] = {
             "is_approximate": self._is_approximate,
@@ -141,12 +148,14 @@ class Search:
             "command": etcdctl_for(request.cluster).watch(self._keys, min(self.unread + 1, newest)),
         }
         continues_automatically = not has_found and not request.reader.replay_delays_writes()
-        if has_more and self.unread >= self._recent and not continues_automatically:
+        if has_more and self.unread >= self._recent_start and not continues_automatically:
             context["earlier_url"] = pairs_url(request.path, [*address, ("at", str(self.unread))])
         elif has_more:
-            recent_count = newest - self._recent + 1
+            recent_count = newest - self._recent_start + 1
             is_shortened = recent_count not in REVISION_LIMITS
-            context["stops_at_large_change"] = is_shortened and self.unread == self._recent - 1
+            context["stops_at_large_change"] = (
+                is_shortened and self.unread == self._recent_start - 1
+            )
             context["older"] = older_search(
                 request, self.unread, newest, compacted, has_found=has_found, size=self._size
             )

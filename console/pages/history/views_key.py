@@ -13,7 +13,7 @@ from console.domain.history.versions import Version, versions, window
 from console.domain.roles import Role
 from console.domain.values.diff import compare_bytes
 from console.monitoring.authors import changes_of
-from console.pages.history.older import is_asked, older_search, replay_from
+from console.pages.history.older import older_search, replay_from, wants_older_history
 from console.pages.keys.context import key_tab_context
 from console.web.access import ConsoleRequest, allow
 from console.web.errors import attempt
@@ -21,7 +21,7 @@ from console.web.key_urls import key_of, key_url, number_of
 from kvserver.client.key_ranges import one_key
 
 SEARCH_REVISIONS_MIN = 50_000
-"""The first step of a search for a deletion. Each further step doubles the searched revisions."""
+"""How many revisions the search for a key's deletion reads first. Each step doubles the total."""
 
 
 @allow(Role.VIEWER)
@@ -45,7 +45,7 @@ def _history(request: ConsoleRequest, name: bytes) -> dict[str, Any]:
     position = number_of(request.GET.get("at", ""))
     until = min(position or newest, newest)
     start = max(replay_from(request, newest, compacted), newest - SEARCH_REVISIONS_MIN)
-    if is_asked(request):
+    if wants_older_history(request):
         start = until - max(SEARCH_REVISIONS_MIN, newest - until)
     page = request.reader.versions(name, until=until, compacted=compacted, replay_from=start)
     context: dict[str, Any] = {

@@ -56,7 +56,7 @@ def history(request: ConsoleRequest) -> HttpResponse:
     page |= {"prefix": prefix, "range": keys}
     if request.htmx.target == "last-deletions":
         return _last_deletions(request, keys)
-    read = _deleted if shows == "deleted" else timeline
+    read = _deleted_keys_context if shows == "deleted" else timeline
     try:
         sampler.check_quorum(request.cluster)
         context = read(request, keys, position)
@@ -105,7 +105,7 @@ class DeletedKey:
         return self.deleted_at - 1
 
 
-def _deleted(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
+def _deleted_keys_context(request: ConsoleRequest, keys: KeyRange, position: int) -> dict[str, Any]:
     """Return the template context that lists the keys deleted up to revision `position`."""
     search = Search(request, keys, position)
     deleted: dict[bytes, Event] = {}

@@ -30,7 +30,7 @@ def view_options_context(view_options: ViewOptions) -> dict[str, Any]:
 
 
 def usual_options(request: ConsoleRequest) -> ViewOptions:
-    """The default options, with the separator that this session chose last for the cluster."""
+    """Return the default view options, with the folder separator that the user chose last."""
     return ViewOptions.from_query({"sep": request.session.get(f"sep:{request.cluster.pk}", "")})
 
 
@@ -62,7 +62,7 @@ def key_context(name: bytes, view_options: ViewOptions = PLAIN) -> dict[str, Any
 
 
 def key_tab_context(request: ConsoleRequest, name: bytes, tab: str) -> dict[str, Any]:
-    """Return the template context of a key's tab that is shown next to the tree."""
+    """Return the template context for one tab of a key's page, such as its history."""
     options = usual_options(request)
     page = key_context(name, options)
     return page | {"tab": tab, "tree_url": tree_url(request.cluster, options, page["folder"], name)}

@@ -53,7 +53,7 @@ class LeaseChoiceForm(SeenForm):
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """A valid `DraftForm`."""
+    """A new or edited key that isn't written yet: the cleaned input of a `DraftForm`."""
 
     key: bytes
     value: bytes
@@ -72,12 +72,13 @@ class Draft:
 
 
 class DraftForm(LeaseChoiceForm):
-    """A new or edited key. `key` is the name of an existing key, which can't be changed."""
+    """Creates or edits a key. To edit, pass the existing `key`; its name can't be changed."""
 
     key = KeyField(help_text=KEY_HELP, error_messages={"required": "Enter a key."})
     value = forms.Field(required=False)
     line_endings = forms.CharField(required=False)
-    """Empty if the value had no CRLF. Otherwise "crlf" or "lf", or "mixed" until one is chosen."""
+    """The line endings to save: "crlf" or "lf". The field is empty if the stored value has no CRLF.
+    It is "mixed" if the value has both kinds and the user hasn't chosen yet."""
     held_lease = LeaseField(required=False, widget=forms.HiddenInput)
     """The key's lease when the edit began."""
     draft_name = forms.CharField(required=False, strip=False, widget=forms.HiddenInput)
@@ -140,6 +141,8 @@ class CopyForm(LeaseChoiceForm):
 
 
 class RestoreForm(SeenForm):
-    """`lease` is "keep" (the key's current lease), "old" (the old version's) or "none"."""
+    """Restores an old version of a key.
+
+    `lease` is "keep" (the key's current lease), "old" (the old version's lease) or "none"."""
 
     lease = forms.CharField(required=False)

@@ -82,7 +82,9 @@ def read_tree(
         above = []
         for path in shown:
             parent = base_of(path[:-1], view_options.separator)
-            count = _count(reader, path, branch, deadline, is_level=path == prefix and not start)
+            count = _count_keys(
+                reader, path, branch, deadline, is_counted_by_branch=path == prefix and not start
+            )
             above.append(Node(path, path[len(parent) :], is_folder=True, count=count))
     except ClusterError as error:
         return Tree((), 0, None, failure=error)
@@ -101,13 +103,11 @@ def read_tree(
     return Tree(tuple(above), len(parents) - len(shown), replace(branch, nodes=nodes), rest_url)
 
 
-def _count(
-    reader: Reader, path: bytes, branch: Branch, deadline: float, *, is_level: bool
+def _count_keys(
+    reader: Reader, path: bytes, branch: Branch, deadline: float, *, is_counted_by_branch: bool
 ) -> int | None:
-    """Return the number of keys in a folder, or None after the deadline.
-
-    `is_level` means that `branch` has already counted this folder."""
-    if is_level:
+    """Return the number of keys in the folder `path`, or None if there is no time to count them."""
+    if is_counted_by_branch:
         return branch.total
     if time.monotonic() > deadline:
         return None

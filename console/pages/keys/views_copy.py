@@ -50,7 +50,7 @@ def _copy(request: WriteRequest, *, is_rename: bool) -> HttpResponse:
         if not form.is_valid():
             return render(request, "keys/copy.html", page, status=form.status)
         if not form.cleaned_data["base"]:
-            return plain(request, "This form is incomplete", "The revision is missing.", 400)
+            return plain(request, "This form is incomplete", "Reload the page and try again.", 400)
         return _apply(request, original, form.cleaned_data, page)
     except ClusterError as error:
         if error.code == "NOT_FOUND" and form["choice"].value() == "attach":  # spec/kv.md P2

@@ -33,8 +33,8 @@ from console.web.visits import FAVOURITES_MAX, can_store, is_favourite, remember
 def key(request: ConsoleRequest) -> HttpResponse:
     name = key_of(request)
     view_options = ViewOptions.from_query(request.GET)
-    if moved := keep_separator(request, view_options):
-        return moved
+    if redirection := keep_separator(request, view_options):
+        return redirection
     page = key_context(name, view_options)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     error_context = {**page, "newest_url": key_url(request.cluster, name)}

@@ -51,9 +51,9 @@ def keys(request: ConsoleRequest) -> HttpResponse:
             "view_options": PLAIN,
             "range": EVERYTHING,
         }
-        return render(request, "keys/list.html", context, status=_status(request, 400))
-    if moved := keep_separator(request, view_options):
-        return moved
+        return render(request, "keys/list.html", context, status=_error_status(request, 400))
+    if redirection := keep_separator(request, view_options):
+        return redirection
     common |= _prefix_context(request, view_options, prefix, page)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     try:
@@ -66,7 +66,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
             )
         listing = reader.keys(page)
         if common["is_by_change"]:
-            listing = _changed_last(reader, page, listing)
+            listing = _recently_changed(reader, page, listing)
     except Denied as error:
         roots = roots_within(request.reader, page.range)
         context = {**common, "denied": error, "shows": "list", "roots": roots}
@@ -76,7 +76,7 @@ def keys(request: ConsoleRequest) -> HttpResponse:
         if roots:
             context |= _tree_context(request, view_options, prefix, start, page.revision)
         # If the user may only read some ranges, they are listed as starting points.
-        status = 200 if roots and not prefix else _status(request, 403)
+        status = 200 if roots and not prefix else _error_status(request, 403)
         return render(request, "keys/list.html", context, status=status)
     except ClusterError as error:
         operation = f"Reading a page of {PAGE_KEYS} keys"
@@ -133,14 +133,14 @@ def _tree_context(
     return {"tree": read_tree(reader, view_options, prefix, start=start, pin=pin)}
 
 
-def _changed_last(reader: Reader, page: Page, listing: Listing) -> Listing:
+def _recently_changed(reader: Reader, page: Page, listing: Listing) -> Listing:
     """Return the listing with the most recently changed keys of the range, newest first."""
     newest = reader.changed_last(page.range, PAGE_KEYS)
     with_values = reader.keys_at([key.key for key in newest], listing.revision) if newest else []
     return replace(listing, keys=tuple(key for key in with_values if key), has_more=False)
 
 
-def _status(request: ConsoleRequest, status: int) -> int:
+def _error_status(request: ConsoleRequest, status: int) -> int:
     """Return the HTTP error `status`, but 200 for htmx requests. The browser then shows the error
     next to the tree."""
     return 200 if request.htmx else status

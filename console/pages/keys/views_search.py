@@ -35,7 +35,8 @@ def search(request: ConsoleRequest) -> HttpResponse:
     is_typing = request.htmx.trigger == "search-text"
     response = _search(request, is_typing)
     if is_typing and request.path not in (request.htmx.current_url or ""):
-        push_url(response, request.get_full_path())  # Back leads to the page before the search
+        # Add a browser history entry, so that Back returns to the page before the search.
+        push_url(response, request.get_full_path())
     return response
 
 
@@ -65,17 +66,17 @@ def _search(request: ConsoleRequest, is_typing: bool) -> HttpResponse:
         "folder": folder,
         "tree_url": tree_url(request.cluster, view_options, folder),
     }
-    # Reading all values is costly and audited, so it waits for Enter.
+    # Search values only after the user presses Enter, because that search is costly and audited.
     if not page["needle_text"] or (in_values and is_typing):
         return render(request, "keys/search.html", page)
     if in_values:
-        _audit(request, page["range"], wanted.needle)
+        _audit_value_search(request, page["range"], wanted.needle)
     operation = f"Searching the keys {show(prefix)} after {wanted.progress.scanned} of them"
     newest_url = list_url(request.cluster, prefix, view_options=view_options.at(0))
     with attempt(operation, newest_url=newest_url, section=page["section"], crumbs=page["crumbs"]):
         step = wanted.step(request.reader, range(skip, skip + PAGE_KEYS))
         page["typed_prefix"] = _typed_prefix(request, wanted)
-    page |= _pages(request, step, skip) | {
+    page |= _pagination_context(request, step, skip) | {
         "step": step,
         "next_step_url": next_step_url(request, step),
         "changes": changes_of(request.cluster, [match.key for match in step.matches]),
@@ -100,7 +101,7 @@ def _typed_prefix(request: ConsoleRequest, wanted: Search) -> bytes:
     return b""
 
 
-def _audit(request: ConsoleRequest, keys: KeyRange, needle: Needle) -> None:
+def _audit_value_search(request: ConsoleRequest, keys: KeyRange, needle: Needle) -> None:
     """Add a search in values to the audit log, once for all its steps.
 
     Even a masked match reveals something about a secret. The search text isn't stored, because it
@@ -111,7 +112,7 @@ def _audit(request: ConsoleRequest, keys: KeyRange, needle: Needle) -> None:
         request.session["searched"] = digest
 
 
-def _pages(request: ConsoleRequest, step: SearchStep, skip: int) -> dict[str, Any]:
+def _pagination_context(request: ConsoleRequest, step: SearchStep, skip: int) -> dict[str, Any]:
     """The numbers of the matches on this page, and the URLs of the pages around it."""
     names = ("q", "prefix", "in", "case", "sep", "rev", "read")
     params = {name: request.GET[name] for name in names if request.GET.get(name)}

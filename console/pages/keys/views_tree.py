@@ -56,11 +56,10 @@ def tree(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def revisions(request: ConsoleRequest) -> HttpResponse:
-    """Return the revision of the store and of one key (0: absent), which open pages poll.
+    """Return the store's revision and one key's mod_revision, which is 0 for a missing key.
 
-    Unlike a watch, this costs the same however many keys exist or change. Revisions are text,
-    because JSON may round 64-bit numbers.
-    """
+    Open pages poll this view. Unlike a watch, a poll costs the same however many keys change. The
+    revisions are strings, because JSON parsers may round 64-bit numbers."""
     name = key_of(request)
     view_options = ViewOptions.from_query(request.GET)
     reader = request.reader.reading(is_serializable=view_options.is_serializable)

@@ -31,7 +31,7 @@ from kvserver.admin.values.secret_masks import MASK, has_secrets
 from kvserver.admin.values.value_check import Problem, check, format_of, problem_of
 from kvserver.client.txn import Put
 
-FORM = "keys/form.html"
+FORM_TEMPLATE = "keys/form.html"
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
@@ -43,16 +43,19 @@ def new_key(request: WriteRequest) -> HttpResponse:
     name = form.cleaned_data.get("key", b"") if form.is_bound else bytes_of(start)
     page["folder"] = base_of(name, usual_options(request).separator)
     if not is_valid:
-        return render(request, FORM, page, status=form.status)
+        return render(request, FORM_TEMPLATE, page, status=form.status)
     draft = form.draft()
-    problem = None if form.cleaned_data["anyway"] else _problem(draft, None)
+    problem = None if form.cleaned_data["anyway"] else _value_problem(draft, None)
     if problem:
-        return render(request, FORM, page | {"problem": problem}, status=422)
+        return render(request, FORM_TEMPLATE, page | {"problem": problem}, status=422)
     return _put(request, draft, page)
 
 
-def _problem(draft: Draft, current: Key | None) -> Problem | None:
-    """Return a problem that the user must confirm: a syntax error, or a secret's pasted mask."""
+def _value_problem(draft: Draft, current: Key | None) -> Problem | None:
+    """Return a problem that the user must confirm before the value is saved, or None.
+
+    The value may have a syntax error, or contain the dots that the console shows instead of a
+    secret."""
     old_value = current.value if current else None
     if MASK not in draft.value or MASK in (old_value or b""):
         return problem_of(draft.key, old_value, draft.text)
@@ -78,7 +81,7 @@ def edit_key(request: WriteRequest) -> HttpResponse:
     page = key_context(name, usual_options(request)) | {"is_edit": True, "form": form}
     if form.is_bound:
         if not form.is_valid() or form.cleaned_data["step"] == "edit":
-            return render(request, FORM, page, status=form.status)
+            return render(request, FORM_TEMPLATE, page, status=form.status)
         if form.cleaned_data["step"] == "put":
             return _put(request, form.draft(), page)
         return _review(request, form.draft(), page)
@@ -101,11 +104,12 @@ def edit_key(request: WriteRequest) -> HttpResponse:
         "format": format_of(name, current.value),
     }
     page["lease"] = lease_of(request, current)
-    return render(request, FORM, page)
+    return render(request, FORM_TEMPLATE, page)
 
 
 def _reveal_for_editing(request: ConsoleRequest, *versions: Key | None) -> None:
-    """Record that the editor shows a secret. It can't be edited while it is masked."""
+    """Unmask the secrets in these versions of a key for editing, and record that in the audit
+    log."""
     for version in versions:
         if version and has_secrets(version.value or b""):
             reveal(request, show(version.key), "open secret in editor")
@@ -117,14 +121,14 @@ def _review(request: ConsoleRequest, draft: Draft, page: dict[str, Any]) -> Http
         current, newest = request.reader.key(draft.key)
     current_revision = current.mod_revision if current else 0
     if current_revision != draft.base:
-        return _conflict(request, draft, current, newest, page)
+        return _render_conflict(request, draft, current, newest, page)
     _reveal_for_editing(request, current)
     context = {
         **page,
         "draft": draft,
         "found": current,
-        "diff": compare(_text(current), visible(draft.text)),
-        "problem": _problem(draft, current),
+        "diff": compare(_display_text(current), visible(draft.text)),
+        "problem": _value_problem(draft, current),
     }
     return render(request, "keys/review.html", context)
 
@@ -137,11 +141,11 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
     except ClusterError as error:
         if error.code == "NOT_FOUND" and draft.lease:  # spec/kv.md P2: nothing was written
             page["form"].add_error("lease", NO_SUCH_LEASE)
-            return render(request, FORM, page, status=422)
+            return render(request, FORM_TEMPLATE, page, status=422)
         # Resubmitting is safe, because the put checks the key's original mod_revision.
-        return form_again(request, FORM, error, page)
+        return form_again(request, FORM_TEMPLATE, error, page)
     if not written.is_done:
-        return _conflict(request, draft, written.found, written.revision, page)
+        return _render_conflict(request, draft, written.found, written.revision, page)
     toast(
         request,
         "Saved" if draft.base else "Created",
@@ -152,15 +156,15 @@ def _put(request: WriteRequest, draft: Draft, page: dict[str, Any]) -> HttpRespo
     return redirect(key_url(request.cluster, draft.key))
 
 
-def _conflict(
+def _render_conflict(
     request: ConsoleRequest, draft: Draft, theirs: Key | None, newest: int, page: dict[str, Any]
 ) -> HttpResponse:
     """Render the conflict page with the original value, the concurrent change and the edit."""
     draft = page["form"].rebased(theirs)
     original = _key_at(request, draft.key, draft.base)
     _reveal_for_editing(request, original, theirs)
-    base = _text(original) if original else None
-    their_text = _text(theirs)
+    base = _display_text(original) if original else None
+    their_text = _display_text(theirs)
     yours = visible(draft.text)
     context = {
         **page,
@@ -200,7 +204,7 @@ def _merged(original: Key | None, theirs: Key | None, yours: str) -> str | None:
     return merge(original_text, their_text, yours)
 
 
-def _text(key: Key | None) -> str:
+def _display_text(key: Key | None) -> str:
     """Return a key's value as text, only for display."""
     return visible((key.value or b"").decode(errors="replace")) if key else ""
 
@@ -231,7 +235,7 @@ def delete_key(request: WriteRequest) -> HttpResponse:
 
 def _delete(request: WriteRequest, name: bytes, base: int, page: dict[str, Any]) -> HttpResponse:
     if not base:
-        return plain(request, "This form is incomplete", "The revision is missing.", 400)
+        return plain(request, "This form is incomplete", "Reload the page and try again.", 400)
     with attempt(f"Deleting the key {show(name)}", **page):
         written = remove_key(request, "delete key", name, base=base)
     if not written.is_done:
@@ -254,7 +258,9 @@ def undo_put(request: WriteRequest) -> HttpResponse:
     try:
         written = _undo(request, name, expected_revision, old_revision)
     except Compacted:
-        messages.error(request, f"{show(name)}: the earlier value has been compacted.")
+        messages.error(
+            request, f"{show(name)}: the earlier value has been compacted, so nothing was undone."
+        )
         return redirect(key_url(request.cluster, name))
     except ClusterError as error:
         if error.code == "NOT_FOUND":  # spec/kv.md P2

@@ -64,7 +64,7 @@ def toast(request: ConsoleRequest, verb: str, key: bytes, *, mod: int, to: int) 
 
 
 def restoring_put(request: ConsoleRequest, old: Key, base: int) -> Put | None:
-    """Return the write of an old value, or None if the user must first choose its lease."""
+    """Return the `Put` that restores `old`, or None if the user must first choose a lease."""
     choice = RestoreForm.posted(request).checked()["lease"]
     leased = Leased({"old": Leased.ATTACH, "none": Leased.PERMANENT}.get(choice, Leased.SKIP))
     # Assume that the old lease exists. If it has ended, the cluster rejects the put.

@@ -69,7 +69,7 @@ def lease(request: ConsoleRequest, lease: str) -> HttpResponse:
     number = lease_id(lease)
     page = _page_context(number)
     with attempt(f"Reading the lease {number:x}", **page):
-        context, lease_time = _keys_of(request, number)
+        context, lease_time = _read_lease(request, number)
     command = etcdctl_for(request.cluster).line("lease timetolive", number, keys=True)
     status = 404 if lease_time.is_gone else 200
     return render(
@@ -84,18 +84,19 @@ def _page_context(number: int) -> dict[str, Any]:
     }
 
 
-def _keys_of(request: ConsoleRequest, number: int) -> tuple[dict[str, Any], LeaseTime]:
+def _read_lease(request: ConsoleRequest, number: int) -> tuple[dict[str, Any], LeaseTime]:
+    """Read the lease with the ID `number` and its keys. Return (template context, lease)."""
     lease_time = request.reader.lease_time(number, has_keys=True)
     context = {
         "lease": lease_time,
         "keys": lease_time.keys[:KEYS_SHOWN],
         "keys_left_out": max(0, len(lease_time.keys) - KEYS_SHOWN),
-        "digest": _digest(lease_time),
+        "digest": _keys_digest(lease_time),
     }
     return context, lease_time
 
 
-def _digest(lease: LeaseTime) -> str:
+def _keys_digest(lease: LeaseTime) -> str:
     """Hash a lease's attached keys, to detect changes between preview and confirmation."""
     encoded = b"".join(len(key).to_bytes(4, "big") + key for key in lease.keys)
     return hashlib.sha256(encoded).hexdigest()[:32]
@@ -109,7 +110,7 @@ def grant_lease(request: WriteRequest) -> HttpResponse:
         return render(request, "leases/grant.html", page, status=form.status)
     seconds = form.cleaned_data["ttl"]
     number = form.cleaned_data["id"]
-    # etcdctl cannot choose the ID of a lease.
+    # The command omits the lease's ID, because etcdctl has no option for it.
     command = etcdctl_for(request.cluster).line("lease grant", str(seconds))
     try:
         with recorded(
@@ -154,7 +155,7 @@ def revoke_lease(request: WriteRequest, lease: str) -> HttpResponse:
     number = lease_id(lease)
     page = _page_context(number)
     with attempt(f"Revoking the lease {number:x}", **page):
-        context, lease_time = _keys_of(request, number)
+        context, lease_time = _read_lease(request, number)
         if lease_time.is_gone:
             return render(request, "leases/lease.html", page | context, status=404)
         form = RevokeForm.posted(request)

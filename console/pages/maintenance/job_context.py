@@ -28,7 +28,7 @@ LEVELS = {
 }
 
 
-RESULTS: dict[str, tuple[str, str]] = {
+RESULT_LINKS: dict[str, tuple[str, str]] = {
     Job.Kind.SPACE: ("Maintenance", "maintenance"),
     Job.Kind.SIZES: ("Storage by prefix", "sizes"),
     Job.Kind.SNAPSHOT: ("All snapshots", "snapshots"),
@@ -134,35 +134,35 @@ def _defragmentation_phase(job: Job, members: tuple[DisplayedStep, ...]) -> Phas
 
 def job_context(job: Job) -> dict[str, Any]:
     steps = steps_of(job)
-    link_text, name = RESULTS.get(job.kind, ("", ""))
+    link_text, url_name = RESULT_LINKS.get(job.kind, ("", ""))
     if job.result.get("is_for_compaction"):
-        link_text, name = FREE_SPACE
+        link_text, url_name = FREE_SPACE
     state = job.state
     has_result = job.kind != Job.Kind.OPEN or state == Job.State.DONE
-    settled = sum(1 for step in steps if step.state not in {"waiting", "blocked", "running"})
+    finished_count = sum(1 for step in steps if step.state not in {"waiting", "blocked", "running"})
     return {
         "job": job,
         "state": state,
         "level": LEVELS.get(state, ""),
         "steps": steps,
-        "settled": settled,
+        "settled": finished_count,
         "percent": int(100 * sum(step.share for step in steps) / len(steps)) if steps else 0,
         "freed_bytes": sum(step.freed_bytes for step in steps),
         "is_running": state == Job.State.RUNNING,
         "counts_bytes": job.kind == Job.Kind.SNAPSHOT,
         "phases": phases_of(job, steps) if job.kind == Job.Kind.SPACE else [],
         "region": f"maintenance/{'_space_job' if job.kind == Job.Kind.SPACE else '_job'}.html",
-        "again_url": _result_url(job, name) if state == Job.State.INTERRUPTED else "",
+        "again_url": _result_url(job, url_name) if state == Job.State.INTERRUPTED else "",
         "result_words": link_text,
-        "result_url": _result_url(job, name) if has_result else "",
+        "result_url": _result_url(job, url_name) if has_result else "",
     }
 
 
-def _result_url(job: Job, name: str) -> str:
-    url = reverse(name, args=[job.cluster.slug]) if name else ""
+def _result_url(job: Job, url_name: str) -> str:
+    url = reverse(url_name, args=[job.cluster.slug]) if url_name else ""
     return query_url(url, file=job.steps[0]["member"]) if job.kind == Job.Kind.OPEN else url
 
 
 def poll_status(job: Job) -> int:
-    """Return the HTTP status for a poll of the job. Once the job ends, the status stops htmx."""
+    """Return 200 while the job runs, and then the HTTP status that makes htmx stop polling."""
     return 200 if job.state == Job.State.RUNNING else HTMX_STOP_POLLING

@@ -81,7 +81,7 @@ class Usage:
         except Denied:
             return cls(poll, quotas, None, "this etcd user may not read all keys")
         except ClusterError as error:
-            return cls(poll, quotas, None, f"reading it failed ({error.message})")
+            return cls(poll, quotas, None, f"reading the history failed ({error.message})")
 
     @property
     def health(self) -> Health:
@@ -93,7 +93,7 @@ class Usage:
 
     @property
     def is_all_measured(self) -> bool:
-        """Whether the history is measured, and nothing was written since."""
+        """Whether a size scan has measured the key history, and nothing was written since."""
         return bool(self.reclaim and self.retained and self.reclaim.newest == self.retained.newest)
 
     def space_of(self, member: Member) -> Space | None:
@@ -117,7 +117,10 @@ class Usage:
 
 
 class SpaceForm(Form):
-    """Chooses the steps. `defragment` selects all usable members, and `member` selects one."""
+    """Chooses how to free up space.
+
+    `revision` is the revision to compact at. `defragment` selects all usable members for
+    defragmentation, and `member` selects a single member."""
 
     defragment = forms.BooleanField(required=False)
     revision = RevisionField(required=False)
@@ -158,7 +161,9 @@ class SpaceForm(Form):
 
 @dataclass(frozen=True)
 class SpacePlan:
-    """A compaction at `revision` (0: none), then a defragmentation of `members`."""
+    """A plan to compact at `revision` and then defragment `members`.
+
+    If `revision` is 0, nothing is compacted."""
 
     usage: Usage
     revision: int
@@ -167,6 +172,7 @@ class SpacePlan:
 
     @property
     def disarms(self) -> bool:
+        """Whether the plan also disarms the NOSPACE alarms."""
         return self.usage.is_full and bool(self.members) and not self.is_one_member
 
     @property
@@ -204,7 +210,7 @@ class SpacePlan:
 
     @property
     def after_bytes(self) -> int:
-        """The upper bound of the file sizes afterwards; 0 unless the gain is known."""
+        """An upper bound on the largest database file after the plan has run, or 0 if unknown."""
         return max((after or 0 for _, _, after in self.sizes), default=0)
 
     @property
@@ -235,14 +241,14 @@ class SpacePlan:
 
     @property
     def learners(self) -> list[str]:
-        """The names of the members that should be defragmented too, but reject the request."""
+        """The names of the learners, which the plan skips because they reject defragmentation."""
         if not self.members or self.is_one_member:
             return []
         return [row.member.label for row in self.usage.health.rows if row.member.is_learner]
 
     @property
     def left_out(self) -> list[MemberHealth]:
-        """The members that should be defragmented too, but don't respond or are cut off."""
+        """The members that the plan skips because they don't respond or are cut off."""
         if not self.members or self.is_one_member:
             return []
         return [row for row in in_order(self.usage.health.rows) if not row.is_usable]

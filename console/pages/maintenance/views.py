@@ -1,4 +1,4 @@
-"""The page that shows where the space is and how to free it, and the progress of jobs."""
+"""Views that show the databases' space usage, a plan to free up space, and the progress of jobs."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def live(request: ConsoleRequest) -> HttpResponse:
     """Render the parts of the maintenance page that the browser refreshes by polling."""
     usage = Usage.read(request)
     if "was_full" in request.GET and usage.retained and not usage.is_full:
-        # The page still proposes a compaction that is no longer needed.
+        # Reload the page, because it still proposes a compaction that is no longer needed.
         return HttpResponseClientRedirect(page_url(request.cluster, "maintenance"))
     return render(request, "maintenance/_live.html", live_context(request, usage) | {"oob": True})
 

@@ -1,4 +1,4 @@
-"""Disarms one alarm, after a check whether its cause still exists."""
+"""The view that checks whether an alarm's cause still exists, and disarms the alarm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The confirmation that starts the job that frees up space."""
+"""The view that asks the user to confirm a plan to free up space, and then starts the job."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class ShownForm(Form):
 
 @allow(Role.OPERATOR, "GET", "POST", writes=True)
 def free_space(request: WriteRequest) -> HttpResponse:
-    """Show the steps that the fields of `SpaceForm` choose; on POST, start them."""
+    """Show the plan that the user chose in `SpaceForm`. On POST, start a job that runs it."""
     is_posted = request.method == "POST"
     form = SpaceForm(request, request.POST if is_posted else request.GET, usage=Usage.read(request))
     plan = form.plan()

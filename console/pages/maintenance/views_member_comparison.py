@@ -20,8 +20,10 @@ from console.web.layout import page_context
 
 @allow(Role.OPERATOR)
 def hashes(request: ConsoleRequest) -> HttpResponse:
-    """Compare the HashKV of all members at the newest revision that all of them have. It needs
-    the parameter `start`, because etcd's writes wait while it hashes."""
+    """Compare the members' HashKV results at the newest revision that all members have.
+
+    Hashing starts only if the URL has the parameter `start`, because etcd blocks writes while it
+    hashes."""
     context = page_context("maintenance", "Hash comparison") | {
         "command": etcdctl_for(request.cluster).line("endpoint hashkv", cluster=True),
     }

@@ -52,7 +52,7 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
 
     POST starts a new measurement. It only reads, so read-only connections allow it."""
     if request.method == "POST":
-        return _start(request)
+        return _start_scan(request)
     scans = Job.objects.filter(cluster=request.cluster, kind=Job.Kind.SIZES)
     running = scans.filter(state=Job.State.RUNNING).first()
     last_scan = scans.filter(sizes__isnull=False).exclude(state=Job.State.RUNNING).first()
@@ -62,11 +62,11 @@ def sizes(request: ConsoleRequest) -> HttpResponse:
         "command": etcdctl_for(request.cluster).line("endpoint status", cluster=True),
     }
     if last_scan:
-        context |= _report(request, last_scan)
+        context |= _report_context(request, last_scan)
     return render(request, "maintenance/sizes.html", context)
 
 
-def _start(request: ConsoleRequest) -> HttpResponse:
+def _start_scan(request: ConsoleRequest) -> HttpResponse:
     result = {"is_for_compaction": ScanForm.posted(request).checked()["for_compaction"]}
     try:
         job = worker.create(request, Job.Kind.SIZES, stages(), result=result)
@@ -78,8 +78,8 @@ def _start(request: ConsoleRequest) -> HttpResponse:
     return redirect("job", request.cluster.slug, job.pk)
 
 
-def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
-    depth = _depth(request, scan.result.get("depth", DEPTH_MAX))
+def _report_context(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
+    depth = _requested_depth(request, scan.result.get("depth", DEPTH_MAX))
     sort = request.GET.get("sort", "all")
     sort = sort if sort in SORTS else "all"
     groups = usage_by_prefix(scan, depth)
@@ -97,13 +97,13 @@ def _report(request: ConsoleRequest, scan: Job) -> dict[str, Any]:
     heaviest = largest(groups, lambda usage: usage.all_bytes, len(groups))
     return {
         "groups": [
-            (prefix, usage, bar(_parts(usage), group_bytes_max))
+            (prefix, usage, bar(_bar_segments(usage), group_bytes_max))
             for prefix, usage in ranked[:GROUPS_SHOWN]
         ],
         "left_out": max(0, len(ranked) - GROUPS_SHOWN),
         "overall": overall,
         "findings": [
-            (finding, _action(request, finding.action, finding.prefix))
+            (finding, _action_link(request, finding.action, finding.prefix))
             for finding in findings(files, heaviest, max(0, newest - compacted))
         ],
         "depth": depth,
@@ -138,7 +138,7 @@ def _forecast(request: ConsoleRequest, files: list[FileSizes]) -> Forecast | Non
     return forecast(sizes_in_use(request.cluster), quota) or forecast(scanned_sizes, quota)
 
 
-def _depth(request: ConsoleRequest, deepest: int) -> int:
+def _requested_depth(request: ConsoleRequest, deepest: int) -> int:
     text = request.GET.get("depth", "")
     is_small_number = text.isascii() and text.isdigit() and len(text) < 3
     wanted = int(text) if is_small_number else DEFAULT_DEPTH
@@ -149,11 +149,11 @@ def _page_url(request: ConsoleRequest, depth: int, sort: str) -> str:
     return page_url(request.cluster, "sizes", depth=depth, sort=sort)
 
 
-def _parts(usage: PrefixUsage) -> list[tuple[str, int]]:
+def _bar_segments(usage: PrefixUsage) -> list[tuple[str, int]]:
     return [("live", usage.live_bytes), ("history", usage.old_bytes)]
 
 
-def _action(request: ConsoleRequest, action: str, prefix: bytes) -> tuple[str, str]:
+def _action_link(request: ConsoleRequest, action: str, prefix: bytes) -> tuple[str, str]:
     """Return the link text and URL for a suggested action, or empty strings if there is none."""
     if action == "free_space":
         return "Free up space…", page_url(request.cluster, "maintenance")

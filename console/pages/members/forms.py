@@ -67,7 +67,7 @@ class AddForm(Form):
 
 
 class StartForm(MemberForm):
-    """The parts of a new member's command that the cluster doesn't know yet."""
+    """The name and client address to put into the command that starts a new member."""
 
     name = forms.CharField(required=False, max_length=200, widget=CodeInput)
     client_url = forms.CharField(
@@ -83,7 +83,9 @@ class StartForm(MemberForm):
 
 
 class ReplaceForm(UpdateForm):
-    """`label` is the name of the old member, for use after its removal."""
+    """Describes a member replacement.
+
+    `label` keeps the old member's name, so that the page can still show it after the removal."""
 
     name = forms.CharField(label="Name of the new member", max_length=200, widget=CodeInput)
     label = forms.CharField(required=False, max_length=200)
@@ -98,7 +100,7 @@ def members_of(health: Health) -> list[Member]:
 
 
 def row_of(request: ConsoleRequest, health: Health) -> MemberHealth | None:
-    """The member that the request names by its hexadecimal id."""
+    """Return the health of the member whose hexadecimal ID is in the request, or None."""
     member_id = MemberForm.previewed(request)["member"].value()
     return next((row for row in health.rows if member_id and row.member.hex_id == member_id), None)
 
@@ -124,11 +126,11 @@ def no_such_member(request: ConsoleRequest, health: Health) -> HttpResponse:
     return plain(request, "Member not available", text, 404)
 
 
-def next_in(request: ConsoleRequest) -> str:
+def next_cluster_page(request: ConsoleRequest) -> str:
     """Return the redirect target `next` if it is a cluster page of this console, or ""."""
     path = next_path(request)
     return path if path.startswith(f"{reverse('home')}c/") else ""
 
 
-def back(request: ConsoleRequest) -> str:
-    return next_in(request) or reverse("overview", args=[request.cluster.slug])
+def return_url(request: ConsoleRequest) -> str:
+    return next_cluster_page(request) or reverse("overview", args=[request.cluster.slug])

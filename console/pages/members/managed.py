@@ -1,7 +1,10 @@
-"""The pages that show commands instead of the membership forms.
+"""Shows shell commands instead of the membership forms, if another tool manages the members.
 
-The Kubernetes operator removes a member that it didn't add, and stops after a removal that it
-didn't make. In a cluster of `keydeck init`, only `keydeck join` gives a member its certificates."""
+On Kubernetes, members must be changed with `kubectl`. The operator would remove a member that the
+console has added, and would stop if the console removed a member.
+
+In a cluster created by `keydeck init`, members must be added with `keydeck join`, because only that
+command gives a member its certificates."""
 
 from __future__ import annotations
 
@@ -17,8 +20,8 @@ from console.pages.members import forms
 from console.web.access import ConsoleRequest
 from console.web.layout import page_context
 
-JOIN = "keydeck invite | ssh ADDRESS keydeck join"
-SIZES = (1, 3, 5, 7)
+JOIN_COMMAND = "keydeck invite | ssh ADDRESS keydeck join"
+CLUSTER_SIZES = (1, 3, 5, 7)
 """The cluster sizes to suggest. They are odd: 4 members tolerate no more failures than 3."""
 
 
@@ -28,13 +31,14 @@ def unless_managed(view: Callable[..., HttpResponse]) -> Callable[..., HttpRespo
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
-        return _show_commands(request) if request.cluster.managed_as else view(request)
+        return _show_kubectl_commands(request) if request.cluster.managed_as else view(request)
 
     return wrapper
 
 
 def unless_from_init(view: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
-    """Decorate a view so that a cluster created by `keydeck init` shows `keydeck join` instead."""
+    """Decorate a view that adds a member. For a cluster created by `keydeck init`, the `keydeck
+    join` command is shown instead."""
 
     @wraps(view)
     def wrapper(request: ConsoleRequest) -> HttpResponse:
@@ -47,11 +51,12 @@ def _show_join(request: ConsoleRequest) -> HttpResponse:
     health = forms.health_of(request)
     chosen = forms.row_of(request, health)
     title = "Add a member"
-    command = JOIN
+    command = JOIN_COMMAND
     if chosen:
         member = chosen.member
         title = f"Replace {member.label}"
-        # Two shells read the command, so a name that needs quotes is left out.
+        # Use the ID if the name needs quotes, because the local shell would remove the quotes
+        # before ssh passes the command to the remote shell.
         is_plain = shlex.quote(member.label) == member.label
         command += f" --replace {member.label if is_plain else member.hex_id}"
     context = page_context("overview", title) | {
@@ -64,7 +69,7 @@ def _show_join(request: ConsoleRequest) -> HttpResponse:
     return render(request, "members/join.html", context, status=status)
 
 
-def _show_commands(request: ConsoleRequest) -> HttpResponse:
+def _show_kubectl_commands(request: ConsoleRequest) -> HttpResponse:
     namespace, _, name = request.cluster.managed_as.partition("/")
 
     def kubectl(*arguments: str) -> str:
@@ -78,8 +83,8 @@ def _show_commands(request: ConsoleRequest) -> HttpResponse:
     voters = [member for member in forms.members_of(health) if not member.is_learner]
     chosen = forms.row_of(request, health)
     scale = []
-    larger = [size for size in SIZES if size > len(voters)]
-    smaller = [size for size in SIZES if size < len(voters)]
+    larger = [size for size in CLUSTER_SIZES if size > len(voters)]
+    smaller = [size for size in CLUSTER_SIZES if size < len(voters)]
     if larger:
         scale.append(scale_to("Grow", min(larger)))
     if smaller:

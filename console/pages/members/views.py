@@ -29,7 +29,7 @@ PROGRAMS = {Server.KEYDECK: "kvserver", Server.ETCD: "etcd"}
 @unless_from_init
 @forms.with_member
 def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpResponse:
-    """Show the command that starts a newly added member, and follow it until it votes."""
+    """Show the command that starts a newly added member, and its progress to becoming a voter."""
     cluster = request.cluster
     member = row.member
     if not member.peer_urls:
@@ -59,10 +59,13 @@ def start_member(request: ConsoleRequest, health: Health, row: MemberHealth) -> 
 def start_command_context(
     cluster: Cluster, poll: Poll, member: Member, name: str, client_url: str = ""
 ) -> dict[str, Any]:
-    """The command that starts `member`, for each server that the cluster runs."""
+    """Return the template context with the commands that start `member`.
+
+    There is one command for each kind of server in the cluster: Keydeck, etcd or both."""
     members = forms.members_of(poll.health)
     flags = start_flags(name or "NAME", member.peer_urls, members, member, client_url)
-    if cluster.tls_certificate:  # otherwise the new member would admit every client
+    if cluster.tls_certificate:
+        # Require client certificates, because the new member would otherwise accept any client.
         flags |= {"trusted-ca-file": "CLIENT-CA.crt", "client-cert-auth": "true"}
     all_flags = {"data-dir": f"{name or 'NAME'}.data"} | flags
     lines = [f"--{flag}={shlex.quote(value)}" for flag, value in all_flags.items()]
@@ -79,15 +82,15 @@ def start_command_context(
 @unless_from_init
 def replace_member(request: ConsoleRequest) -> HttpResponse:
     """Show the assistant that guides the user through replacing a member."""
-    return render(request, "members/replace.html", _replacement(request))
+    return render(request, "members/replace.html", _replacement_context(request))
 
 
 @allow(Role.OPERATOR)
 def replace_live(request: ConsoleRequest) -> HttpResponse:
-    return render(request, "members/_replace.html", _replacement(request))
+    return render(request, "members/_replace.html", _replacement_context(request))
 
 
-def _replacement(request: ConsoleRequest) -> dict[str, Any]:
+def _replacement_context(request: ConsoleRequest) -> dict[str, Any]:
     poll = sampler.poll(request.cluster)
     health = poll.health
     form = forms.ReplaceForm.previewed(request)

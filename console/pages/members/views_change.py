@@ -34,7 +34,7 @@ from kvserver.admin.health.membership_plan import (
     plan_update,
 )
 
-NOT_MET = "A check failed, so nothing was changed."
+CHECK_FAILED = "A check failed, so nothing was changed."
 OUTCOME_UNKNOWN = (
     "The outcome is unknown: the request was sent, but there was no response ({}). "
     "Check the members before you try again."
@@ -73,7 +73,7 @@ def add_member(request: WriteRequest) -> HttpResponse:
     def apply() -> HttpResponse:
         added = membership.add(request.writer, urls, is_learner=not as_voter)
         messages.success(request, f"Member {added.hex_id} was added as a {kind}.")
-        next_url = forms.next_in(request)
+        next_url = forms.next_cluster_page(request)
         start = reverse("start_member", args=[request.cluster.slug])
         return redirect(next_url or query_url(start, member=added.hex_id, name=name))
 
@@ -100,7 +100,7 @@ def promote_member(request: WriteRequest, health: Health, row: MemberHealth) -> 
     def apply() -> HttpResponse:
         membership.promote(request.writer, member)
         messages.success(request, f"{member.label} is now a voter.")
-        return redirect(forms.back(request))
+        return redirect(forms.return_url(request))
 
     return page.respond("promote member", f"{member.label} {member.hex_id}", apply)
 
@@ -128,7 +128,7 @@ def update_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
     def apply() -> HttpResponse:
         membership.update(request.writer, member, urls)
         messages.success(request, f"{member.label} now has the peer addresses {', '.join(urls)}.")
-        return redirect(forms.back(request))
+        return redirect(forms.return_url(request))
 
     return page.respond("update member", f"{member.label} {' '.join(urls)}", apply)
 
@@ -154,7 +154,7 @@ def remove_member(request: WriteRequest, health: Health, row: MemberHealth) -> H
     def apply() -> HttpResponse:
         membership.remove(request.writer, member, _removal_endpoint(health, row))
         messages.success(request, f"{member.label} was removed from the cluster.")
-        return redirect(forms.back(request))
+        return redirect(forms.return_url(request))
 
     return page.respond("remove member", f"{member.label} {member.hex_id}", apply)
 
@@ -192,7 +192,7 @@ def move_leader(request: WriteRequest, health: Health, row: MemberHealth) -> Htt
         assert leader is not None, "the plan's checks require a leader"
         membership.move_leader(request.writer, leader, member)
         messages.success(request, f"{member.label} is now the leader.")
-        return redirect(forms.back(request))
+        return redirect(forms.return_url(request))
 
     return page.respond("move leader", f"{leader.label if leader else ''} → {member.label}", apply)
 
@@ -229,15 +229,18 @@ class ChangePage:
             "heading": heading,
             "verb": verb,
             "form": self._form,
-            "back": forms.back(request),
-            "next": forms.next_in(request),
+            "back": forms.return_url(request),
+            "next": forms.next_cluster_page(request),
         }
 
     def respond(self, action: str, target: str, apply: Callable[[], HttpResponse]) -> HttpResponse:
+        """Show the preview or, after a valid and confirmed POST, call `apply`.
+
+        `action` and `target` describe the change in the audit log."""
         if self._request.method != "POST":
             return self._show()
         if not self._plan.is_ready:
-            self._errors["checks"] = NOT_MET
+            self._errors["checks"] = CHECK_FAILED
         if not is_confirmed(self._request):
             self._errors["confirm"] = WRONG_NAME
         if self._errors or not self._form.is_valid():

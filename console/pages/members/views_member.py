@@ -28,15 +28,17 @@ def member(request: ConsoleRequest, health: Health, row: MemberHealth) -> HttpRe
         "member": row.member,
         "row": member_row(row, sampler.poll(request.cluster)),
         "metrics_failure": reading.failure,
-        "lacks_latency": _lacks_latency(row.member, reading.metrics),
+        "lacks_latency": _needs_flag_for_latency_metrics(row.member, reading.metrics),
         "may_act": request.role >= Role.OPERATOR and not request.cluster.is_read_only,
     }
     return render(request, "members/member.html", context)
 
 
-def _lacks_latency(member: Member, metrics: Metrics) -> bool:
-    """Whether the member needs a flag to report how long requests take. From version 3.7 on, the
-    histogram is missing only until the first request."""
+def _needs_flag_for_latency_metrics(member: Member, metrics: Metrics) -> bool:
+    """Whether the member must be started with an extra flag to report request latencies.
+
+    etcd 3.4 to 3.6 report the latency histogram only with that flag. Later versions need no flag,
+    but omit the histogram until they have served a request."""
     if member.status is None or not metrics.samples or metrics.request_histogram:
         return False
     return member.status.version.startswith(("3.4.", "3.5.", "3.6."))

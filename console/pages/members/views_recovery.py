@@ -27,19 +27,21 @@ TOOLS = {Server.KEYDECK: "kvutl", Server.ETCD: "etcdutl"}
 REJECTIONS = ("certificate-rejected", "credentials-rejected")
 
 
-@allow(Role.VIEWER, before_etcd_sign_in=True)  # signing in to etcd requires a quorum
+# This page needs no etcd sign-in, because signing in is impossible without a quorum.
+@allow(Role.VIEWER, before_etcd_sign_in=True)
 def recovery(request: ConsoleRequest) -> HttpResponse:
     cluster = request.cluster
     poll = _poll(cluster)
     health = poll.health
-    # Without a quorum, the roles of a personal etcd user can't be checked.
+    # With personal etcd users, only console admins see the backup's URL, because an etcd user's
+    # roles can't be checked without a quorum.
     may_see_backup_url = request.user.is_admin or not cluster.asks_sign_in
 
     voters = [row for row in health.rows if not row.member.is_learner]
     down_voters = [member_row(row, poll) for row in voters if not row.is_running]
     running = [row for row in voters if row.is_running]
     survivors = running if health.is_quorum_lost else []
-    survivor = _newest(survivors) if health.has_member_list else None
+    survivor = _most_up_to_date(survivors) if health.has_member_list else None
 
     verified = Snapshot.objects.filter(cluster=cluster, state=Snapshot.State.VERIFIED)
     snapshots = list(verified.order_by("-taken_at"))
@@ -56,12 +58,12 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
             continuous = periods[0]
             revision = continuous.last_revision
     download_commands = (
-        _download(continuous, earlier_periods) if continuous and may_see_backup_url else []
+        _download_commands(continuous, earlier_periods) if continuous and may_see_backup_url else []
     )
 
     status = survivor.member.status if survivor else None
     survivor_revision = status.revision if status else None
-    lowest = min(filter(None, [revision, survivor_revision]), default=0)
+    lowest_revision = min(filter(None, [revision, survivor_revision]), default=0)
     restored = next((row.member for row in (*running, *health.rows) if row.member.name), None)
     context = page_context("overview", "Recovery") | {
         "health": health,
@@ -72,12 +74,12 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "other_cluster": next(
             (finding for finding in health.findings if finding.id == "other-cluster"), None
         ),
-        "lowest_revision": lowest,
-        "higher_backups": _backups_above(lowest, snapshots, spans),
+        "lowest_revision": lowest_revision,
+        "higher_backups": _backups_above(lowest_revision, snapshots, spans),
         "survivors": [row.member.label for row in survivors],
         "is_silent": health.has_finding("no-response") and not health.has_finding("other-cluster"),
         "survivor": survivor,
-        "survivor_commands": _continue_from(
+        "survivor_commands": _force_new_cluster_commands(
             survivor, poll.servers(survivor.member if survivor else None)
         ),
         "backup": snapshot,
@@ -86,7 +88,7 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
         "earlier": next((span for span in spans if span.period in earlier_periods), None),
         "download_commands": download_commands,
         "restored": restored,
-        "backup_commands": _restore(
+        "backup_commands": _restore_commands(
             restored, "moment.db" if continuous else "BACKUP-FILE", poll.servers(restored)
         ),
         "changes_lost": max(0, status.revision - revision) if status and revision else None,
@@ -97,7 +99,8 @@ def recovery(request: ConsoleRequest) -> HttpResponse:
 
 
 def _poll(cluster: Cluster) -> Poll:
-    # The background polls use the stored user, so they know how long the leader has been missing.
+    # Prefer the stored etcd user, because the background polls use it. Their results show how long
+    # the leader has been missing.
     poll = sampler.poll(with_stored_user(cluster) if cluster.is_monitored else cluster)
     if cluster.credentials and poll.health.has_finding("credentials-rejected"):
         return sampler.poll(cluster)
@@ -131,7 +134,7 @@ def _keydeck_restore(cluster: Cluster, continuous: Period | None) -> dict[str, o
     return context
 
 
-def _newest(survivors: list[MemberHealth]) -> MemberHealth | None:
+def _most_up_to_date(survivors: list[MemberHealth]) -> MemberHealth | None:
     """Return the member with the most recent Raft log, or None if that is unknown."""
     if len(survivors) > 1 and not all(row.member.status for row in survivors):
         return None
@@ -141,10 +144,11 @@ def _newest(survivors: list[MemberHealth]) -> MemberHealth | None:
 def _backups_above(
     revision: int, snapshots: list[Snapshot], spans: list[Span]
 ) -> list[tuple[datetime, int]]:
-    """Return the backups with a higher revision than `revision` and than every later backup.
+    """Return (time, revision) for the backups that may have more data than `revision`.
 
-    Each is a pair (time, revision). The user must choose, because the latest backup may be from a
-    stale member, and the backup with the highest revision may be from before a restore."""
+    A backup is listed if its revision is higher than `revision`, and no later backup reaches its
+    revision. The user must choose among them: the latest backup may come from a stale member, and
+    the backup with the highest revision may be from before a restore."""
     backups = [(snapshot.taken_at, snapshot.revision or 0) for snapshot in snapshots]
     backups += [(span.end, span.period.last_revision) for span in spans if span.period]
     higher = []
@@ -155,7 +159,9 @@ def _backups_above(
     return higher
 
 
-def _continue_from(row: MemberHealth | None, servers: list[Server]) -> list[tuple[str, str]]:
+def _force_new_cluster_commands(
+    row: MemberHealth | None, servers: list[Server]
+) -> list[tuple[str, str]]:
     name = row.member.name if row else ""
     flags = [
         f"--name={shlex.quote(name or 'ITS-NAME')}",
@@ -166,7 +172,7 @@ def _continue_from(row: MemberHealth | None, servers: list[Server]) -> list[tupl
     return [(server, " \\\n  ".join([PROGRAMS[server], *flags])) for server in servers]
 
 
-def _download(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
+def _download_commands(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
     """Return the commands that download the continuous backup.
 
     Each command names its timeline, because a new timeline may begin before the user runs it."""
@@ -185,7 +191,9 @@ def _download(newest: Period, earlier: list[Period]) -> list[tuple[str, str]]:
     ]
 
 
-def _restore(first: Member | None, file: str, servers: list[Server]) -> list[tuple[str, str]]:
+def _restore_commands(
+    first: Member | None, file: str, servers: list[Server]
+) -> list[tuple[str, str]]:
     """Return the commands that restore a backup as the first member of a new cluster."""
     name = shlex.quote(first.name) if first else "ITS-NAME"
     peer = shlex.quote(first.peer_urls[0]) if first and first.peer_urls else "http://HOST:2380"
@@ -204,8 +212,10 @@ def _restore(first: Member | None, file: str, servers: list[Server]) -> list[tup
 
 
 def _new_cluster_flags(server: Server, file: str) -> list[str]:
-    """Return the flags that choose the token and the revision. For etcdutl, the shell computes
-    them, so that the same command is right for a later restore."""
+    """Return the restore flags that give the cluster a new token and a higher revision.
+
+    For etcdutl, the shell computes both from the current time, so that the user can run the same
+    command again for a later restore."""
     if server is Server.KEYDECK:
         return ["--new-cluster"]
     new_revision = f"($(date +%s) - {REVISION_EPOCH_SECONDS}) * {REVISIONS_PER_SECOND}"

@@ -18,7 +18,7 @@ TICK_SECONDS = 2.0
 class OverviewConsumer(LiveConsumer):
     async def run(self) -> None:
         while account := await database_sync_to_async(account_of)(self.session_key):
-            # A cluster that hangs must not block the thread that all sockets share.
+            # Poll in a separate thread, so that a cluster that hangs doesn't block other sockets.
             poll = await database_sync_to_async(sampler.poll, thread_sensitive=False)(self.cluster)
             await self.send(await database_sync_to_async(self._render)(account, poll))
             await asyncio.sleep(TICK_SECONDS)

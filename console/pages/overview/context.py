@@ -29,7 +29,7 @@ class MemberRow:
 
     @property
     def slow_part(self) -> str:
-        """Either "disk" or "network" if the diagnosis finds it slow, or else ""."""
+        """The member's slow resource: "disk", "network", or "" if neither is slow."""
         problem_ids = {finding.id for finding in self.problems}
         if problem_ids & {"slow-fsync", "slow-commit"}:
             return "disk"
@@ -57,16 +57,15 @@ class MemberRow:
 
     @property
     def in_use_percent(self) -> float:
-        return _percent(self.shown.db_in_use_bytes, self._scale) if self.shown else 0
+        return _percent(self.shown.db_in_use_bytes, self._full_bar_bytes) if self.shown else 0
 
     @property
     def size_percent(self) -> float:
-        return _percent(self.shown.db_size_bytes, self._scale) if self.shown else 0
+        return _percent(self.shown.db_size_bytes, self._full_bar_bytes) if self.shown else 0
 
     @property
-    def _scale(self) -> int:
-        """Return the bytes that a full database size bar stands for: the quota, else the file
-        size."""
+    def _full_bar_bytes(self) -> int:
+        """The size at which the database's bar is full: the quota or, if unknown, the file size."""
         return self.shown.db_quota_bytes or self.shown.db_size_bytes
 
 

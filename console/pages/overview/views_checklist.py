@@ -32,7 +32,7 @@ class ChecklistItem:
 
 @allow(Role.ADMIN, "GET", "POST")
 def checklist(request: ConsoleRequest) -> HttpResponse:
-    """Show the checklist as a page or as a part of the overview. POST hides that part."""
+    """Show the checklist, as a page or inside the overview. POST hides it from the overview."""
     if request.method == "POST":
         defaults = {"is_dismissed": True}
         GettingStarted.objects.update_or_create(cluster=request.cluster, defaults=defaults)

@@ -20,12 +20,12 @@ from console.web.key_urls import list_url
 from console.web.layout import page_context
 from kvserver.client.key_ranges import prefix_range
 
-TARGET = sample.PREFIX.decode()
+PREFIX_TEXT = sample.PREFIX.decode()
 
 
 @allow(Role.EDITOR, "GET", "POST", writes=True)
 def sample_data(request: WriteRequest) -> HttpResponse:
-    """Describe the sample data, and load it if its prefix is empty."""
+    """Describe the sample data. On POST, load it, unless keys with its prefix already exist."""
     page: dict[str, Any] = page_context("overview", "Sample data")
     keys_url = list_url(request.cluster, sample.PREFIX)
     with attempt("Loading the sample data", **page):
@@ -37,7 +37,12 @@ def sample_data(request: WriteRequest) -> HttpResponse:
                 return redirect(keys_url)
             is_taken = True
             is_loaded = False
-    page |= {"prefix": TARGET, "keys_url": keys_url, "is_taken": is_taken, "is_loaded": is_loaded}
+    page |= {
+        "prefix": PREFIX_TEXT,
+        "keys_url": keys_url,
+        "is_taken": is_taken,
+        "is_loaded": is_loaded,
+    }
     status = 409 if request.method == "POST" else 200
     return render(request, "overview/sample_data.html", page, status=status)
 
@@ -45,14 +50,14 @@ def sample_data(request: WriteRequest) -> HttpResponse:
 def _load(request: WriteRequest) -> bool:
     """Write the sample data. Returns False if another client has used the prefix meanwhile."""
     writer = request.writer
-    with recorded(request, "load sample data", TARGET) as row:
+    with recorded(request, "load sample data", PREFIX_TEXT) as row:
         leases = [writer.grant_lease(seconds).id for seconds in sample.LEASE_SECONDS]
         txn = sample.creation(leases)
         row.command = etcdctl_for(request.cluster).txn(txn)
         try:
             created = writer.txn(txn)
         except OutcomeUnknown:
-            _remember(request, leases)
+            _save_lease_ids(request, leases)
             raise
         except ClusterError:
             # Use a separate writer, so that the cleanup doesn't affect the audited outcome.
@@ -64,7 +69,7 @@ def _load(request: WriteRequest) -> bool:
             row.detail = "the prefix is not empty"
             _revoke_unused(writer, leases)
             return False
-        _remember(request, leases)
+        _save_lease_ids(request, leases)
         written_at: dict[bytes, int] = {}
         for operation in sample.later_changes():
             base = written_at.get(operation.key, created.revision)
@@ -84,16 +89,16 @@ def remove_sample_data(request: WriteRequest) -> HttpResponse:
     command = etcdctl_for(request.cluster).txn(txn)
     with (
         attempt("Removing the sample data", **page_context("overview", "Sample data")),
-        recorded(request, "remove sample data", TARGET, command=command),
+        recorded(request, "remove sample data", PREFIX_TEXT, command=command),
     ):
         request.writer.txn(txn)
         _revoke_unused(request.writer, leases)
-    _remember(request, [])
+    _save_lease_ids(request, [])
     messages.success(request, "Sample data removed.")
     return redirect("overview", request.cluster.slug)
 
 
-def _remember(request: WriteRequest, leases: list[int]) -> None:
+def _save_lease_ids(request: WriteRequest, leases: list[int]) -> None:
     defaults = {"sample_leases": [f"{lease:x}" for lease in leases]}
     GettingStarted.objects.update_or_create(cluster=request.cluster, defaults=defaults)
 

@@ -36,7 +36,7 @@ KEYWORDS = {
     "clusters": "connections",
     "alerts": "notifications",
 }
-"""Other words that find the sidebar's entries."""
+"""Additional search words for each entry of the sidebar."""
 
 PAGES = (
     Page("keys", "new_key", "New key", "add create put"),

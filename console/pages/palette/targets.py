@@ -65,7 +65,7 @@ def groups(
 
 
 def _matching(targets: Iterable[Target], words: list[str]) -> tuple[Target, ...]:
-    """Return the targets that contain every word, those with all words in their label first."""
+    """Return the targets that contain all `words`. Targets that match by label come first."""
 
     def has_words(text: str) -> bool:
         return all(word in text.lower() for word in words)

@@ -49,7 +49,8 @@ def palette(request: ConsoleRequest) -> HttpResponse:
     if cluster and cluster.asks_sign_in:
         cluster.credentials = recall(request.session, cluster)
         if cluster.credentials is None:
-            # The search would run with the permissions of the connection's client certificate.
+            # Don't search before the user signs in to etcd, because the search would run with the
+            # permissions of the connection's client certificate.
             searches_keys = False
     if not request.headers.get("HX-Request"):
         results = _key_results(account, cluster, query) if cluster and searches_keys else {}
@@ -61,7 +62,10 @@ def palette(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.VIEWER)
 def keys(request: ConsoleRequest) -> HttpResponse:
-    """List the keys that start with the query. That takes one call, so they come first."""
+    """List the keys that start with the query.
+
+    This needs only one request to the cluster, so the palette shows these keys before the results
+    of the slower `search`."""
     query = request.GET.get("q", "")[:QUERY_CHARS_MAX]
     return render(request, "palette/_keys.html", _key_results(request.user, request.cluster, query))
 

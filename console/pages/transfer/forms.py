@@ -134,7 +134,7 @@ class PreviousForm(Form):
 
 
 class DeleteForm(Form):
-    """A prefix, or the keys that are selected in a list."""
+    """Chooses the keys to delete: all keys with a prefix, or the keys selected in a list."""
 
     prefix = KeyField(required=False)  # type: ignore[assignment]
     key = KeysField(required=False)
@@ -152,7 +152,7 @@ class ExportForm(DeleteForm):
     rev = NumberField(required=False)
 
 
-class _Numbers(NumberField):
+class _NumberListField(NumberField):
     widget = forms.MultipleHiddenInput  # type: ignore[assignment]
 
     def clean(self, value: Any) -> list[int]:
@@ -160,7 +160,7 @@ class _Numbers(NumberField):
 
 
 class ViewForm(Form):
-    """The part of a plan that is displayed."""
+    """Chooses which rows of a preview are displayed: a filter and a page number."""
 
     text = forms.CharField(required=False)
     kind = forms.CharField(required=False)
@@ -169,15 +169,16 @@ class ViewForm(Form):
 
 
 class SelectionForm(ViewForm):
-    """The checkboxes of one page, and the button that was pressed.
+    """The checkboxes on one page of a preview, and the button that the user pressed.
 
     `listed` has the numbers of the rows on the page, and `ticked` the numbers of the checked rows.
-    Two fields record the selection that the Apply button's label counted: `counted` has its rows
-    on this page, and `others` is a digest of its rows on the other pages."""
 
-    listed = _Numbers()
-    ticked = _Numbers()
-    counted = _Numbers()
+    The Apply button shows how many keys are selected. To detect a later change of that selection,
+    `counted` has its rows on this page, and `others` is a digest of its rows on the other pages."""
+
+    listed = _NumberListField()
+    ticked = _NumberListField()
+    counted = _NumberListField()
     others = forms.CharField()
     select = forms.ChoiceField(choices=[(x, x) for x in ("all", "none", "only")], required=False)
     include = forms.TypedChoiceField(choices=CAUTIONS, coerce=int, required=False)

@@ -26,10 +26,11 @@ from kvserver.client.key_ranges import KeyRange, after, one_key, prefix_range
 
 PAGE_KEYS = 200
 PAGE_BYTES = 2 * 2**20
-TYPES = {"ndjson": "application/x-ndjson", "yaml": "application/yaml"}
+CONTENT_TYPES = {"ndjson": "application/x-ndjson", "yaml": "application/yaml"}
 
 _page_readers = ThreadPoolExecutor(2, "export")
-"""Few pages are read at once, because each can take 100 MiB before it is cut to `PAGE_BYTES`."""
+"""The threads that read pages of keys. There are only two, because a response can use 100 MiB
+of memory before it is cut to `PAGE_BYTES`."""
 
 
 @allow(Role.VIEWER, own_ranges=True)
@@ -42,7 +43,7 @@ def export(request: ConsoleRequest) -> StreamingHttpResponse | HttpResponse:
     reader = request.reader.reading(is_serializable=view_options.is_serializable)
     keys = prefix_range(prefix)
     with attempt("Exporting keys", section="keys"):
-        # If reading fails at the start, an error page is shown instead of an empty file.
+        # Read one key first, so that a failure shows an error page instead of an empty file.
         revision = view_options.revision or reader.newest_revision(keys)
         reader.part(keys, 1, revision)
     note_read(request, "export keys", describe_range(keys), f"revision {revision}")
@@ -69,8 +70,10 @@ def export_selected(request: ConsoleRequest) -> StreamingHttpResponse:
 
 
 def _pages(reader: Reader, ranges: list[KeyRange], revision: int, kind: str) -> Iterator[bytes]:
-    """Yield the export file, one page of keys at a time. After a failure, the last line is the
-    error. It is also raised, which aborts the connection, so that the download fails."""
+    """Yield the export file, one page of keys at a time.
+
+    If a read fails, yield the error as the file's last line, and then raise it. Raising aborts the
+    connection, so that the browser reports a failed download."""
     rest: KeyRange | None
     limit = PAGE_KEYS
     try:
@@ -78,7 +81,8 @@ def _pages(reader: Reader, ranges: list[KeyRange], revision: int, kind: str) -> 
             while rest is not None:
                 part = reader.part(rest, limit, revision, has_values=True)
                 page, rest, limit = _first_page(part, rest, kind)
-                del part  # the memory budget counts only the page
+                # Free the response before yielding, because the memory budget counts only the page.
+                del part
                 yield page
     except ClusterError as error:
         yield encode_error(error.message, kind)
@@ -86,7 +90,9 @@ def _pages(reader: Reader, ranges: list[KeyRange], revision: int, kind: str) -> 
 
 
 def _first_page(part: Part, keys: KeyRange, kind: str) -> tuple[bytes, KeyRange | None, int]:
-    """Return the first entries of a range, the rest of the range, and the next page's limit."""
+    """Encode about `PAGE_BYTES` of the keys in `part`.
+
+    Return (encoded page, remaining key range or None, number of keys to read next)."""
     page = bytearray()
     for count, key in enumerate(part.keys, 1):
         page += encode_entry(key, kind)
@@ -100,7 +106,7 @@ def _first_page(part: Part, keys: KeyRange, kind: str) -> tuple[bytes, KeyRange 
 
 def _streamed(request: ConsoleRequest, pages: Iterator[bytes], kind: str) -> StreamingHttpResponse:
     body = _iterate_in_thread(pages) if isinstance(request, ASGIRequest) else pages
-    return StreamingHttpResponse(body, content_type=TYPES[kind])
+    return StreamingHttpResponse(body, content_type=CONTENT_TYPES[kind])
 
 
 async def _iterate_in_thread(pages: Iterator[bytes]) -> AsyncIterator[bytes]:

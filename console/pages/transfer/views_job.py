@@ -119,7 +119,7 @@ def undo_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
     jobs = list(parts.order_by("-pk"))
     arguments = {"applied": [part.result["plan"] for part in jobs]}
     facts = Facts(Job.Kind.RESTORE, title, "undo", arguments, job_row.result["folder"])
-    return _follow_up(request, [job_row, *jobs], facts)
+    return _preview_undo_or_resume(request, [job_row, *jobs], facts)
 
 
 @allow(Role.EDITOR)
@@ -128,17 +128,18 @@ def resume_key_job(request: ConsoleRequest, job: int) -> HttpResponse:
 
     Raises `PermissionDenied` if another account started the job."""
     job_row = _job(request, job)
-    if job_row.account != request.user:  # its plan has values that only this account has read
+    # Reject other accounts, because the plan has values that they may not be allowed to read.
+    if job_row.account != request.user:
         raise PermissionDenied(f"Only {job_row.account_name}, who started this job, can resume it.")
     result = job_row.result
     facts = Facts(job_row.kind, result["title"], "remainder", {"applied": result["plan"]})
     facts.folder = result["folder"]
     facts.resumes = result["first"]
     facts.is_split = job_row.detail == TOO_LARGE
-    return _follow_up(request, [job_row], facts)
+    return _preview_undo_or_resume(request, [job_row], facts)
 
 
-def _follow_up(request: ConsoleRequest, jobs: list[Job], facts: Facts) -> HttpResponse:
+def _preview_undo_or_resume(request: ConsoleRequest, jobs: list[Job], facts: Facts) -> HttpResponse:
     """Open the preview of an undo or a resume. If a job is still running or is only a comparison,
     show that job instead."""
     for job in jobs:

@@ -45,24 +45,24 @@ from console.web.confirmation import WRONG_NAME, is_confirmed
 from console.web.key_urls import list_url, query_url
 
 AT_ONCE_KEYS_MAX = 2_000
-"""The most keys that a request compares. A larger comparison runs as a background job."""
+"""A comparison with more differences than this runs as a background job."""
 PAGE_ROWS = 50
 DIFFED_BYTES_MAX = 64 * 1024
-EXAMPLES = 3
+EXAMPLES_SHOWN = 3
 TOKEN_CHARACTERS_MAX = 64
 POLL_SECONDS = 1.0
 KINDS = {"delete": "Delete", "change": "Change", "create": "Create", "move": "Move"}
 
 
-class _TooMany(Exception):
-    """A comparison takes too long for a request."""
+class _TooManyDifferences(Exception):
+    """A comparison has too many differences to finish during an HTTP request."""
 
 
 def _limited(comparison: Differences) -> Differences:
-    """Yield the differences. Raises `_TooMany` if there are more than `AT_ONCE_KEYS_MAX`."""
+    """Yield up to `AT_ONCE_KEYS_MAX` differences. Raises `_TooManyDifferences` if more exist."""
     for count, difference in enumerate(comparison, 1):
         if count > AT_ONCE_KEYS_MAX:
-            raise _TooMany
+            raise _TooManyDifferences
         yield difference
 
 
@@ -88,7 +88,7 @@ def _compare(request: ConsoleRequest, plan: Plan) -> HttpResponse:
     """Fill the plan during this request or, if there are too many keys, in a job."""
     try:
         plan.fill(_limited(differences(request.reader, plan)))
-    except _TooMany:
+    except _TooManyDifferences:
         job = _create_job(request, plan, Job.Kind.COMPARE)
         runner.launch_and_wait(job)
         return redirect("key_job", request.cluster.slug, job.pk)
@@ -213,7 +213,7 @@ def select_keys(request: ConsoleRequest, token: str) -> HttpResponse:
     query = request.GET.dict() | {"text": selection["text"]}
     if "kind" in form.data or selection["caution"]:
         query |= {"kind": selection["kind"], "caution": selection["caution"]}
-    query["page"] = selection["page"]  # a filter button sends none, which means the first page
+    query["page"] = selection["page"]  # a filter button sends no page number, so page 1 opens
     path = reverse("preview", args=[request.cluster.slug, token])
     return redirect(query_url(path, **{name: value for name, value in query.items() if value}))
 
@@ -261,8 +261,8 @@ def _caution_context(plan: Plan, caution: Caution) -> dict[str, Any] | None:
         "value": caution.value,
         "count": count,
         "selected": _count_selected(plan, row_filter),
-        "examples": names[:EXAMPLES],
-        "has_more": len(names) > EXAMPLES,
+        "examples": names[:EXAMPLES_SHOWN],
+        "has_more": len(names) > EXAMPLES_SHOWN,
     }
 
 

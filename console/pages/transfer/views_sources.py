@@ -51,7 +51,15 @@ from kvserver.client.key_ranges import prefix_range
 from kvserver.errors import BackupError
 
 TEMPLATE = "transfer/form.html"
-PROBLEMS = (BadPlan, KeyFileError, BadAddress, NoRevisionAtTime, BackupError, ArchiveError, OSError)
+ERRORS_SHOWN_IN_FORM = (
+    BadPlan,
+    KeyFileError,
+    BadAddress,
+    NoRevisionAtTime,
+    BackupError,
+    ArchiveError,
+    OSError,
+)
 COMPACTED = "This revision has been compacted. Choose a later one, or a backup."
 NO_REVISION = {"revision": "Enter a revision, or a time such as 10 min ago."}
 NO_TARGET = {"target": "Enter another prefix, or choose another source."}
@@ -67,7 +75,7 @@ def _form_page(
             return submit(request, **form.cleaned_data)
     except forms.ValidationError as error:
         form.add_error(None, error)
-    except PROBLEMS as error:
+    except ERRORS_SHOWN_IN_FORM as error:
         form.add_error(None, sentence(error))
     except Compacted:
         form.add_error(None, COMPACTED)
@@ -78,7 +86,7 @@ def _form_page(
 
 @allow(Role.EDITOR, "GET", "POST")
 def import_keys(request: ConsoleRequest) -> HttpResponse:
-    return _form_page(request, "Import keys", ImportForm.posted(request), _import)
+    return _form_page(request, "Import keys", ImportForm.posted(request), _preview_import)
 
 
 @allow(Role.EDITOR, "POST")
@@ -86,7 +94,7 @@ def import_keys_piece(request: ConsoleRequest) -> HttpResponse:
     return receive_piece(request, FILE_BYTES_MAX)
 
 
-def _import(request: ConsoleRequest, file: Any) -> HttpResponse:
+def _preview_import(request: ConsoleRequest, file: Any) -> HttpResponse:
     kind = "yaml" if file.name.lower().endswith((".yaml", ".yml")) else "ndjson"
     arguments = {"kind": kind, "prefix": "", "deletes": False, "attaches": True}
     title = f"Import {show(file.name[:200].encode())}"
@@ -99,10 +107,10 @@ def _import(request: ConsoleRequest, file: Any) -> HttpResponse:
 def move_keys(request: ConsoleRequest) -> HttpResponse:
     initial = {"target": request.GET.get("prefix")} | request.GET.dict()
     form = MoveForm.posted(request, initial=initial)
-    return _form_page(request, "Move or rename a folder", form, _move)
+    return _form_page(request, "Move or rename a folder", form, _preview_move)
 
 
-def _move(request: ConsoleRequest, prefix: bytes, target: bytes) -> HttpResponse:
+def _preview_move(request: ConsoleRequest, prefix: bytes, target: bytes) -> HttpResponse:
     arguments = {"prefix": show(prefix), "target": show(target)}
     title = f"Move {show(prefix)} to {show(target)}"
     facts = Facts(Job.Kind.MOVE, title, "move_prefix", arguments, show(target))
@@ -126,7 +134,7 @@ def delete_keys(request: ConsoleRequest) -> HttpResponse:
 
 @allow(Role.EDITOR)
 def restore_previous(request: ConsoleRequest) -> HttpResponse:
-    """Restore the keys that one revision has changed."""
+    """Preview undoing one revision, which returns the keys it changed to their previous state."""
     given = PreviousForm(request, request.GET).checked()
     title = f"Restore keys to before revision {given['revision']}"
     arguments = given | {name: show(given[name]) for name in ("start", "end")}
@@ -139,16 +147,18 @@ def restore_previous(request: ConsoleRequest) -> HttpResponse:
 @allow(Role.EDITOR, "GET", "POST")
 def restore_keys(request: ConsoleRequest) -> HttpResponse:
     initial = {"deletes": "source" not in request.GET} | request.GET.dict()
-    return _form_page(request, "Restore keys", RestoreForm.posted(request, initial=initial), _copy)
+    return _form_page(
+        request, "Restore keys", RestoreForm.posted(request, initial=initial), _preview_copy
+    )
 
 
 @allow(Role.EDITOR, "GET", "POST")
 def copy_keys(request: ConsoleRequest) -> HttpResponse:
     form = CopyForm.posted(request, initial=request.GET.dict())
-    return _form_page(request, "Copy keys", form, _copy)
+    return _form_page(request, "Copy keys", form, _preview_copy)
 
 
-def _copy(
+def _preview_copy(
     request: ConsoleRequest,
     source: str,
     prefix: bytes,
@@ -176,7 +186,7 @@ def _copy(
         origin = _source_cluster(request, name)
         reader = Reader(origin)
         is_own = origin.pk == request.cluster.pk
-        number = _revision(reader, revision, prefix, facts.notes)
+        number = _resolve_revision(reader, revision, prefix, facts.notes)
         if is_own and prefix == target and not number:
             raise forms.ValidationError(NO_REVISION if is_restore else NO_TARGET)
         if is_restore:
@@ -239,7 +249,7 @@ def _source_cluster(request: ConsoleRequest, slug: str) -> Cluster:
     return cluster
 
 
-def _revision(reader: Reader, text: str, prefix: bytes, notes: list[str]) -> int:
+def _resolve_revision(reader: Reader, text: str, prefix: bytes, notes: list[str]) -> int:
     """Return the revision that `text` names as a number or as a time, or 0 if `text` is empty.
 
     For a time, a description of the result is appended to `notes`."""
@@ -253,5 +263,7 @@ def _revision(reader: Reader, text: str, prefix: bytes, notes: list[str]) -> int
     if number:
         newest = reader.newest_revision(prefix_range(prefix))
         if number > newest:
-            raise forms.ValidationError({"revision": f"The newest revision is {newest}."})
+            raise forms.ValidationError(
+                {"revision": f"Enter at most {newest}, which is the newest revision."}
+            )
     return number

@@ -26,7 +26,7 @@ class Kind:
     """The page texts that differ between users and roles."""
 
     noun: str
-    empty: str
+    created_hint: str
 
     @property
     def section(self) -> str:
@@ -55,7 +55,7 @@ def create(
                 return form_again(request, template, error, context)
             form.add_error("name", refusal(error))
         else:
-            message = f"Created {kind.noun} {show(step.target.encode())}. {kind.empty}"
+            message = f"Created {kind.noun} {show(step.target.encode())}. {kind.created_hint}"
             messages.success(request, message)
             return redirect(kind.page(request, step.target))
     return render(request, template, context, status=form.status)

@@ -28,7 +28,7 @@ from console.web.key_urls import BadAddress, bytes_of, page_url
 from console.web.layout import page_context
 
 NAME_BYTES_MAX = 200
-PASSWORD_BYTES_MAX = 72  # bcrypt takes no more (spec/auth.md §1)
+PASSWORD_BYTES_MAX = 72  # the limit of bcrypt (spec/auth.md §1)
 NEW_PASSWORD = forms.PasswordInput({"autocomplete": "new-password"})
 TABS = {
     "users": "Users",
@@ -42,8 +42,10 @@ TABS = {
 def users_context(
     request: ConsoleRequest, tab: str, title: str = "", *crumbs: str
 ) -> dict[str, Any]:
-    """Return `page_context` for one of `TABS`, or with a `title` for a page below it,
-    plus the account's rights to list and change users and roles."""
+    """Return the template context for `tab`, which is a key of `TABS`.
+
+    Pass a `title` for a page below the tab. The context also says whether the account may list and
+    change users and roles."""
     cluster = request.cluster
     is_admin = request.role >= Role.ADMIN
     reason = "The connection is read-only" if cluster.is_read_only else "Requires the admin role"
@@ -90,7 +92,7 @@ def name_of(request: ConsoleRequest, field: str = "name") -> str:
     """Return the user or role name in the URL. Raises `BadAddress` if it is missing or invalid."""
     name = text_of(request.GET.get(field, ""))
     if not name:
-        raise BadAddress("a name is missing")
+        raise BadAddress("the user or role name is missing")
     return name
 
 
@@ -137,13 +139,16 @@ class PasswordForm(Form):
         elif not password:
             self.add_error("password", "Enter a password.")
         elif len(password.encode()) > PASSWORD_BYTES_MAX:
-            self.add_error("password", f"At most {PASSWORD_BYTES_MAX} bytes are allowed.")
+            self.add_error(
+                "password",
+                f"The password is too long. At most {PASSWORD_BYTES_MAX} bytes are allowed.",
+            )
         elif password != self.cleaned_data.get("again"):
             self.add_error("again", "The passwords don't match.")
 
 
 class RangeForm(Form):
-    """A range of keys. Once it is valid, `bounds` is its `key` and `range_end`."""
+    """A range of keys. After validation, `bounds` holds etcd's pair (key, range_end)."""
 
     shape = forms.ChoiceField(label="Range", choices=SHAPES)
     key = KeyField(required=False)
@@ -156,7 +161,7 @@ class RangeForm(Form):
 
     def clean(self) -> None:
         values = self.cleaned_data
-        if values.get("shape") != "range":  # the field is hidden
+        if values.get("shape") != "range":  # `end` is hidden, so ignore its errors
             self.errors.pop("end", None)
         if not self.errors.keys() & {"shape", "key", "end"}:
             try:
@@ -184,7 +189,7 @@ def bounds_text(permission: Permission) -> str:
     return range_words(permission.span.start, permission.span.end)
 
 
-def touching(request: ConsoleRequest, span: Span) -> dict[str, Any]:
+def range_access_context(request: ConsoleRequest, span: Span) -> dict[str, Any]:
     """Return the template context with the users and roles that can access any key in `span`."""
     directory = directory_of(request)
     users, roles = principals_with_access(directory, span)

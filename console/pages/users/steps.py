@@ -19,7 +19,9 @@ from console.web.access import ConsoleRequest, WriteRequest
 
 @dataclass(frozen=True, slots=True)
 class AuthStep:
-    """One call. `text` describes it in the preview; `action` and `target` go into the audit log."""
+    """One request that changes a user or a role.
+
+    `text` describes the step in the preview. `action` and `target` go into the audit log."""
 
     text: str
     action: str

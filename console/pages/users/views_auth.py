@@ -39,7 +39,7 @@ from console.web.errors import plain
 
 CONSOLE_USER = "keydeck-console"
 
-_enabling = threading.Lock()
+_enable_lock = threading.Lock()
 """Prevents a concurrent request from replacing the password that another request has just saved."""
 
 
@@ -56,13 +56,13 @@ class SwitchForm(PasswordForm):
 def enable_auth(request: WriteRequest) -> HttpResponse:
     if request.method != "POST":
         return _preview_or_enable(request)
-    if not _enabling.acquire(blocking=False):
+    if not _enable_lock.acquire(blocking=False):
         text = "Wait a few seconds, then check the result under Access."
         return plain(request, "Another request is enabling authentication", text, 409)
     try:
         return _preview_or_enable(request)
     finally:
-        _enabling.release()
+        _enable_lock.release()
 
 
 def _preview_or_enable(request: WriteRequest) -> HttpResponse:
@@ -72,7 +72,7 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
     form = SwitchForm.posted(request)
     form.creates_root = ROOT not in names
     root_password = form.cleaned_data["password"] if form.is_valid() else ""
-    name = _console_user(request.cluster, names)
+    name = _console_user_name(request.cluster, names)
     password = steps.generate_password()
     plan = [
         *_root_steps(request, names, root_password),
@@ -93,7 +93,7 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
         "limited": [user for user in remaining.limited if user != ROOT],
         "without": [user for user in remaining.without if user not in (ROOT, name)],
     }
-    return _form(request, "enable", form, context)
+    return _render_form(request, "enable", form, context)
 
 
 def _root_steps(request: ConsoleRequest, names: list[str], password: str) -> list[AuthStep]:
@@ -106,9 +106,11 @@ def _root_steps(request: ConsoleRequest, names: list[str], password: str) -> lis
     return [] if auth.user(request.reader, ROOT).is_admin else [grant]
 
 
-def _console_user(cluster: Cluster, names: list[str]) -> str:
-    """The user that this connection has created before, or an unused name. Another console may
-    have its own user, whose password must not be changed."""
+def _console_user_name(cluster: Cluster, names: list[str]) -> str:
+    """Return the name for the console's own etcd user. `names` lists the existing users.
+
+    If this connection has created a user before, reuse it. Otherwise choose an unused name, because
+    an existing user may belong to another console, which still needs its password."""
     if cluster.etcd_user.startswith(CONSOLE_USER):
         return cluster.etcd_user
     candidates = (f"{CONSOLE_USER}-{number}" if number > 1 else CONSOLE_USER for number in count(1))
@@ -141,7 +143,7 @@ def _store_credentials(request: ConsoleRequest, name: str, password: str) -> Non
 def _enable(request: WriteRequest, form: SwitchForm) -> HttpResponse:
     """Enable authentication, and verify that the console still has access."""
     cluster = request.cluster
-    _switch(request, "enable", form)
+    _switch_auth(request, "enable", form)
     try:
         auth.user_names(Reader(with_stored_user(cluster)))
     except (Denied, SignInRejected) as error:  # another client has changed the console's user
@@ -169,11 +171,11 @@ def disable_auth(request: WriteRequest) -> HttpResponse:
         return _redirect_unchanged(request, "off")
     form = SwitchForm.posted(request)
     if form.is_valid() and is_confirmed(request) and access.has_full_access:
-        _switch(request, "disable", form)
+        _switch_auth(request, "disable", form)
         messages.success(request, "Authentication is off.")
         return redirect("users", request.cluster.slug)
     context = {"access": access}
-    return _form(request, "disable", form, context)
+    return _render_form(request, "disable", form, context)
 
 
 def _redirect_unchanged(request: ConsoleRequest, state: str) -> HttpResponse:
@@ -181,7 +183,7 @@ def _redirect_unchanged(request: ConsoleRequest, state: str) -> HttpResponse:
     return redirect("users", request.cluster.slug)
 
 
-def _form(
+def _render_form(
     request: ConsoleRequest, verb: str, form: SwitchForm, extra: dict[str, Any]
 ) -> HttpResponse:
     context = users_context(request, "users", f"{verb.capitalize()} authentication") | {
@@ -193,7 +195,7 @@ def _form(
     return render(request, "users/auth.html", context, status=422 if form.is_bound else 200)
 
 
-def _switch(request: WriteRequest, verb: str, form: SwitchForm) -> None:
+def _switch_auth(request: WriteRequest, verb: str, form: SwitchForm) -> None:
     command = ctl(request).line(f"auth {verb}")
     with recorded(request, f"{verb} authentication", request.cluster.name, command=command) as row:
         row.detail = f"reason: {form.cleaned_data['reason']}"

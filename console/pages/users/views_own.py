@@ -12,7 +12,7 @@ from console.domain.roles import Role
 from console.domain.users.directory import range_access, reach, readable
 from console.domain.users.spans import span_of
 from console.pages.keys.context import key_tab_context
-from console.pages.users.forms import ctl, touching, users_context, with_error_pages
+from console.pages.users.forms import ctl, range_access_context, users_context, with_error_pages
 from console.web.access import ConsoleRequest, allow
 from console.web.key_urls import key_of
 
@@ -57,7 +57,7 @@ def key_access(request: ConsoleRequest) -> HttpResponse:
     }
     if request.role >= Role.OPERATOR:
         try:
-            context |= touching(request, span)
+            context |= range_access_context(request, span)
         except Denied as error:
             context["denied"] = error
     return render(request, "users/key_access.html", context)

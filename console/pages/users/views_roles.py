@@ -72,7 +72,7 @@ def roles(request: ConsoleRequest) -> HttpResponse:
     return render(request, "users/roles.html", context)
 
 
-def _holders(request: ConsoleRequest, role: str) -> dict[str, object]:
+def _holders_context(request: ConsoleRequest, role: str) -> dict[str, object]:
     """Return the template context that lists the users who have `role`, among the users fetched so
     far. The list is None if permission is denied."""
     try:
@@ -82,10 +82,10 @@ def _holders(request: ConsoleRequest, role: str) -> dict[str, object]:
     return {"holders": directory.holders_of(role), "directory": directory}
 
 
-def _all_holders(request: ConsoleRequest, role: str) -> dict[str, object]:
+def _all_holders_context(request: ConsoleRequest, role: str) -> dict[str, object]:
     """Return the template context whose `holders` lists all users who have `role`. It is None if
     not all users could be fetched."""
-    context = _holders(request, role)
+    context = _holders_context(request, role)
     directory = context["directory"]
     is_complete = isinstance(directory, Directory) and not directory.users_left_out
     return context if is_complete else {"holders": None}
@@ -100,7 +100,7 @@ def role(request: ConsoleRequest) -> HttpResponse:
     shown = show(name.encode())
     context = users_context(request, "roles", shown) | {
         "etcd_role": etcd_role,
-        **_holders(request, name),
+        **_holders_context(request, name),
         "form": PermissionForm(request),
         "command": ctl(request).line("role get", name),
     }
@@ -131,7 +131,7 @@ def delete_role(request: WriteRequest) -> HttpResponse:
         command=ctl(request).line("role delete", name),
         detail=f"with {'; '.join(granted) or 'no permissions'}",
         carry_out=lambda: auth.delete_role(request.writer, name),
-        more={"etcd_role": etcd_role, **_all_holders(request, name)},
+        more={"etcd_role": etcd_role, **_all_holders_context(request, name)},
     )
 
 
@@ -150,7 +150,7 @@ def grant_permission(request: WriteRequest) -> HttpResponse:
         permission = Permission(form.cleaned_data["kind"], *form.bounds)
         if request.method == "POST":
             return _grant(request, etcd_role, permission)
-        context |= _effect(request, etcd_role, permission)
+        context |= _grant_preview_context(request, etcd_role, permission)
     return render(request, "users/grant.html", context, status=form.status)
 
 
@@ -161,7 +161,9 @@ def _grant(request: WriteRequest, role: EtcdRole, permission: Permission) -> Htt
     return redirect(ROLE.page(request, role.name))
 
 
-def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> dict[str, object]:
+def _grant_preview_context(
+    request: ConsoleRequest, role: EtcdRole, permission: Permission
+) -> dict[str, object]:
     key_and_end = (permission.key, permission.range_end)
     same = [
         granted for granted in role.permissions if (granted.key, granted.range_end) == key_and_end
@@ -174,7 +176,7 @@ def _effect(request: ConsoleRequest, role: EtcdRole, permission: Permission) -> 
         "odd": unusual_range(permission),
         "replaced": next((held for held in same if held != permission), None),
         "is_same": role.has_exactly(permission),
-        **_all_holders(request, role.name),
+        **_all_holders_context(request, role.name),
     }
 
 
@@ -207,7 +209,7 @@ def revoke_permission(request: WriteRequest) -> HttpResponse:
         "etcd_role": etcd_role,
         "permission": permission,
         "count": count_keys(request.reader, permission.span),
-        **_all_holders(request, name),
+        **_all_holders_context(request, name),
         "is_dialog": is_dialog(request),
     }
     template = "users/_revoke.html" if is_dialog(request) else "users/revoke.html"

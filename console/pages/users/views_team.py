@@ -1,8 +1,7 @@
-"""Gives a team access to a prefix: its role, the permission and its users, in one form.
+"""One form that gives a team access to a prefix by creating a role, a permission and users.
 
-The steps follow from the cluster's current state, so the same form adds users to a team later, and
-continues after a failure.
-"""
+Only the steps that are still missing are applied. An admin can therefore submit the form again to
+add users to the team, or to continue after a failure."""
 
 from __future__ import annotations
 
@@ -67,8 +66,8 @@ class NamesField(NameField):
 def _manages_accounts(request: ConsoleRequest) -> bool:
     """Whether the form also gives people console accounts and roles.
 
-    Without personal etcd users, an account would get all the connection's access. With single
-    sign-on, the provider's groups set the roles again at each sign-in."""
+    The connection must use personal etcd users, because an account would otherwise get all of the
+    connection's access. Single sign-on must be off, because it overwrites roles at each sign-in."""
     return bool(request.cluster.asks_sign_in and request.user.is_admin and not settings.OIDC_ISSUER)
 
 
@@ -157,7 +156,7 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
     accounts = {account.username for account in Account.objects.filter(username__in=team.people)}
     new_accounts = [name for name in team.people if name not in accounts]
     console_role = Role.VIEWER if team.permission.kind == "read" else Role.EDITOR
-    granted = _accounts_below(request, console_role, team.people, holders)
+    granted = _accounts_lacking_role(request, console_role, team.people, holders)
     return {
         "team": team,
         "new_accounts": new_accounts,
@@ -174,7 +173,7 @@ def _preview(request: ConsoleRequest, team: Team) -> dict[str, Any]:
     }
 
 
-def _accounts_below(
+def _accounts_lacking_role(
     request: ConsoleRequest, role: Role, people: Sequence[str], holders: Sequence[str]
 ) -> list[Account]:
     """Return the team's existing console accounts that don't have at least `role` yet.
@@ -197,7 +196,7 @@ def _apply(request: WriteRequest, context: dict[str, Any]) -> HttpResponse:
     context |= {"done": done, "created": created}
     for step in context["steps"]:
         if step.action == "create etcd user":
-            # Listed before the call, because the user may exist even if no response arrives.
+            # List the user first, because it may be created even if no response arrives.
             created.append((step.target, context["passwords"][step.target]))
         try:
             step.apply(request)

@@ -1,5 +1,7 @@
-"""The page Check access. It tests a user's request, shows who can access a key range, and lists
-likely mistakes in users and roles."""
+"""The views of the "Check access" page.
+
+The page answers three questions. May a given user send a given request? Which users can access a
+key range? Do any users or roles look misconfigured?"""
 
 from __future__ import annotations
 
@@ -33,7 +35,7 @@ from console.pages.users.forms import (
     RangeForm,
     ctl,
     directory_of,
-    touching,
+    range_access_context,
     users_context,
     with_error_pages,
 )
@@ -60,16 +62,19 @@ class TesterForm(RangeForm):
 @allow(Role.OPERATOR)
 @with_error_pages
 def check_access(request: ConsoleRequest) -> HttpResponse:
-    """Show the form with its answer, or with the likely mistakes until it has been submitted."""
+    """Show the form and the result of the check.
+
+    If the form names a user, check that user's access to the key range. Otherwise list all users
+    who have access. Before the form is submitted, list likely mistakes in users and roles."""
     form = TesterForm.previewed(request)
     context = _page_context(request, form)
     if not form.is_bound:
         with suppress(Denied):  # without the root role, users can still test their own access
-            context |= _findings(request)
+            context |= _findings_context(request)
     elif form.is_valid() and form.cleaned_data["user"]:
         context |= _test_request(request, form)
     elif form.is_valid():
-        context |= touching(request, form.span)
+        context |= range_access_context(request, form.span)
     return render(request, "users/check.html", context)
 
 
@@ -95,18 +100,20 @@ def _test_request(request: ConsoleRequest, form: TesterForm) -> dict[str, Any]:
     is_attached = verb == "attach" and lease
     keys = request.reader.lease_time(lease, has_keys=True).keys if is_attached else ()
     requirements = requirements_of(verb, form.span, sees_previous=values["prev"], lease_keys=keys)
-    return _answer(request, user, requirements) | {
+    return _answer_context(request, user, requirements) | {
         "who": user,
         "span": form.span,
         "verb_words": VERBS[verb].text,
-        "watch_hole": _versions_with_watch_bug(request, verb, form.span),
+        "versions_with_watch_bug": _versions_with_watch_bug(request, verb, form.span),
         "command": ctl(request).line("user get", user, detail=True),
     }
 
 
 def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> list[str]:
-    """If the tested request is an open-ended watch, return the versions of the members that have
-    the etcd bug of checking permission only on the watch's first key."""
+    """Return the etcd versions in the cluster that would check this request incorrectly.
+
+    For a watch on a range without an end, these versions check only the permission on the first
+    key. For any other request, the list is empty."""
     if verb != "watch" or span.end is not None:
         return []
     rows = sampler.poll(request.cluster).health.rows
@@ -114,24 +121,26 @@ def _versions_with_watch_bug(request: ConsoleRequest, verb: str, span: Span) -> 
     return sorted(version for version in versions if not checks_whole_watch(version))
 
 
-def _answer(request: ConsoleRequest, name: str, requirements: list[Requirement]) -> dict[str, Any]:
+def _answer_context(
+    request: ConsoleRequest, name: str, requirements: list[Requirement]
+) -> dict[str, Any]:
     reader = request.reader
     user_roles = auth.roles(reader, auth.user(reader, name).roles)
     answer = evaluate(user_roles, requirements)
-    helpful: list[str] = []
+    roles_that_would_allow: list[str] = []
     if not answer.is_allowed:
-        helpful = _roles_that_would_allow(request, user_roles, requirements)
+        roles_that_would_allow = _roles_that_would_allow(request, user_roles, requirements)
     return {
         "answer": answer,
         "held": user_roles,
         "pieces_shown": PIECES_SHOWN,
-        "helpful": helpful,
-        "missing": _missing(answer),
+        "roles_that_would_allow": roles_that_would_allow,
+        "missing": _missing_permissions(answer),
         "is_enabled": auth.is_enabled(reader),
     }
 
 
-def _missing(answer: Answer) -> list[tuple[str, Span]]:
+def _missing_permissions(answer: Answer) -> list[tuple[str, Span]]:
     """Return the permission type and the nearest missing range for each unmet requirement."""
     return [
         (requirement.right, decision.nearest_missing)
@@ -151,7 +160,7 @@ def _roles_that_would_allow(
     return list(sufficient_roles(user_roles, others, requirements))
 
 
-def _findings(request: ConsoleRequest) -> dict[str, Any]:
+def _findings_context(request: ConsoleRequest) -> dict[str, Any]:
     directory = directory_of(request)
     is_enabled = auth.is_enabled(request.reader)
     findings = lint(directory, is_enabled=is_enabled)
@@ -173,7 +182,7 @@ def try_passwords(request: WriteRequest) -> HttpResponse:
 
     This is a POST, because a successful attempt creates a token.
     """
-    context = _page_context(request, TesterForm(request)) | _findings(request)
+    context = _page_context(request, TesterForm(request)) | _findings_context(request)
     users: tuple[EtcdUser, ...] = context["directory"].users[:PASSWORDS_TRIED_MAX]
     command = ctl(request).line("endpoint health", Unquoted("# with --user=NAME: for each of them"))
     with recorded(request, "try empty passwords", f"{len(users)} users", command=command) as row:

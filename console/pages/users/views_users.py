@@ -53,7 +53,7 @@ class ChangePasswordForm(PasswordForm):
 
 
 class UserRoleForm(Form):
-    """`do` is the change that the confirmation showed."""
+    """Confirms granting or revoking a role. `do` is the action that the user was shown."""
 
     do = forms.ChoiceField(choices={"grant": "grant", "revoke": "revoke"})
     back = forms.CharField(required=False)
@@ -186,8 +186,7 @@ def user_password(request: WriteRequest) -> HttpResponse:
 
 
 def _store_password(request: ConsoleRequest, name: str, password: str) -> None:
-    """Save a changed password wherever the console signs in with it, so that it keeps its
-    access."""
+    """Update the console's stored copies of a changed password, so that it can still sign in."""
     cluster: Cluster = request.cluster
     own = cluster.credentials
     if name == cluster.etcd_user:

@@ -39,7 +39,7 @@ from console.web.live import CLOSE_SIGN_IN, LiveConsumer, account_of
 TICK_SECONDS = 0.1
 HELLO_SECONDS = 10.0
 SECONDS_PER_EVENT = 0.003
-"""The pause after a frame grows with its events, so that a flood can't occupy the console."""
+"""The extra pause for each event sent, so that a busy watch can't use all of the console's CPU."""
 MESSAGE_BYTES_MAX = 128 * 1024
 RANGES_OPEN_MAX = 200
 """Maximum number of watched ranges in this process. Each uses a thread and a gRPC stream."""
@@ -123,7 +123,7 @@ class WatchConsumer(LiveConsumer):
                 await self.close(CLOSE_HELLO_TIMEOUT)
                 return
             try:
-                feed = await self._open(scope, page, received)
+                feed = await self._open_feed(scope, page, received)
             except ClusterError:
                 await self.close(CLOSE_UNAVAILABLE)
                 return
@@ -135,13 +135,13 @@ class WatchConsumer(LiveConsumer):
                 else Position(cursors, received.since, received.counted)
             )
             feed.start()
-            await self._show(self.as_request(account), feed, scope, position)
+            await self._stream_events(self.as_request(account), feed, scope, position)
         finally:
             ranges_open[account.pk] -= range_count
             if feed:
                 feed.close()
 
-    async def _open(self, scope: Scope, page: Position, received: Position) -> Feed:
+    async def _open_feed(self, scope: Scope, page: Position, received: Position) -> Feed:
         start_revisions = {
             cursor.keys: cursor.revision
             for cursor in starts(scope.ranges, received.cursors, page.cursors)
@@ -169,7 +169,7 @@ class WatchConsumer(LiveConsumer):
         """The oldest revision that may be watched, and the newest. Raises `ClusterError`."""
         reader = Reader(self.cluster)
         for keys in scope.ranges:
-            with suppress(Denied):  # the feed reports it
+            with suppress(Denied):  # the feed reports denied ranges to the user
                 newest, compacted = reader.retained(keys)
                 return reader.recent_start(newest, compacted), newest
         return 0, 0
@@ -184,7 +184,7 @@ class WatchConsumer(LiveConsumer):
                 html += reveal_html(self.cluster, scope)
             return html
 
-    async def _show(
+    async def _stream_events(
         self, request: HttpRequest, feed: Feed, scope: Scope, position: Position
     ) -> None:
         sent: dict[str, str] = {}

@@ -24,16 +24,16 @@ from console.web.change_rows import Row
 from console.web.key_urls import pairs_url
 
 ROWS_MAX = 300
-"""The length of the list. Equals ROWS_MAX in static/pages/watch.js."""
+"""The maximum number of rows in the event list. Must equal ROWS_MAX in static/pages/watch.js."""
 DIFF_BYTES_MAX = 32 * 1024
 DIFF_BYTES_PER_FRAME = 256 * 1024
 """The total size of the values that are shown as diffs in one WebSocket message."""
 
 ROWS_HTML_BYTES_MAX = 768 * 1024
-"""daphne sends no message above 1 MiB, and a message also has the counters and the position."""
+"""The size limit for one message's rows. It leaves room for other data within daphne's 1 MiB."""
 
 CONTINUED_LINES_MAX = 100
-"""A row with more lines isn't sent again. The next change of its key begins a new row."""
+"""A row with more lines than this is no longer updated. Its key's next change begins a new row."""
 
 NOT_LIVE_STATES = ("stopped", "resuming", "connecting")
 """The connection states other than "live", the worst first."""
@@ -108,7 +108,7 @@ def rows_html(
 ) -> str:
     """Render a batch of watch events as HTML rows for the top of the event list. Revisions from
     `live_from` on were written during the watch, so their arrival gives their time."""
-    # A row that spans missing events would show an outdated change as the last one.
+    # Don't fold if events are missing, because a row could show an outdated change as the latest.
     folds = scope.folds and not batch.gaps
     rows = rows_of(cluster, batch.events, folds=folds)
     rows = [_with_arrival(row, batch, live_from) for row in rows]
@@ -137,7 +137,9 @@ def rows_html(
 
 
 def _shortened(rows: list[Row]) -> list[Row]:
-    """Remove the older half of the diffs or, if there are none, of the rows."""
+    """Return smaller rows by dropping the older half of the diffs.
+
+    If no row has a diff, drop the older half of the rows."""
     with_diff = [index for index, row in enumerate(rows) if row.diff]
     if not with_diff:
         return rows[: len(rows) // 2]
@@ -213,7 +215,7 @@ def counts_html(counts: Counts, position: Position, export: str | None) -> str:
 
 
 def position_after(position: Position, batch: EventBatch) -> Position:
-    """The position of a browser after it has shown these events."""
+    """Return the browser's watch position after it has shown the events in `batch`."""
     creates, puts, deletes = position.counted
     total = batch.total
     return Position(
@@ -224,7 +226,7 @@ def position_after(position: Position, batch: EventBatch) -> Position:
 
 
 def export_url(cluster: Cluster, scope: Scope, first: int, last: int) -> str | None:
-    """The link to the shown events as a file; None if there are none."""
+    """Return the URL that exports the revisions `first` to `last`, or None for an empty range."""
     if last < first:
         return None
     more = [("from", str(first)), ("to", str(last))]

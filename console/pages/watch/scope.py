@@ -100,9 +100,11 @@ def label(keys: KeyRange) -> str:
 
 def scope_of(query: QueryDict) -> Scope:
     parser = _ParameterParser()
-    requested = [parser(partial(_prefix, text), None) for text in query.getlist("prefix") if text]
+    requested = [
+        parser(partial(_parse_prefix, text), None) for text in query.getlist("prefix") if text
+    ]
     requested += [
-        parser(partial(_exact, key, end), None)
+        parser(partial(_parse_range, key, end), None)
         for key, end in zip_longest(query.getlist("key"), query.getlist("end"), fillvalue="")
         if key or end
     ]
@@ -111,7 +113,7 @@ def scope_of(query: QueryDict) -> Scope:
         parser.errors.append(f"more than {RANGES_MAX} ranges can't be watched at once")
     return Scope(
         ranges[:RANGES_MAX],
-        parser(lambda: _kind(query.get("show", "all")), "all"),
+        parser(lambda: _parse_kind(query.get("show", "all")), "all"),
         parser(lambda: number_of(query.get("rev", "").replace(" ", "")), 0),
         parser(lambda: ChangeFilter.of(query), ChangeFilter()),
         tuple(parser.errors),
@@ -132,17 +134,17 @@ class _ParameterParser:
             return default
 
 
-def _kind(text: str) -> str:
+def _parse_kind(text: str) -> str:
     if text not in KINDS:
         raise BadAddress(f"{text[:20]!r} is not an event type; expected all, puts or deletes")
     return text
 
 
-def _prefix(text: str) -> KeyRange:
+def _parse_prefix(text: str) -> KeyRange:
     return prefix_range(bytes_of(text))
 
 
-def _exact(key: str, end: str) -> KeyRange:
+def _parse_range(key: str, end: str) -> KeyRange:
     if not end:
         return one_key(bytes_of(key))
     keys = KeyRange(bytes_of(key) or FROM_NUL, bytes_of(end))

@@ -46,7 +46,7 @@ class RangeHistory:
 def watch(request: ConsoleRequest) -> HttpResponse:
     """Show the recent events. The WebSocket continues after the last revision that this page has
     read, so that no event is missing."""
-    scope = _or_own_ranges(request, scope_of(request.GET))
+    scope = _default_to_readable_ranges(request, scope_of(request.GET))
     page: dict[str, Any] = {
         **page_context("watch"),
         "scope": scope,
@@ -74,7 +74,7 @@ def watch(request: ConsoleRequest) -> HttpResponse:
     return render(request, "watch/page.html", context, status=status)
 
 
-def _or_own_ranges(request: ConsoleRequest, scope: Scope) -> Scope:
+def _default_to_readable_ranges(request: ConsoleRequest, scope: Scope) -> Scope:
     """Watch the user's readable ranges if the URL names none."""
     if scope.requested or scope.errors:
         return scope
@@ -104,7 +104,8 @@ def read_histories(reader: Reader, scope: Scope) -> list[RangeHistory]:
         except Denied as error:
             return RangeHistory(keys, error=error)
 
-    reader.take_read_slot(scope.ranges[0].start)  # for the pool's threads
+    # Take the request's read slot here, on behalf of the pool's threads.
+    reader.take_read_slot(scope.ranges[0].start)
     with ThreadPoolExecutor(len(scope.ranges)) as pool:
         ranges = list(pool.map(read_range, scope.ranges))
     histories = (result.history for result in ranges if result.history)
