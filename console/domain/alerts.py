@@ -21,15 +21,16 @@ BACKUP_FAILED = "backup-failed"
 BACKUP_OVERDUE = "backup-overdue"
 BACKUP_KINDS = (BACKUP_FAILED, BACKUP_OVERDUE)
 PART_OF_OUTAGE = ("member-down", "member-unknown", "election")
-"""Findings that add nothing to an alert about the quorum."""
-BEHIND_TUNNEL = "member-unreachable"
-"""The finding for members that are known to be running. It is permanent behind a tunnel, so it
-raises no alert."""
+"""Findings that raise no separate alert while there is an alert about the quorum."""
+MEMBER_UNREACHABLE = "member-unreachable"
+"""The finding for members that are running, but that the console can't reach. It raises no alert,
+because it is normal if the console connects through a tunnel."""
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A condition that one check has found. `page` is the URL name of the page that helps."""
+    """A condition that can raise an alert. `page` is the URL name of the page for fixing it. The
+    alert fires after `checks_min` checks have found the problem."""
 
     kind: str
     severity: Severity
@@ -63,22 +64,25 @@ def cluster_problems(health: Health) -> list[Problem]:
     problems = []
     for kind in dict.fromkeys(finding.id for finding in health.problems):
         is_outage = health.quorum_finding.severity is Severity.DANGER
-        if kind == BEHIND_TUNNEL or (is_outage and kind in PART_OF_OUTAGE):
+        if kind == MEMBER_UNREACHABLE or (is_outage and kind in PART_OF_OUTAGE):
             continue
-        if kind.startswith("slow-"):  # many working clusters exceed etcd's recommended latencies
+        # Latencies raise no alert, because many working clusters exceed etcd's recommendations.
+        if kind.startswith("slow-"):
             continue
         findings = [finding for finding in health.problems if finding.id == kind]
         worst = findings[0]
         text = " ".join([*(finding.summary for finding in findings), worst.advice]).strip()
         _, page = LINKS.get(kind, MEMBERS)
-        checks_min = 1 if kind == "database-full" else CHECKS_MIN  # Keydeck may clear it itself
+        # Report a full database at once, because Keydeck may clear the alarm before the next check.
+        checks_min = 1 if kind == "database-full" else CHECKS_MIN
         members = tuple(name for finding in findings for name in finding.about)
         problems.append(Problem(kind, worst.severity, worst.title, text, page, checks_min, members))
     return problems
 
 
 def backup_problems(failure: str | None, due_at: datetime, now: datetime) -> list[Problem]:
-    """Judge a backup schedule. `failure` is the reason why the latest backup failed, if it did."""
+    """Return the problems of scheduled backups: the latest backup has failed, or the next is
+    overdue. `failure` is the error of the latest backup, or None."""
     problems = []
     if failure is not None:
         text = f"The latest backup failed. {failure}"
@@ -96,7 +100,7 @@ def backup_problems(failure: str | None, due_at: datetime, now: datetime) -> lis
 def continuous_backup_problems(error: str, *, is_lagging: bool) -> list[Problem]:
     problems = []
     if error:
-        text = f"The continuous backup fails: {error}."
+        text = f"The continuous backup is failing: {error}."
         problems.append(Problem(BACKUP_FAILED, Severity.WARN, "Backup failed", text, "snapshots"))
     if is_lagging:
         text = f"The continuous backup is more than {LAG_MAX.seconds // 60} minutes behind."
@@ -119,6 +123,7 @@ def stall_problems(tasks: Sequence[str]) -> list[Problem]:
 
 
 def retry_delay(attempts: int) -> timedelta:
-    """The delay after this number of failed attempts. It doubles up to a limit."""
+    """Return how long to wait before sending an alert's message again. The delay doubles with each
+    failed attempt, up to RETRY_SECONDS_MAX."""
     doublings = min(attempts - 1, 16)
     return timedelta(seconds=min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN << doublings))

@@ -24,14 +24,16 @@ def _payments(environment: str, retries: int, timeout_ms: int) -> Put:
     return _put(f"config/{environment}/payments.json", settings)
 
 
-def _one_line(name: str, value: dict[str, object]) -> Put:
-    """JSON as programs write it."""
+def _put_compact_json(name: str, value: dict[str, object]) -> Put:
+    """Return a put whose value is JSON on one line, as programs usually write it."""
     return _put(name, json.dumps(value, separators=(",", ":")))
 
 
 def _database_settings(max_connections: int) -> Put:
     postgresql = {"parameters": {"work_mem": "4MB", "max_connections": max_connections}}
-    return _one_line("postgres/config", {"ttl": 30, "loop_wait": 10, "postgresql": postgresql})
+    return _put_compact_json(
+        "postgres/config", {"ttl": 30, "loop_wait": 10, "postgresql": postgresql}
+    )
 
 
 def _heartbeats(beats: range) -> Iterator[Put]:
@@ -39,7 +41,7 @@ def _heartbeats(beats: range) -> Iterator[Put]:
         for number, role in enumerate(("primary", "replica"), start=1):
             url = f"postgres://192.0.2.3{number}:5432/postgres"
             state = {"conn_url": url, "role": role, "xlog_location": 67_108_864 + 1536 * beat}
-            yield _one_line(f"postgres/members/pg{number}", state)
+            yield _put_compact_json(f"postgres/members/pg{number}", state)
 
 
 def _deployment(replicas: int) -> Put:

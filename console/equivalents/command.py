@@ -20,6 +20,8 @@ encoded."""
 
 @dataclass(frozen=True, slots=True)
 class Call:
+    """A request to the JSON gateway."""
+
     path: str
     body: Body
     is_stream: bool = False
@@ -106,18 +108,18 @@ def range_call(
     revision: int = 0,
     is_serializable: bool = False,
 ) -> Call:
-    options = _set_fields(
+    options = _non_default_fields(
         range_end=end, limit=limit, revision=revision, serializable=is_serializable
     )
     return Call("/v3/kv/range", {"key": key} | options)
 
 
 def watch_call(keys: KeyRange, revision: int) -> Call:
-    options = _set_fields(prev_kv=True, range_end=keys.range_end, start_revision=revision)
+    options = _non_default_fields(prev_kv=True, range_end=keys.range_end, start_revision=revision)
     return Call("/v3/watch", {"create_request": {"key": keys.start} | options}, is_stream=True)
 
 
-def _set_fields(**fields: bytes | int) -> Body:
+def _non_default_fields(**fields: bytes | int) -> Body:
     """Return the given request fields, except those that have their default value."""
     return {
         name: str(value) if type(value) is int else value for name, value in fields.items() if value

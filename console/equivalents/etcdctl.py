@@ -1,8 +1,8 @@
 """Builds the etcdctl commands that are equivalent to the console's actions.
 
-A conditional write becomes an `etcdctl txn`, whose requests are Go string literals on standard
-input. So does a read of a key with a NUL byte, which can't be a shell argument. Everything else
-becomes a plain shell command."""
+Most actions become a plain shell command. Two kinds become an `etcdctl txn`: conditional writes,
+and reads of a key with a NUL byte, because a shell argument can't contain NUL. `etcdctl txn` reads
+its requests from standard input, with the keys quoted as Go strings."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from console.equivalents.command import (
 from kvserver.client.key_ranges import FROM_NUL, KeyRange, prefix_range
 from kvserver.client.txn import Compare, Delete, Get, Operation, Put, Txn, unchanged
 
-BARE = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
+NEEDS_NO_QUOTES = re.compile(rb"[A-Za-z0-9@%+=:,./_][A-Za-z0-9@%+=:,./_-]*\Z")
 # A doubled backslash is matched first, so that what follows it is not taken for an escape.
 GO_ESCAPES = re.compile(r'\\\\|\\x0a|\\x09|"')
 GO_NAMES = {"\\\\": "\\\\", r"\x0a": r"\n", r"\x09": r"\t", '"': r"\""}
-NO_SHELL_WORD = "# no etcdctl equivalent: a command line cannot contain a NUL byte"
+NO_EQUIVALENT = "# no etcdctl equivalent: a command line cannot contain a NUL byte"
 
 ROUTES = {
     "endpoint hashkv": ("maintenance/hashkv",),
@@ -45,7 +45,7 @@ Flag = bool | str | list[str]
 
 
 class Unquoted(str):
-    """Text that the shell interprets, such as a variable or a comment."""
+    """An argument that isn't quoted, so that the shell interprets it, such as a variable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,36 +56,42 @@ class Etcdctl:
     user: str = ""
 
     def line(self, name: str, *operands: str | bytes | int, **flags: Flag) -> Command:
-        """Build the etcdctl subcommand `name` and, for a read, the JSON gateway call. Integer
-        arguments are lease or member IDs."""
+        """Build the etcdctl subcommand `name`. For a read, the result also has the JSON gateway
+        call.
+
+        Integer operands are lease or member IDs, and are written in hexadecimal. For example,
+        `line("lease timetolive", 255, keys=True)` ends with `lease timetolive ff --keys`."""
         texts = [f"{operand:x}" if isinstance(operand, int) else operand for operand in operands]
         data = [text.encode() if isinstance(text, str) else text for text in texts]
         if any(b"\0" in word for word in data):
-            return Command(NO_SHELL_WORD)
+            return Command(NO_EQUIVALENT)
         flags = {flag: value for flag, value in flags.items() if value is not False}
         options = [_flag(flag, value) for flag, value in flags.items()]
-        words = [*_dashes(*data), *map(_word, texts)]
-        has_flags_last = name.startswith(("lease", "member")) and not _dashes(*data)
+        words = [*_end_of_flags(*data), *map(_shell_argument, texts)]
+        # Lease and member commands are written with their flags last. That is impossible after
+        # `--`, because etcdctl would read the flags as operands.
+        has_flags_last = name.startswith(("lease", "member")) and not _end_of_flags(*data)
         words = [*words, *options] if has_flags_last else [*options, *words]
         if name not in ROUTES:
-            return self._words([name, *words])
+            return self._command([name, *words])
         path, *fields = ROUTES[name]
         request: Body = dict(zip(fields, map(str, operands), strict=False))
         if "keys" in flags:
             request["keys"] = True
-        return self._words([name, *words], Call(f"/v3/{path}", request))
+        return self._command([name, *words], Call(f"/v3/{path}", request))
 
-    def _start(self) -> str:
+    def _command_prefix(self) -> str:
+        """Return `etcdctl` with the flags for the endpoints and the user."""
         start = ["etcdctl", f"--endpoints={shell_word(','.join(self.endpoints).encode())}"]
         if self.user:
             start.append(f"--user={shell_word(self.user.encode())}")
         return " ".join(start)
 
-    def _words(self, words: Sequence[str], *calls: Call) -> Command:
+    def _command(self, words: Sequence[str], *calls: Call) -> Command:
         endpoint = next(iter(self.endpoints), "")
         if "://" not in endpoint:
             endpoint = f"http://{endpoint}"
-        return Command(" ".join([self._start(), *words]), calls, endpoint, self.user)
+        return Command(" ".join([self._command_prefix(), *words]), calls, endpoint, self.user)
 
     def at(self, endpoint: str) -> Etcdctl:
         """Return a builder for commands to this endpoint only."""
@@ -109,39 +115,42 @@ class Etcdctl:
 
     def _get(self, key: bytes, flags: Sequence[str], call: Call) -> Command:
         if b"\0" not in key:
-            return self._words(["get", *flags, *_dashes(key), shell_word(key)], call)
+            return self._command(["get", *flags, *_end_of_flags(key), shell_word(key)], call)
         line = " ".join(["get", *flags, go_string(key)])
-        return self._words([f"txn <<'END'\n\n{line}\n\n\nEND"], call)
+        return self._command([f"txn <<'END'\n\n{line}\n\n\nEND"], call)
 
     def watch(self, keys: KeyRange, revision: int = 0) -> Command:
-        """Build a watch command. A range without an end has NUL as its bound."""
+        """Build a watch command. Return the comment NO_EQUIVALENT if the command would need a NUL
+        byte, as it does for all keys from a given key on."""
         call = watch_call(keys, revision)
         rev = [f"--rev={revision}"] if revision else []
         if keys.is_everything:  # etcdctl treats "" as the lowest key
-            return self._words(["watch", *rev, "--prev-kv", "--prefix", "''"], call)
+            return self._command(["watch", *rev, "--prev-kv", "--prefix", "''"], call)
         flags = [*rev, "--prev-kv"]
         bounds = [keys.start, keys.range_end] if keys.range_end else [keys.start]
         if any(b"\0" in bound for bound in bounds):
-            return Command(NO_SHELL_WORD)
-        return self._words(["watch", *flags, *_dashes(*bounds), *map(shell_word, bounds)], call)
+            return Command(NO_EQUIVALENT)
+        return self._command(
+            ["watch", *flags, *_end_of_flags(*bounds), *map(shell_word, bounds)], call
+        )
 
-    def guarded(self, write: Put | Delete, base: int) -> str:
+    def conditional_write(self, write: Put | Delete, base: int) -> str:
         """Describe a write that requires its key to still have the mod_revision `base`."""
         return self.txn(Txn((unchanged(write.key, base),), (write,)))
 
     def txn(self, txn: Txn) -> str:
         """Describe a transaction for the audit log, as a comment that can't be run.
 
-        It has sizes instead of values, because readers of the audit log may not have access to the
-        cluster, and a deleted value should be gone."""
+        Each value is replaced by its size, because readers of the audit log may not have access to
+        the cluster, and because the log must not preserve values that are deleted later."""
         supported = [guard for guard in txn.guards if _is_supported(guard)]
         lines = [
-            f"{self._start()} txn <<'END'",
-            *map(_compare, supported),
+            f"{self._command_prefix()} txn <<'END'",
+            *map(_compare_line, supported),
             "",
-            *map(_operation, txn.then),
+            *map(_operation_line, txn.then),
             "",
-            *map(_operation, txn.otherwise),
+            *map(_operation_line, txn.otherwise),
             "",
             "END",
         ]
@@ -163,25 +172,25 @@ def _read_flags(revision: int, consistency: str) -> list[str]:
     return [*flags, f"--rev={revision}"] if revision else flags
 
 
-def _size(data: bytes) -> str:
+def _size_placeholder(data: bytes) -> str:
     return f'"... {len(data)} bytes ..."'
 
 
-def _compare(guard: Compare) -> str:
+def _compare_line(guard: Compare) -> str:
     if isinstance(guard.given, bytes):
-        given = _size(guard.given)
+        given = _size_placeholder(guard.given)
     else:
         given = go_string(str(guard.given).encode())
     return f"{guard.target}({go_string(guard.key)}) {guard.sign} {given}"
 
 
-def _operation(operation: Operation) -> str:
+def _operation_line(operation: Operation) -> str:
     if isinstance(operation, Put):
         flags = ["--ignore-lease"] if operation.keeps_lease else []
         if operation.lease:
             flags.append(f"--lease={operation.lease:x}")
-        flags += _dashes(operation.key)
-        operands = go_string(operation.key), _size(operation.value)
+        flags += _end_of_flags(operation.key)
+        operands = go_string(operation.key), _size_placeholder(operation.value)
         return " ".join(["put", *flags, *operands])
     flags = []
     if isinstance(operation, Get):
@@ -195,17 +204,17 @@ def _operation(operation: Operation) -> str:
     elif operation.end:
         bounds.append(operation.end)
     verb = "get" if isinstance(operation, Get) else "del"
-    return " ".join([verb, *flags, *_dashes(*bounds), *map(go_string, bounds)])
+    return " ".join([verb, *flags, *_end_of_flags(*bounds), *map(go_string, bounds)])
 
 
 def _flag(name: str, value: Flag) -> str:
     if isinstance(value, bool):
         return f"--{name.replace('_', '-')}"
-    text = _word(",".join(value) if isinstance(value, list) else value)
+    text = _shell_argument(",".join(value) if isinstance(value, list) else value)
     return f"-{name} {text}" if len(name) == 1 else f"--{name.replace('_', '-')}={text}"
 
 
-def _word(text: str | bytes) -> str:
+def _shell_argument(text: str | bytes) -> str:
     if isinstance(text, Unquoted):
         return text
     return shell_word(text.encode() if isinstance(text, str) else text)
@@ -213,7 +222,7 @@ def _word(text: str | bytes) -> str:
 
 def shell_word(data: bytes) -> str:
     """Quote bytes as one bash argument. They must not contain NUL."""
-    if BARE.match(data):
+    if NEEDS_NO_QUOTES.match(data):
         return data.decode()
     if is_plain(data) or data in (b"", b" "):
         return "'" + data.decode().replace("'", "'\\''") + "'"
@@ -225,6 +234,6 @@ def go_string(data: bytes) -> str:
     return '"' + GO_ESCAPES.sub(lambda match: GO_NAMES[match[0]], show(data)) + '"'
 
 
-def _dashes(*operands: bytes) -> tuple[str, ...]:
+def _end_of_flags(*operands: bytes) -> tuple[str, ...]:
     """Return the separator `--` if an operand begins with a dash."""
     return ("--",) if any(data.startswith(b"-") for data in operands) else ()

@@ -14,14 +14,19 @@ def auth_status(client: Client) -> rpc_pb2.AuthStatusResponse:
     """Return the cluster's authentication status. Raises `CallFailed`, with the code UNIMPLEMENTED
     if any member may run etcd 3.4."""
     version = client.status().version
-    if version.startswith("3.4.") or (version.startswith("3.5.") and _is_cluster_older(client)):
-        raise CallFailed(Code.UNIMPLEMENTED, "AuthStatus needs etcd 3.5", "", was_sent=False)
+    if version.startswith("3.4.") or (version.startswith("3.5.") and _is_cluster_below_3_5(client)):
+        raise CallFailed(
+            Code.UNIMPLEMENTED,
+            "AuthStatus needs etcd 3.5 or later on all members",
+            "",
+            was_sent=False,
+        )
     return client.auth_status()
 
 
-def _is_cluster_older(client: Client) -> bool:
-    """Whether the cluster's version is below 3.5. Only the validation of a downgrade, which changes
-    nothing, reveals that through gRPC (spec/maintenance.md W2)."""
+def _is_cluster_below_3_5(client: Client) -> bool:
+    """Whether the cluster's version is below 3.5. No gRPC call returns that version, so this asks
+    the cluster to validate a downgrade to 3.4, which changes nothing (spec/maintenance.md W2)."""
     request = rpc_pb2.DowngradeRequest(action=rpc_pb2.DowngradeRequest.VALIDATE, version="3.4")
     try:
         client.read(lambda stubs: stubs.maintenance.Downgrade, request)

@@ -36,7 +36,7 @@ class Change:
 
     @property
     def size_bytes(self) -> int:
-        # The key is in the guard, the operation and the read of a conflict.
+        # The key is sent three times: in the compare, the write, and the read after a conflict.
         return 3 * len(self.key) + len(self.value or b"")
 
     @property

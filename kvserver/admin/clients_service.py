@@ -11,7 +11,7 @@ from kvserver.client.stubs import MethodSelector
 from kvserver.errors import Code
 from kvserver.proto import clients_pb2
 
-MOST_INFORMATIVE = (
+PREFERRED_ERROR_CODES = (
     Code.PERMISSION_DENIED,
     Code.INVALID_ARGUMENT,
     Code.NOT_FOUND,
@@ -27,7 +27,7 @@ def list_clients(
     client and its watches. Raises `CallFailed`, with UNIMPLEMENTED for etcd."""
     request = clients_pb2.ClientsRequest(address=address)
     responses = _call_all(client, lambda stubs: stubs.clients.List, request, seconds)
-    # Two endpoints may lead to one member.
+    # Remove duplicates, because two endpoints may lead to the same member.
     by_address = {item.address: item for response in responses for item in response.clients}
     return sorted(by_address.values(), key=traffic_bytes, reverse=True)
 
@@ -71,18 +71,19 @@ def cancel_watch(
 def _call_all(
     client: Client, select_method: MethodSelector, request: Any, seconds: float
 ) -> list[Any]:
-    """Call all endpoints and return the successful responses."""
+    """Call all endpoints and return the successful responses. Raises `CallFailed` if all calls
+    fail."""
     results = fan_out(client, client.config.endpoints, select_method, request, seconds)
     responses = [result.response for result in results if result.response is not None]
     if responses:
         return responses
     failures = [result.failure for result in results if result.failure is not None]
-    raise min(failures, key=_importance)
+    raise min(failures, key=_preference_rank)
 
 
-def _importance(failure: CallFailed) -> int:
+def _preference_rank(failure: CallFailed) -> int:
     return (
-        MOST_INFORMATIVE.index(failure.code)
-        if failure.code in MOST_INFORMATIVE
-        else len(MOST_INFORMATIVE)
+        PREFERRED_ERROR_CODES.index(failure.code)
+        if failure.code in PREFERRED_ERROR_CODES
+        else len(PREFERRED_ERROR_CODES)
     )

@@ -22,7 +22,8 @@ from kvserver.client.waiting import in_thread, monotonic
 from kvserver.proto import rpc_pb2
 
 FRESH_SECONDS = 1.0
-"""For how long a check is reused. Replacing a server takes longer."""
+"""How long the result of a check is reused. Reusing it is safe, because replacing a server takes
+longer than this."""
 OTHERS_SECONDS = 0.3
 """How long a check waits for the other endpoints once one has been confirmed."""
 NOWHERE = Endpoint.of_flag("unix:///dev/null", prefers_tls=False)
@@ -55,7 +56,7 @@ class EndpointGuard:
         with self._lock:
             if monotonic() - self._checked_at < FRESH_SECONDS:
                 return
-            ids = self._ask(seconds)
+            ids = self._request_cluster_ids(seconds)
             if ids and not self.cluster_id:
                 [(self.cluster_id, _)] = Counter(ids.values()).most_common(1)
             self._ids |= ids
@@ -72,7 +73,7 @@ class EndpointGuard:
             self.is_confirmed = bool(confirmed)
             self._checked_at = monotonic()
 
-    def _ask(self, seconds: float) -> dict[Endpoint, int]:
+    def _request_cluster_ids(self, seconds: float) -> dict[Endpoint, int]:
         """Ask all endpoints for their cluster ID, and return the IDs that arrive in time.
 
         Once an endpoint is confirmed, this doesn't wait for unused endpoints that didn't respond to
@@ -119,7 +120,8 @@ class EndpointGuard:
                     self._ids.pop(endpoint, None)  # that server is gone, not just slow
                 if code_of(error) in FAILOVER_CODES:
                     return 0
-            # Status needs a user. A watch of an empty range is refused too, but with a header.
+            # Status was rejected because it needs a user. Watch an empty range instead: the server
+            # rejects that too, but in a response whose header has the cluster ID.
             request = rpc_pb2.WatchRequest(create_request={"key": b"b", "range_end": b"a"})
             return ask(lambda stubs: FirstResponse(stubs.watch.Watch), request)
         return 0

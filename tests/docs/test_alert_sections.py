@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import yaml
 
 from console.domain.alerts import BACKUP_KINDS
-from kvserver.admin.health.diagnosis import SILENT_FINDINGS, SLOW_SECONDS
+from kvserver.admin.health.diagnosis import NO_STATUS_FINDINGS, SLOW_SECONDS
 from tests.support.programs.etcd_binaries import REPOSITORY
 
 
@@ -36,7 +36,7 @@ def test_sections_of_the_page_on_alerts_are_the_kinds_of_alerts() -> None:
     assert set(re.findall(r"^### (.+)\n\n[^#]", guide, re.MULTILINE)) == {
         *literal_kinds(),
         *BACKUP_KINDS,
-        *(kind for kind, *_ in SILENT_FINDINGS.values()),
+        *(kind for kind, *_ in NO_STATUS_FINDINGS.values()),
         *(f"slow-{name}" for name in SLOW_SECONDS),
         *prometheus_alerts(),
     }

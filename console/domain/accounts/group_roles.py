@@ -43,7 +43,7 @@ class Access:
         return max(roles, default=None)
 
     @property
-    def is_any(self) -> bool:
+    def has_any_role(self) -> bool:
         return self.is_admin or bool(self.everywhere or self.clusters)
 
 
@@ -55,7 +55,10 @@ def parse_roles(text: str) -> list[GroupRole]:
         role, at_sign, cluster = granted.strip().partition("@")
         if not separator or not group.strip() or role not in ROLES or (at_sign and not cluster):
             known = ", ".join(ROLES)
-            raise ValueError(f"{part!r} is not GROUP=ROLE or GROUP=ROLE@CLUSTER; roles: {known}")
+            raise ValueError(
+                f"invalid rule {part!r}; expected GROUP=ROLE or GROUP=ROLE@CLUSTER, "
+                f"where ROLE is one of {known}"
+            )
         rules.append(GroupRole(group.strip(), ROLES[role], cluster.strip()))
     return rules
 

@@ -45,7 +45,8 @@ class Archive:
         free = self.free_bytes()
         if free < wanted_bytes + SPARE_BYTES:
             raise ArchiveError(
-                f"the snapshot needs {wanted_bytes} bytes and {free} are free "
+                f"the snapshot needs {wanted_bytes} bytes and must leave {SPARE_BYTES} unused, "
+                f"but only {free} are free "
                 f"in the snapshot directory"
             )
 

@@ -16,7 +16,8 @@ from kvserver.admin.history.restores import was_restored
 Point = tuple[int, float | None]
 
 SLOT_SECONDS = (20, 60, 180, 600, 3600, 3 * 3600, 12 * 3600)
-"""The lengths of slots. The shortest holds two samples, so that a late one leaves no gap."""
+"""The possible lengths of a time slot, which is one point of a chart. The shortest slot holds two
+samples, so that a late sample leaves no gap."""
 SLOTS_MAX = 180
 SPAN_SECONDS_MIN = 60
 LEADER_CHANGES_MAX = 4
@@ -28,8 +29,8 @@ GROWTH_WINDOW_SECONDS = 4 * 3600
 
 @dataclass(frozen=True, slots=True)
 class SlotSample:
-    """The measurements of one member in one time slot. `is_up`: it responded at least once;
-    `was_down`: it failed to respond at least once."""
+    """The measurements of one member in one time slot. `is_up` means that the member responded to
+    at least one poll, and `was_down` that it missed at least one."""
 
     second: int
     member: str
@@ -78,7 +79,8 @@ def fitted_span(first: int, until: int, oldest: int | None, slot_seconds_min: in
 
 
 def runs(seconds: Iterable[int], slot_seconds: int) -> list[tuple[int, int]]:
-    """Join adjacent slots into periods, as (first, until)."""
+    """Join adjacent time slots into periods, and return the start and end of each period. `seconds`
+    has the start times of the slots."""
     periods: list[tuple[int, int]] = []
     for second in sorted(seconds):
         first = second
@@ -120,7 +122,7 @@ def by_member(
     ]
 
 
-def over_members(
+def max_over_members(
     name: str, samples: Iterable[SlotSample], span: Span, pick: Callable[[SlotSample], float]
 ) -> Line:
     """Return a chart line with the largest `pick(sample)` of all members in each time slot."""
@@ -149,7 +151,8 @@ def answering(name: str, samples: Iterable[SlotSample], span: Span) -> Line:
 
 
 def write_rate(revisions: float, seconds: int) -> float | None:
-    """Return the writes per second for a change of the revision, or None if a restore caused it."""
+    """Return the writes per second, given that the revision grew by `revisions` in `seconds`.
+    Return None if only a restore can explain that change."""
     return None if was_restored(revisions, seconds=seconds) else revisions / seconds
 
 
@@ -169,9 +172,9 @@ def rate(line: Line, slot_seconds: int) -> Line:
     return Line(line.name, tuple(points))
 
 
-def predicted(line: Line, seconds_on: int) -> float | None:
-    """Extrapolate a line `seconds_on` seconds beyond its last point, by linear regression over the
-    last GROWTH_WINDOW_SECONDS. Returns None if there is too little data."""
+def predicted(line: Line, seconds_ahead: int) -> float | None:
+    """Predict a line's value `seconds_ahead` after its last point, by linear regression over the
+    last GROWTH_WINDOW_SECONDS. Return None if there is too little data."""
     known = [(second, value) for second, value in line.points if value is not None]
     if not known:
         return None
@@ -185,7 +188,7 @@ def predicted(line: Line, seconds_on: int) -> float | None:
     offsets = [second - newest for second, _ in recent]
     values = [value for _, value in recent]
     slope, intercept = linear_regression(offsets, values)
-    return intercept + slope * seconds_on
+    return intercept + slope * seconds_ahead
 
 
 def trend_findings(size: Line, quota_bytes: int, change_ages: Iterable[int]) -> Iterator[Finding]:

@@ -1,1 +1,1 @@
-"""Summarizes a cluster's health and predicts the effects of membership changes."""
+"""Summarizes a cluster's health, and tracks the steps of replacing a member."""

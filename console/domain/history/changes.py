@@ -1,4 +1,5 @@
-"""Describes how an event changed a key's value: as the lines of a list, or as a whole diff."""
+"""Describes how an event changed a key's value: as short lines for a list of changes, or as a
+diff."""
 
 from __future__ import annotations
 
@@ -13,13 +14,14 @@ from kvserver.admin.values.change_summary import summarize
 from kvserver.admin.values.value_diff import Difference
 
 COMPARED_BYTES_MAX = 256 * 1024
-"""The largest value that is compared for a list."""
+"""In a list of changes, larger values aren't compared with their previous version."""
 DIFFERENCES_MAX = 100
 KEPT_CHARACTERS_MAX = 200
 """Lists show only the beginning of a changed field, so the rest isn't kept in memory."""
 LIST_INDEX = re.compile(r"\[\d+\]")
 HAD_LEASE = "Had a lease, which may have expired"
-"""An event doesn't say whether a lease expired or was revoked, or a client deleted the key."""
+"""The remark for a deleted key that had a lease. It is vague because the event doesn't say whether
+the lease ended or a client deleted the key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +41,11 @@ class Line:
 
     @property
     def place(self) -> tuple[object, ...]:
-        """Identifies the changed field or word. An added or removed word or unnamed item is also
-        identified by its text, because different ones can have the same position."""
+        """A value that identifies the changed field or word, so that repeated changes can be
+        grouped.
+
+        For an added or removed word or list item, it includes the text, because different words or
+        items can have the same position."""
         difference = self.difference
         if difference is None:
             return self.key, self.remark
@@ -49,8 +54,11 @@ class Line:
         return self.key, difference.path, difference.position, difference.old, difference.new
 
     def continues(self, older: Line) -> bool:
-        """Whether an older line with the same `place` is about the same thing. Words and unnamed
-        items can shift, so this line must have replaced the text that the older one wrote."""
+        """Whether this line and an `older` line with the same `place` changed the same field or
+        word.
+
+        Words and list items can move to another position. So if `older` replaced one, this line
+        must have replaced the text that `older` wrote."""
         difference = older.difference
         if difference is None or _is_named(difference):
             return True
@@ -59,6 +67,8 @@ class Line:
 
 
 def _is_named(difference: Difference) -> bool:
+    """Whether the changed field is identified by names only, not by a list index or a word's
+    position."""
     is_word = bool(difference.position or difference.trail) or not difference.path
     return not is_word and not LIST_INDEX.search(difference.path)
 

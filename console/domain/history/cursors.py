@@ -68,8 +68,9 @@ def starts(
 ) -> list[Cursor]:
     """Return the revision at which to start watching each of the `ranges`.
 
-    `seen` holds the browser's progress in earlier ranges. A range starts at the lowest revision of
-    those that overlap it. If none overlaps, the positions in `fresh` are used instead."""
+    `seen` has the browser's progress in the ranges that it has watched so far. Each range starts at
+    the lowest revision among the cursors in `seen` that overlap it. If none overlaps, the cursors
+    in `fresh` are used in the same way."""
     seen = tuple(seen)
     fresh = tuple(fresh)
     cursors = []

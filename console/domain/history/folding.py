@@ -18,7 +18,8 @@ from console.domain.history.timeline import TimelineEntry
 RARE_TIMES_MAX = 3
 """Fields with at most this many changes count as equally rare, and are listed newest first."""
 HEARTBEAT_TIMES_MIN = 10
-REPORTED_FIELDS = ("status.", "metadata.")
+"""A field that has changed this many times in one row counts as a heartbeat, and is listed last."""
+STATUS_FIELDS = ("status.", "metadata.")
 """Fields that usually report the effects of a change. Only heartbeats are listed after them."""
 FOLDER_ROWS_MAX = 8
 LINES_MAX = 2000
@@ -39,8 +40,10 @@ class Fold:
 
     @classmethod
     def of(cls, entry: TimelineEntry) -> Fold:
-        """Create the row for one entry. If it only created or only deleted several keys, it gets no
-        lines, except for a remark if the first deleted key had a lease."""
+        """Create the row for one revision.
+
+        A revision that only created several keys, or only deleted several keys, gets no lines. The
+        exception is a remark that the first deleted key had a lease."""
         lines = []
         if entry.is_one_key or entry.verb == "changed":
             lines = [line for event in entry.sample for line in lines_of(event)]
@@ -58,7 +61,7 @@ class Fold:
     @property
     def lines(self) -> list[Line]:
         """All lines: the rare changes first, and heartbeats last."""
-        return sorted(chain.from_iterable(self.places.values()), key=_rank)
+        return sorted(chain.from_iterable(self.places.values()), key=_display_order)
 
     @property
     def line_count(self) -> int:
@@ -74,7 +77,8 @@ class Fold:
 
 
 def _joined(newer: list[Line], older: list[Line]) -> list[Line]:
-    """Join the lines of one place. The two that meet are merged if one continues the other."""
+    """Concatenate two lists of lines about the same field. The last line of `newer` and the first
+    line of `older` become one line if `Line.continues` allows it."""
     if not newer or not newer[-1].continues(older[0]):
         return newer + older
     times = newer[-1].times + older[0].times
@@ -82,18 +86,18 @@ def _joined(newer: list[Line], older: list[Line]) -> list[Line]:
     return [*newer[:-1], merged, *older[1:]]
 
 
-def _rank(line: Line) -> tuple[bool, bool, int, int]:
+def _display_order(line: Line) -> tuple[bool, bool, int, int]:
     is_heartbeat = line.times >= HEARTBEAT_TIMES_MIN
-    is_reported = line.difference is not None and line.difference.path.startswith(REPORTED_FIELDS)
-    return is_heartbeat, is_reported, max(line.times, RARE_TIMES_MAX), -line.revision
+    is_status = line.difference is not None and line.difference.path.startswith(STATUS_FIELDS)
+    return is_heartbeat, is_status, max(line.times, RARE_TIMES_MAX), -line.revision
 
 
 class Timeline:
     """Collects up to `rows_max` rows, newest first. Only one thread may use it.
 
-    Without `folds`, each entry gets a row. With `folds_folders`, a folder's rows with the same kind
-    of change are merged if there are more than FOLDER_ROWS_MAX. That keeps pods and their events
-    from filling a page."""
+    If `folds` is true, changes of the same kind to the same key share a row. If `folds_folders` is
+    also true, a folder with more than FOLDER_ROWS_MAX such rows gets a single row instead. That
+    keeps Kubernetes' pods and events from filling a page."""
 
     def __init__(self, rows_max: int, *, folds: bool, folds_folders: bool = False) -> None:
         self.rows: list[Fold] = []
@@ -105,8 +109,8 @@ class Timeline:
         self._deadline = time.thread_time() + PROCESSOR_SECONDS_MAX
 
     def extend(self, entries: Iterable[TimelineEntry]) -> int:
-        """Add older entries, whose events have their previous values. Return the revision of the
-        first that doesn't fit, or 0."""
+        """Add older entries until the timeline is full. Their events must include the previous
+        values. Return the revision of the first entry that wasn't added, or 0 if all were added."""
         for entry in entries:
             if self.rows and self._is_exhausted():
                 return entry.revision

@@ -13,7 +13,7 @@ from console.domain.transfer.prefixes import common_folder
 SAMPLE_EVENTS = 3
 DELETIONS_MAX = 500
 EVENT_BYTES = 200
-"""The memory of an event without its values."""
+"""The estimated memory use of an event, not counting its values."""
 VERBS = {"create": "created", "put": "changed", "delete": "deleted"}
 
 
@@ -68,7 +68,7 @@ class TimelineEntry:
 
 
 def entries_of(events: Iterable[Event]) -> Iterator[TimelineEntry]:
-    """Summarise events that are sorted by revision, without keeping them."""
+    """Yield one summary for each revision. `events` must be sorted by revision."""
     for revision, group in groupby(events, lambda event: event.revision):
         entry = None
         for event in group:

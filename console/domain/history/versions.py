@@ -16,8 +16,11 @@ TICKS_MAX = 400
 
 @dataclass(frozen=True, slots=True)
 class KeyVersions:
-    """A page of a key's changes, newest first. `next_revision` begins the next page. On the last
-    page, `unread` is the newest revision that wasn't searched for a deletion. 0 means none."""
+    """A page of a key's changes, newest first.
+
+    The next page starts at `next_revision`, which is 0 on the last page. If the search for older
+    deletions stopped early, `unread` is the newest revision that wasn't searched; otherwise it is
+    0."""
 
     events: list[Event]
     next_revision: int = 0

@@ -25,13 +25,14 @@ VALUES_PER_CALL_MAX = 1000
 VALUES_PER_CALL = 100
 VALUE_CALLS_PER_STEP = 40
 BYTES_PER_CALL = 2 * 1024 * 1024
-"""After the first call, small values are read in larger pages of about this size."""
+"""The target size of a response. A search of values adjusts its Range limit to reach this size."""
 
 BYTES_PER_STEP = 64 * 1024 * 1024
 """The total size of values that one step of a key search may read."""
 
 MATCHED_BYTES_PER_STEP = 4 * 1024 * 1024
-"""Masking a matched value is slow, and other pages may be waiting for the step's read slot."""
+"""A step ends once its matching values have this total size, because masking them is slow and other
+pages may be waiting to read."""
 
 EXCERPT_BYTES = 48
 """The number of bytes shown on each side of a match in a value."""
@@ -56,7 +57,8 @@ class Needle:
 
     @classmethod
     def parse(cls, text: str, ignores_case: bool = False, in_values: bool = False) -> Needle:
-        """Parse byte text in which `*` stands for any bytes. Raises BadAddress."""
+        """Parse a search text. It may contain the escapes of byte_text.py, and `*` for any bytes.
+        Raises BadAddress for an invalid escape."""
         parts = [part for part in text.split("*") if part] or [""]
         as_typed = None
         if in_values and "\\" in text:
@@ -73,7 +75,9 @@ class Needle:
     def find(
         self, key: Key, mask: Callable[[bytes], bytes] = lambda value: value
     ) -> Excerpt | None:
-        """Return the first match. A value is searched as stored and as shown, after `mask`."""
+        """Return the first match in the key's name or, with `in_values`, in its value; None if
+        there is none. A value is first passed through `mask`, then searched both as stored and as
+        displayed."""
         if not self.in_values:
             return self._excerpt(key.key)
         texts = []
@@ -125,7 +129,7 @@ class Needle:
         if span or all(map(bytes.isascii, (haystack, *parts))):
             return span
         text = _text(haystack)
-        span = _first_match(_folded(text), [_folded(_text(part)) for part in parts])
+        span = _first_match(_casefolded(text), [_casefolded(_text(part)) for part in parts])
         if span is None:
             return None
         start, end = (_unfolded_offset(text, offset) for offset in span)
@@ -149,13 +153,14 @@ def _text(data: bytes) -> str:
     return data.decode(errors="surrogateescape")
 
 
-def _folded(text: str) -> bytes:
+def _casefolded(text: str) -> bytes:
     return text.casefold().encode(errors="surrogateescape")
 
 
 def _unfolded_offset(text: str, offset: int) -> int:
-    """Convert a byte offset in `_folded(text)` to one in the text. Folding can change lengths."""
-    characters = bisect_left(range(len(text)), offset, key=lambda end: len(_folded(text[:end])))
+    """Convert a byte offset in `_casefolded(text)` to the byte offset in `text`. They can differ
+    because case folding changes the length of some characters."""
+    characters = bisect_left(range(len(text)), offset, key=lambda end: len(_casefolded(text[:end])))
     return len(text[:characters].encode(errors="surrogateescape"))
 
 
@@ -239,7 +244,7 @@ def scan(
         revision = revision or part.newest
         total = scanned + part.count
         for key in part.keys:
-            # Decoding a value can take milliseconds.
+            # Check the time for each key, because decoding a value can take milliseconds.
             if needle.in_values and scanned > before.scanned and is_out_of_time():
                 break
             scanned += 1

@@ -17,13 +17,14 @@ NODES_MAX = 100
 """The maximum number of keys and subfolders of one folder that are listed at once."""
 
 CALLS_MAX = 31
-"""The maximum number of Range calls for one page of a level. A folder needs at most one."""
+"""The maximum number of Range calls for one page of a folder. Each subfolder needs at most one
+call."""
 
 DEPTH_MAX = 12
 """The maximum number of parent folders that are shown with their key counts."""
 
 FOLDERS_MAX = 256
-"""The depth from which separators count as part of a name."""
+"""The maximum depth of folders. Further separators count as part of the key's name."""
 
 FEW_KEYS = 4
 MANY_KEYS = 128
@@ -65,8 +66,9 @@ def read_branch(
     nodes_max: int = NODES_MAX,
     is_out_of_time: Callable[[], bool] = lambda: False,
 ) -> Branch:
-    """One page of the level below `prefix`, from `start` on. `is_out_of_time` ends it early."""
-    level = _Level(prefix, separator, nodes_max)
+    """Read one page of the keys and subfolders directly below `prefix`, starting at the key
+    `start`. The page ends early if `is_out_of_time()` returns true."""
+    level = _FolderListing(prefix, separator, nodes_max)
     keys = prefix_range(prefix)
     position: bytes | None = start or keys.start
     limit = MANY_KEYS // 4
@@ -87,7 +89,7 @@ def read_branch(
     return Branch(prefix, tuple(level.nodes), total, revision, position, calls)
 
 
-class _Level:
+class _FolderListing:
     """Collects the keys and subfolders that are found while one folder of the key tree is
     listed."""
 
@@ -97,14 +99,14 @@ class _Level:
         self._base = len(base_of(prefix, separator))
         self.nodes: list[Node] = []
         self._nodes_max = nodes_max
-        self._open_count: int | None = None
+        self._keys_from_subfolder: int | None = None
         """The number of keys from the last listed subfolder to the end of its parent folder. It is
         set only while that subfolder's own key count is still unknown."""
 
     @property
     def wants_more(self) -> bool:
         # Continue until the last folder has its count.
-        return len(self.nodes) < self._nodes_max or self._open_count is not None
+        return len(self.nodes) < self._nodes_max or self._keys_from_subfolder is not None
 
     def add_no_more(self) -> None:
         """Stop adding tree rows. The next Range response only completes the last folder's key
@@ -117,10 +119,10 @@ class _Level:
         for number, key in enumerate(part.keys):
             left = part.count - number
             folder = folder_of(key.key, self._prefix, self._separator)
-            if self._open_count is not None:
+            if self._keys_from_subfolder is not None:
                 if folder == self.nodes[-1].path:
                     continue
-                self._close(left)
+                self._finish_subfolder(left)
             if len(self.nodes) >= self._nodes_max:
                 return key.key, False
             if folder is None:
@@ -128,30 +130,32 @@ class _Level:
             else:
                 folder_key = key if key.key == folder else None
                 self.nodes.append(Node(folder, folder[self._base :], True, folder_key))
-                self._open_count = left
+                self._keys_from_subfolder = left
         if not part.keys:
-            self._close(0)
+            self._finish_subfolder(0)
             return None, False
-        if self._open_count is not None:
+        if self._keys_from_subfolder is not None:
             beyond = prefix_end(self.nodes[-1].path)
             if not part.has_more or beyond == prefix_range(self._prefix).end:
-                self._close(0)
+                self._finish_subfolder(0)
                 return None, False
             return beyond, True
         return (after(part.keys[-1].key), False) if part.has_more else (None, False)
 
-    def _close(self, left: int) -> None:
+    def _finish_subfolder(self, left: int) -> None:
         """Set the key count of the last listed subfolder, given that `left` keys come after it."""
-        if self._open_count is None:
+        if self._keys_from_subfolder is None:
             return
         last = self.nodes[-1]
-        self.nodes[-1] = Node(last.path, last.name, True, last.key, self._open_count - left)
-        self._open_count = None
+        self.nodes[-1] = Node(
+            last.path, last.name, True, last.key, self._keys_from_subfolder - left
+        )
+        self._keys_from_subfolder = None
 
 
 def natural_order(name: bytes) -> tuple[bytes, bytes]:
-    """A sort key with which `n2` comes before `n10`. Pages are cut in byte order, so it is
-    only for lists that fit on one page."""
+    """Return a sort key with which `n2` comes before `n10`. Use it only for lists that fit on one
+    page, because lists are split into pages in byte order."""
 
     def with_length(number: re.Match[bytes]) -> bytes:
         digits = number["digits"]

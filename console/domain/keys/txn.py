@@ -28,7 +28,8 @@ class TxnResult:
 
     @property
     def writes(self) -> list[Put | Delete]:
-        """The operations that changed keys. Without any, `revision` is that of an earlier write."""
+        """The operations that changed keys. If there are none, the transaction created no new
+        revision."""
         writes: list[Put | Delete] = []
         for answer in self.answers:
             operation = answer.operation

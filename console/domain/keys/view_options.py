@@ -86,5 +86,5 @@ def number_of(text: str) -> int:
     if not text:
         return 0
     if not (text.isascii() and text.isdecimal()) or len(text) > 19 or int(text) > INT64_MAX:
-        raise BadAddress(f"{text[:30]!r} is not a revision")
+        raise BadAddress(f"{text[:30]!r} is not a revision; expected a whole number, such as 42")
     return int(text)

@@ -37,9 +37,10 @@ class MemberAnswer:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The results of reading one key from one member. `pinned` is the result at a fixed revision,
-    which is the same for all compared members. All serializable reads precede the linearizable
-    ones."""
+    """The results of three reads of one key from one member.
+
+    `pinned` was read at a fixed revision, the same for all members. The caller must do the
+    serializable reads on all members before the first linearizable read."""
 
     label: str
     linearizable: MemberAnswer
@@ -116,7 +117,7 @@ def summarize(rows: Sequence[ComparedReading], pinned_at: int) -> tuple[str, str
         sentences.append(f"Serializable reads from {', '.join(old)} still return an older version.")
     if unconfirmed:
         level = "warn"
-        sentences.append(f"No linearizable read from {', '.join(unconfirmed)}.")
+        sentences.append(f"The linearizable read failed on {', '.join(unconfirmed)}.")
     if unreachable:
         level = "warn"
         sentences.append(f"{', '.join(unreachable)} didn't respond.")

@@ -35,7 +35,7 @@ def in_order(rows: Sequence[MemberHealth]) -> list[MemberHealth]:
     return sorted((row for row in rows if not row.member.is_learner), key=lambda row: row.is_leader)
 
 
-def next_of(health: Health, waiting: Collection[int]) -> MemberHealth | None:
+def next_to_defragment(health: Health, waiting: Collection[int]) -> MemberHealth | None:
     """Choose the next member to defragment from those `waiting`. The current leader comes last."""
     return next((row for row in in_order(health.rows) if row.member.id in waiting), None)
 
@@ -55,8 +55,8 @@ def successor(health: Health, leader: Member) -> Member | None:
 
 
 def problems(health: Health) -> dict[str, str]:
-    """The reasons to be careful with a defragmentation now, by what they are about: a member's ID,
-    "leader" or "corrupt". Empty for a healthy cluster."""
+    """Return the reasons why defragmenting is risky now; none for a healthy cluster. The
+    dictionary's keys are a member's ID, "leader" or "corrupt", and its values are display texts."""
     reasons = {} if health.leader else {"leader": "there is no leader"}
     for row in health.rows:
         if row.member.status is None or row.state is State.BEHIND:
@@ -87,7 +87,8 @@ class MemberHash:
     compacted: int
     failure: str = ""
     lower_revision: int = 0
-    """The revision of the hash, if the member has caught up without reaching the requested one."""
+    """Normally 0. If the member has caught up, but is still below the requested revision, this is
+    the revision that was hashed instead."""
 
     @property
     def hex(self) -> str:

@@ -1,4 +1,4 @@
-"""Checks before an alarm is disarmed."""
+"""Checks whether it is safe to disarm an alarm."""
 
 from __future__ import annotations
 

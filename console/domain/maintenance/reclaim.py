@@ -1,7 +1,7 @@
-"""Adds up how much space a compaction frees, from all changes in the history.
+"""Estimates how much space a compaction frees, from the changes in the history.
 
-A compaction removes the versions that were replaced or deleted until its revision (spec/kv.md Z3).
-Only their records are counted. The unused rest of their pages is freed in addition."""
+A compaction removes the versions that were replaced or deleted up to its revision (spec/kv.md Z3).
+The estimate counts only their records, although the unused space in their pages is freed too."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ RECORD_OVERHEAD_BYTES = 60
 """The bytes that the database stores for each version besides its key and value: the revision (17),
 the KeyValue's numbers (up to 25) and a bbolt element header (16)."""
 STEP_FACTOR = 1.02
-"""A step is recorded whenever the total has grown by this factor. 8 GiB need under 1,000 steps."""
+"""`Reclaim.steps` gets a new entry whenever the history's size has grown by this factor. So 8 GiB
+of history need fewer than 1,000 entries."""
 
 
 def record_bytes(key: bytes, value_bytes: int | None) -> int:
@@ -31,7 +32,8 @@ def obsolete_bytes(event: Event) -> int:
 
 @dataclass(slots=True)
 class Reclaim:
-    """The measured history after the revision `compacted`, up to `newest`. A size scan fills it."""
+    """How much space a compaction would free, for the revisions after `compacted` up to `newest`.
+    The scan of the database's size calls `add` for each change."""
 
     compacted: int
     newest: int
@@ -58,5 +60,6 @@ class Reclaim:
         return max((freed for at, freed in self.steps if at <= revision), default=0)
 
     def revision_freeing(self, size_bytes: int) -> int:
-        """The first step at which a compaction frees this much; else the newest revision."""
+        """Return the lowest recorded revision at which a compaction frees at least `size_bytes`, or
+        the newest revision if there is none."""
         return next((at for at, freed in self.steps if freed >= size_bytes), self.newest)

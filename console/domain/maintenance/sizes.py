@@ -19,6 +19,8 @@ HISTORY_SHARE = 0.3
 CHURN_MIN = 10
 """A key prefix is reported as frequently rewritten from this many old versions per live key."""
 UNTOUCHED_SHARE = 0.3
+"""A prefix's `untouched_keys` are reported only if they are at least this share of all live
+keys."""
 FORECAST_SPAN_MIN = timedelta(hours=1)
 RECORDS_MIN = 100
 """The minimum number of records or keys from which a size problem is reported."""
@@ -57,6 +59,7 @@ class PrefixUsage:
         return self.old_versions + self.tombstones
 
     def live(self, key: Key) -> None:
+        """Add the current version of a key to the counts."""
         self.live_keys += 1
         self.live_bytes += record_bytes(key.key, key.size_bytes)
         if key.lease:
@@ -110,13 +113,17 @@ def findings(
 ) -> list[Finding]:
     """Return the reasons for the database's size, the most serious first. `groups` must be sorted
     by size, the largest first."""
-    reasons = [*_largest(groups), *_of_files(files), *_of_history(files, groups, window_revisions)]
+    reasons = [
+        *_largest_prefix_findings(groups),
+        *_file_findings(files),
+        *_history_findings(files, groups, window_revisions),
+    ]
     for prefix, usage in groups:
-        reasons += _of_prefix(prefix, usage, groups)
+        reasons += _prefix_findings(prefix, usage, groups)
     return sorted(reasons, key=lambda finding: finding.level == "info")
 
 
-def _largest(groups: Sequence[tuple[bytes, PrefixUsage]]) -> list[Finding]:
+def _largest_prefix_findings(groups: Sequence[tuple[bytes, PrefixUsage]]) -> list[Finding]:
     """Return a finding about the key prefix with the most data, if its share is large."""
     overall = total(usage for _, usage in groups)
     if len(groups) < 2 or not overall.all_bytes:
@@ -129,7 +136,7 @@ def _largest(groups: Sequence[tuple[bytes, PrefixUsage]]) -> list[Finding]:
     return [Finding("warn", description, "keys", prefix)]
 
 
-def _of_files(files: Sequence[FileSizes]) -> list[Finding]:
+def _file_findings(files: Sequence[FileSizes]) -> list[Finding]:
     return [
         Finding(finding.severity.label, finding.summary, "free_space")
         for file in files
@@ -139,7 +146,7 @@ def _of_files(files: Sequence[FileSizes]) -> list[Finding]:
     ]
 
 
-def _of_history(
+def _history_findings(
     files: Sequence[FileSizes], groups: Sequence[tuple[bytes, PrefixUsage]], window_revisions: int
 ) -> list[Finding]:
     overall = total(usage for _, usage in groups)
@@ -156,7 +163,7 @@ def _of_history(
     return [Finding("warn", f"{description} {advice}", "free_space")]
 
 
-def _of_prefix(
+def _prefix_findings(
     prefix: bytes, usage: PrefixUsage, groups: Sequence[tuple[bytes, PrefixUsage]]
 ) -> list[Finding]:
     overall = total(other for _, other in groups)
@@ -166,7 +173,7 @@ def _of_prefix(
         average = f", {per_key} each" if usage.live_keys else ""
         description = (
             f"is rewritten often: {usage.old_versions} old versions of {usage.live_keys} keys"
-            f"{average}. Write less often, or retain less."
+            f"{average}. Write less often, or keep a shorter history."
         )
         reasons.append(Finding("info", description, "free_space", prefix))
     if (

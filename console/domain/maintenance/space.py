@@ -1,9 +1,9 @@
-"""Splits a member's database into current values, history and free pages, and finds the least
-compaction that makes room.
+"""Splits a member's database into current values, history and free pages, and proposes a compaction
+that makes room and keeps as much history as possible.
 
-The size in use includes the unused parts of pages, and it is unknown how much of those a
-defragmentation frees. So the size in use is an upper bound, and the measured records are a lower
-bound. Only the lower bound is a reason to remove data."""
+The size after a defragmentation can only be estimated. The measured records are a lower bound. The
+reported size in use is an upper bound, because it includes the unused parts of pages. Removing data
+is proposed only if even the lower bound is too large."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ the target is higher: halfway between their size and `QUOTA_SHARE_MAX`."""
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """The bytes of one member's database. `quota_bytes` is 0 if there is none or it is unknown.
-    Without `reclaim` the history isn't measured."""
+    """How the space in one member's database is used. `quota_bytes` is 0 if there is no quota or it
+    is unknown. `reclaim` is None if the history hasn't been measured."""
 
     sizes: Sizes
     quota_bytes: int
@@ -35,7 +35,8 @@ class Space:
         return cls(Sizes.of(status), max(0, status.db_quota_bytes), None)
 
     def freed_at(self, revision: int) -> int | None:
-        """The bytes that a compaction at `revision` (0: none) frees; None if not measured."""
+        """Return the bytes that a compaction at `revision` frees, or None if that wasn't measured.
+        Revision 0 means no compaction."""
         if not revision:
             return 0
         freed = self.reclaim.freed_at(revision) if self.reclaim else None
@@ -112,8 +113,11 @@ class Space:
         return self.fitting_revision()
 
     def fitting_revision(self) -> int:
-        """The revision that makes room if the overhead shrinks in proportion to the records; 0 if
-        defragmenting is enough, compacting doesn't help, or the quota or the history is unknown."""
+        """Return the revision at which a compaction shrinks the database to its target size (see
+        TARGET_SHARE). This assumes that the overhead shrinks in proportion to the records.
+
+        Return 0 if defragmenting is enough, if compacting doesn't help, or if the quota or the
+        history's size is unknown."""
         quota = self.quota_bytes
         used = self.sizes.in_use_bytes
         if self.reclaim is None or not self.may_need_more_than_defragmenting:

@@ -1,1 +1,1 @@
-"""The differences that a change to many keys consists of, and the rules for prefixes."""
+"""Describes the planned writes of an import, copy, move or restore of many keys."""

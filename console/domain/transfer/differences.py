@@ -1,4 +1,5 @@
-"""One row of a preview: what would be written to a key, and why it isn't selected by default."""
+"""Describes the rows of the preview that is shown before many keys are changed. Each row has a
+planned write, and any reasons why it isn't selected by default."""
 
 from __future__ import annotations
 
@@ -22,7 +23,8 @@ class Caution(IntFlag):
     NEIGHBOUR = 1
     """The key matches the prefix, but is in another folder."""
     CHANGED = 2
-    """The key has changed after the change that is undone, or after an earlier preview."""
+    """The key was written again after the change that is being undone, or after an earlier
+    preview."""
     TAKEN = 4
     """A key with the new name already exists."""
     LEASED = 8
@@ -67,6 +69,7 @@ class Difference:
         return replace(self, cautions=self.cautions | caution) if when else self
 
     def under(self, prefix: bytes) -> Difference:
+        """Add the caution NEIGHBOUR if the key probably matches `prefix` by accident."""
         return self.with_caution(Caution.NEIGHBOUR, when=neighbour(prefix, self.key))
 
 
@@ -101,7 +104,8 @@ def difference(
 
 
 def move(key: Key, name: bytes, taken: Key | None) -> Difference:
-    """Return the move of a key, with its value and lease. `taken` is the key with the new name."""
+    """Return the write that renames `key` to `name` and keeps its value and lease. `taken` is the
+    existing key with that name, or None."""
     put = Change(name, taken.mod_revision if taken else 0, key.value, key.lease)
     moved = Difference(put, origin=Change(key.key, key.mod_revision, None))
     is_leased = key.lease or (taken and taken.lease)
@@ -112,7 +116,8 @@ def move(key: Key, name: bytes, taken: Key | None) -> Difference:
 def leaving(
     moved: Difference, previous: Key | KeyFileEntry | None, may_attach: Callable[[int], bool]
 ) -> Difference:
-    """Return a move that leaves the version `previous` under the old name, if there is one."""
+    """Change the move `moved` so that it writes `previous` to the old key instead of deleting that
+    key. If `previous` is None, the move is returned unchanged."""
     left = difference(previous, None, may_attach)
     if not left or not moved.origin:
         return moved

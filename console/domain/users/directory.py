@@ -60,10 +60,12 @@ class EtcdRole:
         """Whether granting `wanted` would change nothing."""
         return {held for held in self.permissions if held.span == wanted.span} == {wanted}
 
-    def outlasting(self, new: Permission) -> Permission | None:
-        """Return a permission on the same range as `new` that would still give additional rights
-        after `new` is granted, or None. That can happen because a grant replaces only the first
-        permission with the same key (spec/auth.md §3)."""
+    def permission_surviving_grant(self, new: Permission) -> Permission | None:
+        """Return an old permission that granting `new` would fail to replace, or None.
+
+        A grant replaces only the first permission with the same key (spec/auth.md §3). So a later
+        permission on the same range remains. It is returned only if it allows something that `new`
+        doesn't."""
         later = [held for held in self.permissions if held.key == new.key][1:]
         same = (held for held in later if held.range_end == new.range_end)
         return next((held for held in same if set(held.rights) - set(new.rights)), None)
@@ -121,12 +123,14 @@ class Grant:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A part of a requested key range, with the permission that allows access to it, if any. `near`
-    lists permissions on these keys that have the wrong type, such as read instead of write."""
+    """A part of a requested key range. `grant` allows access to this part, or is None.
+
+    If it is None, `wrong_kind_grants` lists the permissions on these keys that have the wrong kind,
+    such as read instead of write."""
 
     span: Span
     grant: Grant | None
-    near: tuple[Grant, ...] = ()
+    wrong_kind_grants: tuple[Grant, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +149,7 @@ class Decision:
         return union(piece.span for piece in self.pieces if piece.grant is None)
 
     @property
-    def nearest_missing(self) -> Span | None:
+    def first_missing(self) -> Span | None:
         """Return the first part of the requested key range that no permission covers, or None."""
         return next(iter(self.missing), None)
 
@@ -154,7 +158,7 @@ class Decision:
         return not self.is_allowed and any(piece.grant for piece in self.pieces)
 
     @property
-    def deciding(self) -> tuple[Grant, ...]:
+    def allowing_grants(self) -> tuple[Grant, ...]:
         """Return the distinct grants that allow access to some part of the key range."""
         return tuple(dict.fromkeys(piece.grant for piece in self.pieces if piece.grant))
 
@@ -167,13 +171,13 @@ def decide(roles: Sequence[EtcdRole], right: str, span: Span) -> Decision:
     matching = [grant for grant in grants if right in grant.permission.rights]
     others = [grant for grant in grants if right not in grant.permission.rights]
     pieces = tuple(
-        piece if piece.grant else Piece(piece.span, None, _near(piece.span, others))
+        piece if piece.grant else Piece(piece.span, None, _overlapping_grants(piece.span, others))
         for piece in cut(span, matching)
     )
     return Decision(right, span, all(piece.grant for piece in pieces), False, pieces)
 
 
-def _near(span: Span, others: Sequence[Grant]) -> tuple[Grant, ...]:
+def _overlapping_grants(span: Span, others: Sequence[Grant]) -> tuple[Grant, ...]:
     return tuple(grant for grant in others if grant.permission.span.overlaps(span))
 
 
@@ -181,7 +185,7 @@ def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
     """Split the key range `span` into consecutive pieces, each covered by one grant or by none."""
     at = span.start
     while not Span(at, span.end).is_empty:
-        best = _farthest(at, grants)
+        best = _grant_ending_last(at, grants)
         if best is not None:
             end = earlier(best.permission.span.end, span.end)
         else:
@@ -196,7 +200,7 @@ def cut(span: Span, grants: Sequence[Grant]) -> Iterator[Piece]:
         at = end
 
 
-def _farthest(at: bytes, grants: Iterable[Grant]) -> Grant | None:
+def _grant_ending_last(at: bytes, grants: Iterable[Grant]) -> Grant | None:
     """Return the grant that covers the key `at` and ends last, or None if no grant covers the
     key."""
     best: Grant | None = None
@@ -206,8 +210,8 @@ def _farthest(at: bytes, grants: Iterable[Grant]) -> Grant | None:
             continue
         if span.end is None:
             return grant
-        reach = best.permission.span.end if best else None
-        if reach is None or span.end > reach:
+        best_end = best.permission.span.end if best else None
+        if best_end is None or span.end > best_end:
             best = grant
     return best
 
@@ -237,14 +241,16 @@ class RangeAccess:
         return self.reads, self.writes
 
     @property
-    def is_any(self) -> bool:
+    def allows_any_key(self) -> bool:
         return any(decision.is_allowed or decision.is_partly_allowed for decision in self.decisions)
 
     @property
-    def deciding(self) -> tuple[Grant, ...]:
+    def allowing_grants(self) -> tuple[Grant, ...]:
         """The distinct grants that allow reading or writing a part of the range."""
         return tuple(
-            dict.fromkeys(grant for decision in self.decisions for grant in decision.deciding)
+            dict.fromkeys(
+                grant for decision in self.decisions for grant in decision.allowing_grants
+            )
         )
 
 
@@ -259,20 +265,20 @@ def principals_with_access(
     `span`."""
     users = [range_access(user.name, directory.roles_of(user), span) for user in directory.users]
     roles = [range_access(role.name, [role], span) for role in directory.roles]
-    users_with_access = tuple(access for access in users if access.is_any)
-    roles_with_access = tuple(access for access in roles if access.is_any)
+    users_with_access = tuple(access for access in users if access.allows_any_key)
+    roles_with_access = tuple(access for access in roles if access.allows_any_key)
     return users_with_access, roles_with_access
 
 
-def reach(roles: list[EtcdRole]) -> list[tuple[str, tuple[object, ...]]]:
-    """Return the key ranges that `roles` may read and those they may write, with adjacent ones
-    merged."""
+def ranges_by_right(roles: list[EtcdRole]) -> list[tuple[str, tuple[object, ...]]]:
+    """Return the key ranges that `roles` allow, as `[("read", ranges), ("write", ranges)]`.
+    Adjacent ranges are merged."""
     permissions = [permission for role in roles for permission in role.permissions]
     return [(right, union(p.span for p in permissions if right in p.rights)) for right in RIGHTS]
 
 
 @dataclass(frozen=True, slots=True)
-class Losses:
+class UsersByAccess:
     """User names, grouped by their access once authentication is enabled: full, limited or none."""
 
     admins: tuple[str, ...]
@@ -280,14 +286,16 @@ class Losses:
     without: tuple[str, ...]
 
 
-def losses(directory: Directory) -> Losses:
+def users_by_access(directory: Directory) -> UsersByAccess:
     def named(users: Sequence[EtcdUser]) -> tuple[str, ...]:
         return tuple(user.name for user in users)
 
     users = directory.users
     limited = [user for user in users if not user.is_admin and _has_any_permission(directory, user)]
     without = [user for user in users if not user.is_admin and user not in limited]
-    return Losses(named([user for user in users if user.is_admin]), named(limited), named(without))
+    return UsersByAccess(
+        named([user for user in users if user.is_admin]), named(limited), named(without)
+    )
 
 
 def _has_any_permission(directory: Directory, user: EtcdUser) -> bool:

@@ -45,7 +45,7 @@ class Finding:
 def lint(directory: Directory, *, is_enabled: bool) -> list[Finding]:
     """Return the likely mistakes in a cluster's users and roles, the most serious first.
     `is_enabled` says whether authentication is on."""
-    findings = [*_of_ranges(directory), *_of_roles(directory), *_of_users(directory)]
+    findings = [*_range_findings(directory), *_role_findings(directory), *_user_findings(directory)]
     if not is_enabled and directory.users:
         what = "Authentication is off: any client that can reach the cluster has full access."
         remedy = "Enable authentication once users and roles are complete."
@@ -53,7 +53,7 @@ def lint(directory: Directory, *, is_enabled: bool) -> list[Finding]:
     return sorted(findings, key=lambda finding: LEVELS.index(finding.level))
 
 
-def _of_ranges(directory: Directory) -> Iterator[Finding]:
+def _range_findings(directory: Directory) -> Iterator[Finding]:
     for role in directory.roles:
         for permission in role.permissions:
             unusual = unusual_range(permission)
@@ -95,7 +95,8 @@ def _unusual_end(key: bytes, end: bytes) -> tuple[str, str, str, str] | None:
         return "ends-inside", WARN, what, remedy
     if key[-1] in SEPARATORS and end[-1] == key[-1]:
         what = (
-            f"The bounds are two folders. It covers {show(key)} and all names up to {show(end)}, "
+            f"The range covers not only the folder {show(key)}, but also all later keys "
+            f"before {show(end)}, "
             f"such as {show(bound)}."
         )
         return "two-folders", WARN, what, remedy
@@ -118,7 +119,7 @@ def _redundant(role: EtcdRole) -> Iterator[Finding]:
             remedy = "Revoke it, or revoke the others if you only need this one."
             yield Finding("redundant", NOTE, what, remedy, role=role.name, permission=permission)
             continue
-        overlapping = [other for other in others if _crosses(permission, other)]
+        overlapping = [other for other in others if _overlap_partly(permission, other)]
         if overlapping:
             what = (
                 f"It overlaps with {show(overlapping[0].key)} of the same role. If you revoke one, "
@@ -128,14 +129,14 @@ def _redundant(role: EtcdRole) -> Iterator[Finding]:
             yield Finding("overlap", NOTE, what, remedy, role=role.name, permission=permission)
 
 
-def _crosses(first: Permission, second: Permission) -> bool:
+def _overlap_partly(first: Permission, second: Permission) -> bool:
     """Whether two permissions overlap in keys and access type, and neither contains the other."""
     if not set(first.rights) & set(second.rights) or not first.span.overlaps(second.span):
         return False
     return not first.span.covers(second.span) and not second.span.covers(first.span)
 
 
-def _of_roles(directory: Directory) -> Iterator[Finding]:
+def _role_findings(directory: Directory) -> Iterator[Finding]:
     for role in directory.roles:
         name = show(role.name.encode())
         if role.is_root:
@@ -168,7 +169,7 @@ def _of_roles(directory: Directory) -> Iterator[Finding]:
             yield Finding("unused", NOTE, what, remedy, role=role.name)
 
 
-def _of_users(directory: Directory) -> Iterator[Finding]:
+def _user_findings(directory: Directory) -> Iterator[Finding]:
     known = {user.name: user for user in directory.users}
     if directory.users and ROOT not in known and not directory.users_left_out:
         what = "There is no root user, so authentication can't be enabled."

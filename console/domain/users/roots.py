@@ -59,6 +59,6 @@ def pieces_of(span: Span) -> Iterator[Root]:
             yield Root(prefix_span, prefix=at)
             at = end
         else:
-            # The end is inside this prefix: its first key, then the rest.
+            # The span ends inside this prefix, so yield only the prefix's first key.
             yield Root(key_span, key=at)
             at = after(at)

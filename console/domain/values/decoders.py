@@ -50,9 +50,11 @@ MANAGED_FIELDS = (
 
 @dataclass(frozen=True, slots=True)
 class Decoded:
-    """A decoded value. `text` is plain text; `html` is highlighted, escaped markup, or None. They
-    contain `shown` of the value's `size` bytes. `size` is a lower bound unless
-    `is_size_known`."""
+    """A value that is formatted for display.
+
+    `text` is plain text, and `html` is the same text with highlighting, or None. The value has
+    `size` bytes, of which `shown` are displayed. If `is_size_known` is false, the value may be
+    larger than `size`."""
 
     text: str
     shown: int
@@ -113,13 +115,13 @@ def why_not_editable(value: bytes) -> str:
 def visible(text: str) -> str:
     r"""Escape control characters and bidirectional overrides (as `\u202e`), so that a value can't
     change how the page is displayed. CRLF is kept; pages mark it (invisible.py)."""
-    return "\r\n".join(part.translate(_shown) for part in text.split("\r\n"))
+    return "\r\n".join(part.translate(_escape_table) for part in text.split("\r\n"))
 
 
 HIDDEN = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
 
 
-class _Shown(dict[int, int | str]):
+class _EscapeTable(dict[int, int | str]):
     """A table for `str.translate` that escapes invisible characters and caches its lookups."""
 
     def __missing__(self, code: int) -> int | str:
@@ -129,7 +131,7 @@ class _Shown(dict[int, int | str]):
         return self[code]
 
 
-_shown = _Shown()
+_escape_table = _EscapeTable()
 
 
 def _escape_char(char: str) -> str:
@@ -139,8 +141,10 @@ def _escape_char(char: str) -> str:
 def json_text(value: bytes) -> str:
     """Format valid JSON as pages show it, up to about SHOWN_BYTES_MAX. Raises RecursionError."""
     # Numbers keep their digits: parsed as text and written back, never through a float.
-    tree = json.loads(value, parse_float=_Digits, parse_int=_Digits, object_pairs_hook=_Pairs)
-    return visible(_first(_pretty(tree, "")))
+    tree = json.loads(
+        value, parse_float=_JsonNumber, parse_int=_JsonNumber, object_pairs_hook=_JsonObject
+    )
+    return visible(_join_limited(_pretty(tree, "")))
 
 
 def decode_json(value: bytes) -> Decoded:
@@ -151,11 +155,12 @@ def decode_json(value: bytes) -> Decoded:
     if len(text) > HIGHLIGHT_BYTES_MAX:
         return _cut_text(text, len(value))
     html = highlight(text, JsonLexer(), HtmlFormatter(nowrap=True))
-    return Decoded(text, len(value), len(value), _collapsed(html))
+    return Decoded(text, len(value), len(value), _collapse_managed_fields(html))
 
 
-def _collapsed(html: str) -> str:
-    """Collapse Kubernetes' `managedFields`, which can fill the screen. They are still copied."""
+def _collapse_managed_fields(html: str) -> str:
+    """Collapse Kubernetes' `managedFields`, because they can fill the screen. They stay in the
+    HTML, so that a copy of the value includes them."""
     for pattern in MANAGED_FIELDS:
         html = pattern.sub(
             r"<details><summary>\1<span hidden>\n</span></summary>\2</details>", html
@@ -163,15 +168,15 @@ def _collapsed(html: str) -> str:
     return html
 
 
-class _Digits(str):
+class _JsonNumber(str):
     """A JSON number kept as text, so that formatting doesn't change its digits."""
 
 
-class _Pairs(list[tuple[str, object]]):
+class _JsonObject(list[tuple[str, object]]):
     """A JSON object with its members in their original order, including duplicates."""
 
 
-def _first(pieces: Iterator[str]) -> str:
+def _join_limited(pieces: Iterator[str]) -> str:
     """Join pieces of text, but stop once SHOWN_BYTES_MAX is exceeded. Indentation can make a deeply
     nested value a thousand times as long."""
     kept: list[str] = []
@@ -186,7 +191,7 @@ def _first(pieces: Iterator[str]) -> str:
 
 def _pretty(node: object, indent: str) -> Iterator[str]:
     deeper = indent + "  "
-    if isinstance(node, _Pairs):
+    if isinstance(node, _JsonObject):
         before = "{\n"
         for name, item in node:
             yield f"{before}{deeper}{json.dumps(name, ensure_ascii=False)}: "
@@ -200,7 +205,7 @@ def _pretty(node: object, indent: str) -> Iterator[str]:
             yield from _pretty(item, deeper)
             before = ",\n"
         yield f"\n{indent}]"
-    elif isinstance(node, _Digits):
+    elif isinstance(node, _JsonNumber):
         yield str(node)
     else:
         yield json.dumps(node, ensure_ascii=False)
@@ -253,7 +258,7 @@ def _highlighted_yaml(text: str, size: int) -> Decoded:
     """Highlight YAML text. `size` is the size of the original value."""
     text = visible(text)
     try:
-        html = _collapsed("".join(_yaml_html(text)))
+        html = _collapse_managed_fields("".join(_yaml_html(text)))
     except yaml.YAMLError:
         html = None
     return Decoded(text, size, size, html)
@@ -333,8 +338,8 @@ def decode_message_pack(value: bytes) -> Decoded:
 
 
 def _decode_content(content: bytes) -> Decoded:
-    """Decode and mask what an encoded value contains. Nested gzip stays compressed, because it may
-    be nested without end."""
+    """Format and mask the unpacked content of a gzip or MessagePack value. Nested gzip stays
+    compressed, because the nesting may be endless."""
     return next(item for item in fitting(content) if item.name != "gzip").decode(content)
 
 
@@ -357,8 +362,9 @@ DECODERS = (
 
 
 def searched_texts(value: bytes, mask: Callable[[bytes], bytes]) -> Iterator[bytes]:
-    """Yield a value as stored and as its page decodes it, without the slow highlighting. `mask` is
-    applied to the value, and to the content of an encoded one."""
+    """Yield the texts in which a search looks for a match: the stored value, and its displayed form
+    without highlighting. `mask` is applied to the value, and to the content of a gzip or
+    MessagePack value."""
     value = mask(value)
     if is_text(value):
         yield value

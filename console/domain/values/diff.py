@@ -49,8 +49,10 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Diff:
-    """`rows` is the raw diff. `differences` has the changed fields or words, if both values are
-    text. `is_formatting` means that the texts differ, but none of their fields."""
+    """The result of comparing two values.
+
+    `rows` has the comparison by lines. `differences` has the changed fields or words, if both
+    values are text. `is_formatting` means that only the formatting has changed."""
 
     rows: tuple[Row, ...]
     added: int
@@ -88,14 +90,14 @@ def _compare_lines(before: str, after: str) -> Diff:
     rows: list[Row] = []
     shown = 0
     for hunk in hunks(old, new):
-        _gap(rows, hunk.old.start - shown)
+        _append_gap(rows, hunk.old.start - shown)
         rows += [
             Row(KINDS[sign], line.removesuffix(NO_NEWLINE), (), line.endswith(NO_NEWLINE))
             for sign, line in hunk.lines
         ]
         shown = hunk.old.stop
     if rows:
-        _gap(rows, len(old) - shown)
+        _append_gap(rows, len(old) - shown)
     added = sum(row.kind == "add" for row in rows)
     removed = sum(row.kind == "del" for row in rows)
     _mark_changes(rows)
@@ -192,7 +194,7 @@ def _readable(value: bytes) -> str:
     return decode_kubernetes(value).text if is_kubernetes(value) else visible(value.decode())
 
 
-def _gap(rows: list[Row], lines: int) -> None:
+def _append_gap(rows: list[Row], lines: int) -> None:
     if lines:
         rows.append(Row("gap", f"{lines} unchanged line{'s' if lines > 1 else ''}"))
 

@@ -29,7 +29,8 @@ _current: ContextVar[Masking] = ContextVar("masking")
 
 
 def current() -> Masking:
-    """The state of this request. Outside a request, secrets are always masked."""
+    """Return the masking state of the current request. Outside a request, secrets are always
+    masked."""
     return _current.get(None) or Masking()
 
 
@@ -46,12 +47,14 @@ def masked(value: bytes) -> bytes:
     """Return the bytes to display for a value. They equal the value if nothing is masked."""
     if current().is_revealed:
         return value
-    return _noted(value, secret_masks.masked(value))
+    return _record_masking(value, secret_masks.masked(value))
 
 
 def masked_start(value: bytes, size_bytes: int) -> bytes:
-    """Like `masked`, but only for the first bytes of a value. A large value is cut first, which is
-    faster, but its fields can then be found only by patterns."""
+    """Return the first `size_bytes` of a value, with secrets masked.
+
+    For speed, a large value is truncated before it is masked. It then can't be parsed, so only text
+    patterns find its secrets."""
     if len(value) > PARSED_BYTES_MAX and not secret_masks.needs_whole_value(value):
         return masked(value[:size_bytes])
     return masked(value)[:size_bytes]
@@ -62,10 +65,10 @@ def masked_pair(before: bytes, after: bytes) -> tuple[bytes, bytes]:
     if current().is_revealed:
         return before, after
     old, new = secret_masks.masked_pair(before, after)
-    return _noted(before, old), _noted(after, new)
+    return _record_masking(before, old), _record_masking(after, new)
 
 
-def _noted(value: bytes, shown: bytes) -> bytes:
+def _record_masking(value: bytes, shown: bytes) -> bytes:
     """Return `shown`, and note in the request's state if it differs from the value."""
     if shown != value:
         current().has_masked = True

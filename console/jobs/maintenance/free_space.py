@@ -21,7 +21,7 @@ from console.cluster_api import (
     membership,
 )
 from console.domain.byte_size import bytesize
-from console.domain.maintenance.plan import Sizes, next_of, problems, successor
+from console.domain.maintenance.plan import Sizes, next_to_defragment, problems, successor
 from console.domain.maintenance.sizes import forecast
 from console.domain.maintenance.space import Space
 from console.jobs.worker import Actor, JobStep, Stopped, Worker, stage
@@ -180,7 +180,7 @@ class FreeSpace(Worker):
         may_move = len(self._members) > 1
         while waiting := [step for step in self._members if step["state"] != "done"]:
             health = self._wait_until_healthy(waiting[0])
-            row = next_of(health, {int(step["id"], 16) for step in waiting})
+            row = next_to_defragment(health, {int(step["id"], 16) for step in waiting})
             if row is None:
                 raise Stopped("The remaining members are no longer in the cluster.")
             step = next(step for step in waiting if step["id"] == row.member.hex_id)

@@ -107,7 +107,7 @@ def account_of(claims: Mapping[str, Any]) -> Account:
     groups = groups if isinstance(groups, list) else [groups]
     access = access_of(settings.OIDC_ROLES, [name for name in groups if isinstance(name, str)])
     identity = identity_of(claims["sub"])
-    if not access.is_any:
+    if not access.has_any_role:
         for known_account in Account.objects.filter(identity=identity):
             _revoke_access(known_account)
         raise NotAllowed("None of your groups has a role in this console. Contact a console admin.")

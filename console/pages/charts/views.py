@@ -140,7 +140,7 @@ def chart_context(request: ConsoleRequest, member: str = "") -> dict[str, Any]:
     events = alert_events(cluster, first, until)
     events += sample_events(slot_samples, span, events) + change_events(cluster, span)
     events.sort(key=lambda event: -event.first)
-    size = series.over_members("File", slot_samples, span, lambda sample: sample.db_size_bytes)
+    size = series.max_over_members("File", slot_samples, span, lambda sample: sample.db_size_bytes)
     quota = max((sample.db_quota_bytes for sample in slot_samples), default=0)
     recorded = with_stored_user(cluster) if cluster.is_monitored else cluster
     latest = None if "embedded" in request.GET else sampler.latest(recorded)
@@ -208,10 +208,12 @@ def charts_of(slot_samples: list[SlotSample], span: Span, size: Line, quota: int
     def by_member(field: str) -> list[Line]:
         return series.by_member(slot_samples, span, lambda sample: getattr(sample, field))
 
-    in_use = series.over_members(
+    in_use = series.max_over_members(
         "In use", slot_samples, span, lambda sample: sample.db_in_use_bytes
     )
-    revisions = series.over_members("Revisions", slot_samples, span, lambda sample: sample.revision)
+    revisions = series.max_over_members(
+        "Revisions", slot_samples, span, lambda sample: sample.revision
+    )
     quota_thresholds = ("Almost full", QUOTA_SHARE_MAX * quota), ("Quota", quota)
     free = series.by_member(slot_samples, span, series.free_percent)
     return [

@@ -20,7 +20,7 @@ def put_key(
 ) -> Written:
     """Put a key if its mod_revision is still `base`, and record that in the audit log. If `target`
     is given, the audit log shows it instead of the key's name."""
-    command = etcdctl_for(request.cluster).guarded(put, base)
+    command = etcdctl_for(request.cluster).conditional_write(put, base)
     target = target or show(put.key)
     with recorded(request, action, target, command=command, revision_before=base or None) as row:
         written = request.writer.put(
@@ -41,7 +41,7 @@ def new_lease(request: WriteRequest, seconds: int) -> int:
 
 def remove_key(request: WriteRequest, action: str, key: bytes, *, base: int) -> Written:
     """Delete a key if its mod_revision is still `base`."""
-    command = etcdctl_for(request.cluster).guarded(Delete(key), base)
+    command = etcdctl_for(request.cluster).conditional_write(Delete(key), base)
     with recorded(request, action, show(key), command=command, revision_before=base) as row:
         written = request.writer.delete(key, base_mod_revision=base)
         note_result(row, written.is_done, written.revision)

@@ -75,7 +75,7 @@ def set_permission(request: ConsoleRequest, role: EtcdRole, new: Permission) -> 
         commands.grant_permission(ctl(request), role.name, new),
         lambda writer: auth.grant_permission(writer, role.name, new),
     )
-    old = role.outlasting(new)
+    old = role.permission_surviving_grant(new)
     return [revoke_permission(request, role.name, old), grant] if old else [grant]
 
 

@@ -20,7 +20,7 @@ from console.cluster_api import Denied, Reader, SignInRejected, auth
 from console.cluster_api.own_access import own_access
 from console.cluster_api.personal_credentials import with_stored_user
 from console.domain.roles import Role
-from console.domain.users.directory import ROOT, losses
+from console.domain.users.directory import ROOT, users_by_access
 from console.encryption import encrypt
 from console.equivalents import users as commands
 from console.models import Cluster
@@ -84,7 +84,7 @@ def _preview_or_enable(request: WriteRequest) -> HttpResponse:
         _store_credentials(request, name, password)
         return _enable(request, form)
     directory = directory_of(request)
-    remaining = losses(directory)
+    remaining = users_by_access(directory)
     context = {
         "steps": plan,
         "console_user": name,

@@ -143,9 +143,9 @@ def _answer_context(
 def _missing_permissions(answer: Answer) -> list[tuple[str, Span]]:
     """Return the permission type and the nearest missing range for each unmet requirement."""
     return [
-        (requirement.right, decision.nearest_missing)
+        (requirement.right, decision.first_missing)
         for requirement, decision in answer.parts
-        if decision.nearest_missing
+        if decision.first_missing
     ]
 
 

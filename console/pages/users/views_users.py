@@ -15,7 +15,7 @@ from console.cluster_api.own_access import count_keys
 from console.cluster_api.personal_credentials import detach, remember
 from console.domain.byte_text import show
 from console.domain.roles import Role
-from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, reach
+from console.domain.users.directory import ROOT, EtcdRole, EtcdUser, ranges_by_right
 from console.encryption import encrypt
 from console.equivalents import users as commands
 from console.models import Cluster, PersonalCredentials
@@ -111,7 +111,7 @@ def user(request: ConsoleRequest) -> HttpResponse:
     context = users_context(request, "users", shown) | {
         "etcd_user": etcd_user,
         "etcd_roles": roles,
-        "reach": reach(roles),
+        "reach": ranges_by_right(roles),
         "grantable": _grantable(request, etcd_user),
         "command": ctl(request).line("user get", name, detail=True),
     }

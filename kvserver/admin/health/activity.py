@@ -31,14 +31,16 @@ class Activity:
     """A member's work in one interval. A value is None if the member doesn't report it."""
 
     requests_per_second: float
-    """Unary calls. Streams are left out, because they normally end with an error code."""
+    """The rate of unary calls. Streams aren't counted, because they normally end with an error
+    code."""
     errors_per_second: float
     cpu_percent: float | None
     """100 is one processor core."""
     memory_bytes: float | None
     watchers: float | None
     p99_seconds: Mapping[str, float]
-    """By the names in `LATENCIES`; only those that were observed in the interval."""
+    """The 99th percentile of each latency that was measured in the interval, by its name in
+    `LATENCIES`."""
     read_p99_seconds: float | None = None
     write_p99_seconds: float | None = None
 
@@ -81,8 +83,8 @@ def observed_seconds(intervals: Sequence[Activity], name: str) -> list[float]:
 
 
 def sustained_p99_seconds(intervals: Sequence[Activity]) -> dict[str, float]:
-    """The lowest of the last three observations of each latency, so that a single slow sync doesn't
-    count as a slow disk. `intervals` has the oldest first."""
+    """Return the lowest of the last three 99th percentiles of each latency, so that a single slow
+    sync doesn't count as a slow disk. `intervals` must be sorted, oldest first."""
     sustained = {}
     for name in LATENCIES:
         recent = observed_seconds(intervals, name)[-SUSTAINED_INTERVALS:]

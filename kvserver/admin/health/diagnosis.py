@@ -71,8 +71,8 @@ class State(StrEnum):
     NO_LEADER = "no leader"
     NOSPACE = "NOSPACE"
     CORRUPT = "writes blocked"
-    """The cluster has a CORRUPT alarm. It names an intact member if the leader's data is wrong, so
-    this state applies to all members."""
+    """The cluster has a CORRUPT alarm. All members get this state, because the alarm may name the
+    wrong member: if the leader's data is corrupt, it names an intact follower."""
     NOT_STARTED = "not started"
     DOWN = "down"
     DAMAGED = "damaged"
@@ -128,7 +128,7 @@ class MemberHealth:
     is_cut_off: bool = False
     """Whether the member responds, but has no leader although the cluster has a quorum."""
     is_stuck: bool = False
-    """Whether the member's commit index has stopped behind the others'."""
+    """Whether the member's commit index is behind the other members' and no longer advances."""
 
     @property
     def is_usable(self) -> bool:
@@ -154,14 +154,17 @@ class MemberHealth:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the member's log has stopped, as when its disk hangs. It may still confirm reads,
-        and report a leader that is gone and a commit index that it hasn't stored."""
+        """Whether the member has stopped writing its Raft log, for example because its disk hangs.
+
+        Such a member can look healthy. It may still confirm reads, report an old leader, and report
+        a commit index that it hasn't stored."""
         return self.is_stuck or DISK_STALLED in self.notes
 
     @property
     def is_dependable(self) -> bool:
-        """Whether the member is known to follow a leader closely, so that the quorum can rely on it
-        if another member fails. A connection to the other members doesn't prove that."""
+        """Whether the quorum can rely on this member if another member fails. The member must
+        respond, have a leader and have caught up; being connected to the other members isn't
+        enough."""
         return self.is_usable and self.has_caught_up and not _reports_no_leader(self.member)
 
     @property
@@ -241,14 +244,14 @@ def diagnose(observation: Observation) -> Health:
     alarms = _find_alarms(members, statuses)
     rows = tuple(_member_health(member, observation, leader, alarms) for member in members)
     voters = [row for row in rows if not row.member.is_learner]
-    spare = max(0, sum(row.is_dependable for row in voters) - quorum(len(voters)))
-    has_list = all(member.peer_urls for member in members)
-    quorum_finding = _check_quorum(observation, voters, spare, has_list)
+    spare_voters = max(0, sum(row.is_dependable for row in voters) - quorum(len(voters)))
+    has_member_list = all(member.peer_urls for member in members)
+    quorum_finding = _check_quorum(observation, voters, spare_voters, has_member_list)
     findings = [
         *_check_endpoints(observation),
         quorum_finding,
         *_check_alarms(alarms, statuses),
-        *_check_silent_members(observation, rows),
+        *_check_members_without_status(observation, rows),
         *_check_certificates(observation),
         *_check_repairs(observation),
         *_check_space(rows, alarms),
@@ -258,7 +261,7 @@ def diagnose(observation: Observation) -> Health:
         *_check_clocks(members),
         *_check_versions(members),
     ]
-    # The other findings explain why the quorum is unknown.
+    # Within its severity, "quorum-unknown" comes last, because the other findings explain it.
     findings.sort(key=lambda finding: (-finding.severity, finding.id == "quorum-unknown"))
     return Health(
         findings=tuple(findings),
@@ -270,8 +273,8 @@ def diagnose(observation: Observation) -> Health:
         term=max((status.raft_term for status in statuses), default=0),
         revision=max((status.revision for status in statuses), default=0),
         voters=len(voters),
-        survives=spare if observation.has_quorum and has_list else -1,
-        has_member_list=has_list,
+        survives=spare_voters if observation.has_quorum and has_member_list else -1,
+        has_member_list=has_member_list,
     )
 
 
@@ -310,7 +313,7 @@ def _member_health(
     is_leader = member is leader
     is_cut_off = observation.has_quorum and _lacks_leader(member, observation, leader)
     if status is None:
-        state = _silent_state(member, observation, leader)
+        state = _state_without_status(member, observation, leader)
         return MemberHealth(member, state, is_leader, is_cut_off=is_cut_off)
     newest = max(other.status.raft_index for other in observation.members if other.status)
     raft_lag = newest - status.raft_index
@@ -336,12 +339,12 @@ def _member_health(
 def _lacks_leader(member: Member, observation: Observation, leader: Member | None) -> bool:
     """Whether the member has no leader. A learner never campaigns, so it keeps reporting a leader
     that it has lost; only the peer connections show that."""
-    is_witnessed = bool(member.status and leader and leader.status and observation.peers)
-    is_disconnected = is_witnessed and not observation.peers.get(member.id)
+    can_trust_peer_metrics = bool(member.status and leader and leader.status and observation.peers)
+    is_disconnected = can_trust_peer_metrics and not observation.peers.get(member.id)
     return _reports_no_leader(member) or (member.is_learner and is_disconnected)
 
 
-def _silent_state(member: Member, observation: Observation, leader: Member | None) -> State:
+def _state_without_status(member: Member, observation: Observation, leader: Member | None) -> State:
     """Determine the state of a member that has returned no status."""
     peers = observation.peers
     has_quorum = observation.has_quorum
@@ -356,12 +359,18 @@ def _silent_state(member: Member, observation: Observation, leader: Member | Non
     if member.peer_urls and not member.is_started:
         return State.NOT_STARTED
     voters = [other for other in observation.members if not other.is_learner]
-    # A minority that has no connection to a member may itself be the part that is cut off, and a
-    # follower may have lost only its own connection.
-    witnesses = [other for other in voters if other.status]
-    is_witnessed = leader in witnesses or len(witnesses) >= quorum(len(voters))
-    is_majority = sum(peers.get(other.id, False) for other in voters) >= quorum(len(voters))
-    if member.cause is Cause.NOT_READY or (member.id and is_witnessed and is_majority):
+    # A missing connection counts only if the leader or a majority reports it. A minority may itself
+    # be cut off, and a follower may have lost only its own connection.
+    responding_voters = [other for other in voters if other.status]
+    can_trust_peer_metrics = leader in responding_voters or len(responding_voters) >= quorum(
+        len(voters)
+    )
+    is_majority_connected = sum(peers.get(other.id, False) for other in voters) >= quorum(
+        len(voters)
+    )
+    if member.cause is Cause.NOT_READY or (
+        member.id and can_trust_peer_metrics and is_majority_connected
+    ):
         return State.DOWN
     is_required_voter = bool(member.id) and member in voters and len(voters) <= 2
     if has_quorum and (member is leader or is_required_voter):
@@ -378,8 +387,10 @@ def _is_near_quota(size_bytes: int, quota_bytes: int) -> bool:
 
 
 def is_defragmenting_enough(in_use_bytes: int, quota_bytes: int) -> bool:
-    """Whether a database is known to be well below its quota without its free pages. If not,
-    defragmenting may still be enough, because half-empty pages count as in use."""
+    """Whether defragmenting is certain to bring a database well below its quota.
+
+    False only means that this is uncertain, because `in_use_bytes` includes half-empty pages, which
+    defragmenting also shrinks."""
     return quota_bytes != 0 and not _is_near_quota(in_use_bytes, quota_bytes)
 
 
@@ -393,32 +404,40 @@ def _other_errors(status: MemberStatus) -> list[str]:
 
 
 def _check_quorum(
-    observation: Observation, voters: Sequence[MemberHealth], spare: int, has_list: bool
+    observation: Observation,
+    voters: Sequence[MemberHealth],
+    spare_voters: int,
+    has_member_list: bool,
 ) -> Finding:
     total = len(voters)
     running = sum(row.is_running for row in voters)
     stalled = [row for row in voters if row.is_stalled]
-    if stalled and has_list and running - len(stalled) < quorum(total):
-        summary = f"Writes fail: without {_names(stalled)}, too few members are known to work."
+    if stalled and has_member_list and running - len(stalled) < quorum(total):
+        summary = (
+            f"Writes fail: the log of {_names(stalled)} has stalled, "
+            "and too few other members are known to work."
+        )
         advice = (
             f"Check the disk and log of {_names(stalled)}, and start the members that are down. "
             "If a disk is permanently lost, stop its member, then check the cluster again."
         )
         return Finding("quorum-stalled", Severity.DANGER, "Writes stalled", summary, advice)
     repairing = _names(row for row in voters if row.state is State.REPAIRING)
-    if observation.has_quorum and repairing and has_list and running < quorum(total):
+    if observation.has_quorum and repairing and has_member_list and running < quorum(total):
         # A repairing member confirms reads, but acknowledges no write until it has its data.
         summary = f"Writes may wait for the repair of {repairing}, which the quorum needs."
         advice = "Start the members that are down, and keep the others running."
         return Finding("quorum-repairing", Severity.DANGER, "Waiting for a repair", summary, advice)
     if observation.has_quorum:
-        tolerance = f" {_tolerance(total, running, spare)}" if has_list else ""
+        tolerance = (
+            f" {_failure_tolerance_text(total, running, spare_voters)}" if has_member_list else ""
+        )
         return Finding("quorum", Severity.OK, "Healthy", f"The cluster has a quorum.{tolerance}")
-    return _check_unconfirmed_quorum(observation, voters, has_list)
+    return _check_unconfirmed_quorum(observation, voters, has_member_list)
 
 
 def _check_unconfirmed_quorum(
-    observation: Observation, voters: Sequence[MemberHealth], has_list: bool
+    observation: Observation, voters: Sequence[MemberHealth], has_member_list: bool
 ) -> Finding:
     """Explain why no member has confirmed a linearizable read."""
     total = len(voters)
@@ -430,13 +449,14 @@ def _check_unconfirmed_quorum(
     is_lasting = observation.unconfirmed_seconds >= ELECTION_SECONDS_MAX
     down = sum(row.state in (State.DOWN, State.DAMAGED) for row in voters)
     is_majority_down = total - down < quorum(total)
-    if not has_list:
-        # Without a member list the metrics give the size. A sole voter always has a leader.
+    if not has_member_list:
+        # Estimate the number of voters from the metrics. Assume at least two, because a single
+        # voter would always have a leader.
         total = max(total, len(observation.peers), 2)
         running = max(running, sum(observation.peers.values()))
     is_minority_left = has_no_leader and is_lasting and running < quorum(total)
     if (voters and is_majority_down) or is_minority_left:
-        return _lost_quorum(voters, leaderless, has_list)
+        return _lost_quorum(voters, leaderless, has_member_list)
     if has_no_leader and is_lasting:
         summary = (
             "A majority of the members is running, but no leader has been elected. Writes fail."
@@ -460,7 +480,7 @@ def _check_unconfirmed_quorum(
 
 
 def _lost_quorum(
-    voters: Sequence[MemberHealth], leaderless: Sequence[MemberHealth], has_list: bool
+    voters: Sequence[MemberHealth], leaderless: Sequence[MemberHealth], has_member_list: bool
 ) -> Finding:
     missing = _names(row for row in voters if not row.is_running) or "the other members"
     cause = f"No response from {missing}."
@@ -469,7 +489,7 @@ def _lost_quorum(
     title = "No quorum"
     effect = "Writes fail until a majority of the members is running."
     unknown = [row for row in voters if row.state is State.UNKNOWN]
-    if not has_list or len(unknown) >= quorum(len(voters)):
+    if not has_member_list or len(unknown) >= quorum(len(voters)):
         title = "No quorum reachable"
         effect = "Either the quorum is lost, or these members are cut off from a working majority."
     advice = (
@@ -486,14 +506,14 @@ def _reports_no_leader(member: Member) -> bool:
     return member.cause is Cause.NO_LEADER
 
 
-def _tolerance(voters: int, running: int, spare: int) -> str:
+def _failure_tolerance_text(voters: int, running: int, spare_voters: int) -> str:
     if voters == 1:
         return "Writes stop if its only member fails."
-    if spare == 0:
+    if spare_voters == 0:
         return f"Writes may stop if {'another' if running < voters else 'a'} member fails."
     more = " more" if running < voters else ""
-    noun = "members" if spare > 1 else "member"
-    return f"{spare}{more} {noun} can fail without affecting writes."
+    noun = "members" if spare_voters > 1 else "member"
+    return f"{spare_voters}{more} {noun} can fail without affecting writes."
 
 
 def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> Iterator[Finding]:
@@ -509,7 +529,8 @@ def _check_alarms(alarms: Sequence[Alarm], statuses: Sequence[MemberStatus]) -> 
         )
     if full := [alarm.member for alarm in alarms if alarm.kind == "NOSPACE"]:
         summary = f"NOSPACE on {', '.join(full)}: writes are refused. Reads and deletes still work."
-        # defrag fails if a member is down or a learner, but still frees the others' space.
+        # Use `;` instead of `&&`: defrag fails if a member is down or a learner, but it still frees
+        # the other members' space.
         command = "kvctl defrag --cluster; kvctl alarm disarm"
         if all(
             is_defragmenting_enough(status.db_in_use_bytes, status.db_quota_bytes)
@@ -537,7 +558,7 @@ class FindingTemplate(NamedTuple):
     advice: str
 
 
-SILENT_FINDINGS: dict[State | Cause, FindingTemplate] = {
+NO_STATUS_FINDINGS: dict[State | Cause, FindingTemplate] = {
     Cause.CREDENTIALS: FindingTemplate(
         "credentials-rejected",
         "Credentials rejected",
@@ -561,7 +582,7 @@ SILENT_FINDINGS: dict[State | Cause, FindingTemplate] = {
         "member-damaged",
         "{names} {be} damaged",
         "{names} {be} damaged",
-        "A repair needs a quorum of the other members. The member's log says what it waits for.",
+        "A repair needs a quorum of the other members. See the damaged member's log for details.",
     ),
     State.REPAIRING: FindingTemplate(
         "member-repairing",
@@ -591,10 +612,10 @@ SILENT_FINDINGS: dict[State | Cause, FindingTemplate] = {
 """The findings for members that return no status, by their state or by the cause."""
 
 
-def _check_silent_members(
+def _check_members_without_status(
     observation: Observation, rows: Sequence[MemberHealth]
 ) -> Iterator[Finding]:
-    for key, template in SILENT_FINDINGS.items():
+    for key, template in NO_STATUS_FINDINGS.items():
         group = [row for row in rows if key in (row.state, row.member.cause)]
         if not group:
             continue
@@ -693,8 +714,8 @@ def check_database(
     endpoint: str = "",
     revision: int = 0,
 ) -> Iterator[Finding]:
-    """Report a member's database file if it is almost full or fragmented. Its `endpoint` and
-    `revision` complete the finding's commands."""
+    """Yield a finding if the database of the member `name` is almost full or fragmented. The
+    member's `endpoint` and `revision` appear in the suggested commands."""
     free_bytes = size_bytes - in_use_bytes
     free = f"{_mebibytes(free_bytes)} of it are free pages"
     advice = "Defragment it."
@@ -760,7 +781,7 @@ def _check_raft(
             advice = read_log
             if DISK_STALLED in errors:
                 severity = Severity.DANGER
-                advice = "Writes through it fail. Check its disk."
+                advice = "Writes sent to this member fail. Check its disk."
             yield Finding(
                 "member-errors", severity, f"{name}: errors", summary, advice, about=(name,)
             )
@@ -783,7 +804,7 @@ def _check_memory(members: Sequence[Member]) -> Iterator[Finding]:
                 Severity.WARN,
                 f"{member.label}: calls wait for memory",
                 f"Calls to {member.label} have been waiting for memory for {seconds:.0f} s. "
-                f"The client at {address or 'a Unix socket'} holds the most.",
+                f"The client at {address or 'a Unix socket'} holds the most memory.",
                 "Check that client and its network, or raise --memory-budget-bytes.",
                 f"kvctl clients list --endpoints={shlex.quote(member.reached_at)}",
                 about=(member.label,),

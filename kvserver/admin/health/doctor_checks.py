@@ -43,7 +43,8 @@ from kvserver.client import CallFailed, Client, Endpoint
 from kvserver.platform.clock import SystemClock
 
 PEER_PORT_SECONDS = 1.0
-"""The timeout for a peer port, which a firewall often hides from clients."""
+"""The timeout for connecting to a peer port. It is short, because firewalls often block that
+port."""
 INTERVAL_SECONDS = 1.0
 INTERVALS_MAX = 5
 ROUND_TRIPS_MIN = 10
@@ -74,7 +75,7 @@ def examine(client: Client, seconds: float) -> Health:
         observation = observer.observe_progress(seconds)
     samplers = [_Sampler(client, member, seconds) for member in observation.members]
     if observation.has_quorum:
-        _watch_disks(samplers)
+        _sample_disk_latencies(samplers)
     members = tuple(sampler.measured_member() for sampler in samplers)
     certificate_ends = _certificate_ends(client, members, seconds)
     health = diagnose(replace(observation, members=members, certificate_ends=certificate_ends))
@@ -166,8 +167,9 @@ def is_network_usually_slow(metrics: Metrics) -> bool:
     return count >= ROUND_TRIPS_MIN and median_seconds > SLOW_SECONDS["network"]
 
 
-def _watch_disks(samplers: Sequence[_Sampler]) -> None:
-    """Sample until every disk can be judged. An idle cluster ends this after one interval."""
+def _sample_disk_latencies(samplers: Sequence[_Sampler]) -> None:
+    """Read the members' metrics until each has enough fsync samples, at most INTERVALS_MAX times.
+    If no member is writing, stop after the first interval."""
     for _ in range(INTERVALS_MAX):
         threading.Event().wait(INTERVAL_SECONDS)
         for sampler in samplers:
@@ -219,7 +221,7 @@ def check_exposure(client: Client, members: Sequence[Member]) -> Iterator[Findin
         yield Finding("no-tls", Severity.WARN, "No TLS", summary, advice, "kvctl guide tls")
     # If this client has a certificate, the members probably require one.
     unguarded = plain if client.config.tls_certificate else exposed
-    with suppress(CallFailed):  # it needs the role root, or etcd 3.5
+    with suppress(CallFailed):  # these calls fail without the role root, or before etcd 3.5
         if auth_status(client).enabled:
             return
         if client.list_users().users:

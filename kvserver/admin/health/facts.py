@@ -33,9 +33,9 @@ class MemberStatus:
     errors: tuple[str, ...]
     downgrade_target: str = ""
     keydeck_version: str = ""
-    """Empty for etcd, and unless it was read from the metrics."""
+    """Keydeck's own version. Empty if the member runs etcd, or its metrics haven't been read."""
     server: Server | None = None
-    """None unless it was read from the metrics."""
+    """Whether the member runs Keydeck or etcd. None if its metrics haven't been read."""
 
     @property
     def applied_lag(self) -> int:
@@ -85,7 +85,8 @@ class Member:
     last_repair: tuple[str, float] | None = None
     """The part that the member last found damaged, and when it repaired itself, in Unix seconds."""
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
-    """When its certificates and CAs expire, in Unix seconds by flag. Only Keydeck reports them."""
+    """Maps each certificate or CA flag, such as `cert-file`, to the Unix time at which that
+    certificate expires. Only Keydeck members report this."""
     memory_shortage: tuple[float, str] | None = None
     """For how many seconds calls have been waiting for memory, and the address of the client that
     holds the most."""

@@ -88,7 +88,7 @@ def start_flags(
 
     If `client_url` is empty, it is guessed from the other members' URLs. Values in capitals, such
     as SERVER.crt, are placeholders that the user must replace."""
-    client_url = client_url or _usual_client_url(peer_urls[0], members)
+    client_url = client_url or _guess_client_url(peer_urls[0], members)
     others = [
         f"{member.name or member.hex_id}={url}"
         for member in members
@@ -114,14 +114,14 @@ def start_flags(
             "peer-trusted-ca-file": "PEER-CA.crt",
             "peer-client-cert-auth": "true",
         }
-    # One member that exceeds its quota stops all writes. A quota of 0 is unknown, and a negative
-    # quota is unlimited.
+    # Use the largest existing quota, because one member that exceeds its quota stops all writes.
+    # A quota of 0 is unknown, and a negative quota is unlimited.
     if quotas := {member.status.db_quota_bytes for member in members if member.status} - {0}:
         flags["quota-backend-bytes"] = str(-1 if min(quotas) < 0 else max(quotas))
     return flags
 
 
-def _usual_client_url(peer_url: str, members: Sequence[Member]) -> str:
+def _guess_client_url(peer_url: str, members: Sequence[Member]) -> str:
     """Guess a new member's client URL, from the host of `peer_url` and the other members' scheme.
 
     If another member has the same peer port, its client port is used. Otherwise the client port is
@@ -139,8 +139,10 @@ def _usual_client_url(peer_url: str, members: Sequence[Member]) -> str:
 
 
 def _listen_url(url: str) -> str:
-    """Replace a host name, on which a member can't listen, with a placeholder. 0.0.0.0 would open
-    the port on all networks."""
+    """Return the listen URL for an advertised URL.
+
+    A member can't listen on a host name, so the name becomes a placeholder for the IP address.
+    0.0.0.0 isn't suggested, because it would open the port on all networks."""
     parts = urlsplit(url)
     try:
         ip_address(parts.hostname or "")
@@ -159,13 +161,13 @@ def bad_peer_urls(urls: Sequence[str]) -> str:
             parts = urlsplit(url)
             port = parts.port
         except ValueError:
-            return f"{url} is not a valid address."
+            return f"{url} is not a valid address. Use the form http://10.0.0.4:2380."
         if parts.scheme not in ("http", "https") or not parts.hostname:
             return f"{url} must start with http:// or https:// and a host."
         if port is None:
-            return f"{url} has no port."
+            return f"{url} has no port. Add one, such as :2380."
         if parts.path or parts.query or parts.fragment or parts.username:
-            return f"{url} must be scheme, host and port only."
+            return f"{url} must consist of scheme, host and port only."
     return ""
 
 
@@ -182,8 +184,8 @@ def plan_add(
     taken = {url: member.label for member in members for url in member.peer_urls}
     used = [f"{url} is already used by {taken[url]}" for url in urls if url in taken]
     checks = [
-        *_leadership(health),
-        _has_quorum(before),
+        *_check_leader(health),
+        _check_quorum(before),
         Check(
             "all-started",
             not waiting,
@@ -228,9 +230,9 @@ def plan_promote(health: Health, row: MemberHealth) -> Plan:
     before = quorum_of(health.rows)
     after = Quorum(before.voters + 1, before.up + 1 if row.is_usable else before.up, before.unsure)
     checks = (
-        *_leadership(health),
+        *_check_leader(health),
         Check("is-learner", row.member.is_learner, f"{row.member.label} is already a voter"),
-        *_has_caught_up(health, row),
+        *_check_caught_up(health, row),
         Check(
             "keeps-quorum",
             after.survives >= 0,
@@ -242,7 +244,7 @@ def plan_promote(health: Health, row: MemberHealth) -> Plan:
     return Plan(before, after, checks, tuple(points))
 
 
-def _has_caught_up(health: Health, row: MemberHealth) -> list[Check]:
+def _check_caught_up(health: Health, row: MemberHealth) -> list[Check]:
     if row.state is State.UNREACHABLE:  # as through a tunnel to another member
         text = (
             f"{row.member.label} is running, but its progress can't be read from here. The leader "
@@ -251,7 +253,7 @@ def _has_caught_up(health: Health, row: MemberHealth) -> list[Check]:
         return [Check("caught-up", False, text, is_required=False)]
     share = _synced_percent(health, row)
     text = f"It has {share} % of the leader's log; {IN_SYNC_PERCENT} % is required"
-    return [_is_usable(row), Check("caught-up", share >= IN_SYNC_PERCENT, text)]
+    return [_check_usable(row), Check("caught-up", share >= IN_SYNC_PERCENT, text)]
 
 
 def plan_remove(health: Health, row: MemberHealth) -> Plan:
@@ -265,8 +267,8 @@ def plan_remove(health: Health, row: MemberHealth) -> Plan:
         if other.member.id != member.id and not other.member.is_learner and not other.is_running
     ]
     checks = [
-        *_leadership(health),
-        _has_quorum(before),
+        *_check_leader(health),
+        _check_quorum(before),
         Check("keeps-voter", after.voters > 0, "It is the last voter"),
     ]
     if not member.is_learner and after.voters:
@@ -316,7 +318,7 @@ def plan_update(
     }
     used = [f"{url} is already used by {taken[url]}" for url in urls if url in taken]
     checks = (
-        *_leadership(health),
+        *_check_leader(health),
         Check("urls-unused", not used, "; ".join(used)),
     )
     points = (
@@ -331,10 +333,10 @@ def plan_move(health: Health, row: MemberHealth) -> Plan:
     member = row.member
     leader = health.leader
     checks = (
-        *_leadership(health),
+        *_check_leader(health),
         Check("is-not-leader", not row.is_leader, f"{member.label} is already the leader"),
         Check("is-voter", not member.is_learner, f"{member.label} is a learner"),
-        _is_usable(row),
+        _check_usable(row),
         Check("caught-up", row.state is not State.BEHIND, f"{member.label} is behind"),
     )
     effect = "wait" if leader and leader.runs_keydeck else "may fail"
@@ -346,7 +348,7 @@ def plan_move(health: Health, row: MemberHealth) -> Plan:
     return Plan(before, before, checks, points)
 
 
-def _leadership(health: Health) -> list[Check]:
+def _check_leader(health: Health) -> list[Check]:
     """Check that there is a leader and that it responds. The second check is only advice, because
     other members may reach a leader that the console can't."""
     leader = health.leader
@@ -360,7 +362,7 @@ def _leadership(health: Health) -> list[Check]:
     return checks
 
 
-def _is_usable(row: MemberHealth) -> Check:
+def _check_usable(row: MemberHealth) -> Check:
     problem = "is cut off from the leader" if row.is_cut_off else f"is {row.state}"
     if row.is_stalled:
         problem = "has stalled"
@@ -368,7 +370,7 @@ def _is_usable(row: MemberHealth) -> Check:
     return Check("is-up", row.is_usable, text)
 
 
-def _has_quorum(quorum: Quorum) -> Check:
+def _check_quorum(quorum: Quorum) -> Check:
     return Check("has-quorum", quorum.survives >= 0, _no_quorum_text(quorum))
 
 

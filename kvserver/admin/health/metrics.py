@@ -33,8 +33,10 @@ REQUEST_TIMES = {
     "etcd_server_request_duration_seconds": "type",
     "grpc_server_handling_seconds": "grpc_method",
 }
-"""The histograms of request durations, the finer one first, each with its label for the operation.
-Keydeck and etcd 3.7 have the first. Older versions have the second with --metrics=extensive."""
+"""Maps each histogram of request durations to the label that names the operation.
+
+The first histogram is more precise; Keydeck and etcd 3.7 report it. Older etcd versions report the
+second if they run with --metrics=extensive."""
 READS = ("Range", "ReadonlyTxn")
 WRITES = ("Put", "DeleteRange", "Txn")
 CPU = "process_cpu_seconds_total"

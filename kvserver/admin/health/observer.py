@@ -105,7 +105,7 @@ class Observer:
             self._cluster_id = self._guard.cluster_id or self._cluster_id
         endpoints = self._endpoints()
         observation = self._observe(endpoints, seconds)
-        if not set(self._endpoints()) <= set(endpoints):  # the member list has new ones
+        if not set(self._endpoints()) <= set(endpoints):  # the member list has new endpoints
             observation = self._observe(self._endpoints(), seconds)
         members = observation.members
         if observation.has_quorum or not any(map(_has_responded, members)):
@@ -138,7 +138,7 @@ class Observer:
         if self._transport.config.user and (not has_token or any(map(_needs_token, results))):
             results = self._sign_in(results, confirmer is not None, seconds)
         # The member that confirmed the read has the current list.
-        list_failure = self._read_member_list([confirmer] if confirmer else responding, seconds)
+        list_failure = self._refresh_member_list([confirmer] if confirmer else responding, seconds)
         members = tuple(self._with_status(member, results, leaderless) for member in self._members)
         needs_peers = confirmer is None or any(
             member.is_learner or not member.status for member in members
@@ -166,10 +166,11 @@ class Observer:
         configured = self._configured
         endpoints = [endpoint for endpoint in configured if str(endpoint) in member.endpoints]
         for endpoint in _client_endpoints([member]):
-            # A server on this machine with the same flags has the same IDs as the remote one.
+            # Skip a remote member's localhost URL. It could lead to a local server, which has the
+            # same IDs if it was started with the same flags.
             if endpoint.host in LOCAL_HOSTS and not self._is_local:
                 continue
-            # The credentials of a TLS connection are never sent as plain text.
+            # If the client uses TLS, skip plain URLs, so that its credentials stay encrypted.
             if endpoint.is_tls or not any(other.is_tls for other in configured):
                 endpoints.append(endpoint)
         return endpoints
@@ -301,12 +302,12 @@ class Observer:
                 return self._request_statuses([result.endpoint for result in results], seconds)
             except CallFailed as error:
                 failure = error
-        # Status may need no token, but with a wrong password nothing else works.
+        # Report a wrong password even where Status needed no token, because other calls will fail.
         is_affected = _is_from_server if cause_of(failure) is Cause.CREDENTIALS else _needs_token
         failed = partial(replace, response=None, failure=failure)
         return [failed(result) if is_affected(result) else result for result in results]
 
-    def _read_member_list(self, endpoints: Sequence[Endpoint], seconds: float) -> str | None:
+    def _refresh_member_list(self, endpoints: Sequence[Endpoint], seconds: float) -> str | None:
         """Refresh the stored member list from `endpoints`. Return None, or why that failed."""
         reason = "no member responds"
         metadata = self._transport.metadata(signs_in=False)
@@ -381,7 +382,7 @@ class Observer:
             return replace(member, failure="no leader", cause=Cause.NO_LEADER)
         own_results = [result for result in results if result.endpoint in endpoints]
         for result in own_results:
-            if repairing := self._in_repair(member, result):
+            if repairing := self._with_repair_state(member, result):
                 return repairing
         failures = [result.failure for result in own_results if result.failure]
         if failures:
@@ -393,9 +394,9 @@ class Observer:
             return replace(member, failure="another cluster responds at its address")
         return replace(member, failure="no usable client URL")
 
-    def _in_repair(self, member: Member, result: EndpointResult) -> Member | None:
-        """Return `member` with the state of its repair, if it reports one. Its port then accepts
-        connections and serves metrics, but no gRPC."""
+    def _with_repair_state(self, member: Member, result: EndpointResult) -> Member | None:
+        """Return `member` with the state of its repair, or None if it reports no repair. The state
+        is read from the metrics, because a member serves no gRPC during a repair."""
         if (
             _is_from_server(result)
             or not result.failure
@@ -419,9 +420,11 @@ class Observer:
         return replace(member, failure=progress, cause=Cause.REPAIRING)
 
     def _read_peers(self, endpoints: Sequence[Endpoint], seconds: float) -> dict[int, bool]:
-        """Return which members are connected. A voter that serves metrics counts as connected; a
-        learner needs a connection. Either end may report it, because a request that times out
-        after a partition has ended can leave one end's metric at 0."""
+        """Map each member ID to whether the metrics show that the member is connected.
+
+        A voter also counts as connected if it serves its own metrics, but a learner doesn't. It is
+        enough that one end reports a connection, because after a network partition, a late timeout
+        can leave the other end's metric at 0."""
         learners = {member.hex_id for member in self._members if member.is_learner}
         peers: dict[int, bool] = {}
         for endpoint in endpoints:

@@ -11,10 +11,10 @@ from kvserver.client import CallFailed, Client
 
 
 def has_revision_gap(health: Health) -> bool:
-    """Whether a member is behind another member by more revisions than Raft entries.
+    """Whether two members' revisions differ by more than their applied Raft indexes do.
 
-    With equal data that is impossible, because each revision takes an entry. The result is only a
-    hint, because a status isn't read atomically."""
+    That suggests different data, because each revision needs a Raft entry. It is only a hint,
+    because a member doesn't read the two numbers atomically."""
     statuses = [row.member.status for row in health.rows if row.is_dependable and row.member.status]
     return any(
         ahead.revision - behind.revision > max(0, ahead.applied_index - behind.applied_index)
@@ -30,7 +30,7 @@ def check_revisions(client: Client, health: Health) -> Iterator[Finding]:
     members = [row.member for row in health.rows if row.is_dependable and row.member.status]
     reads = []
     for member in members + members[:1]:
-        with suppress(CallFailed):  # a learner, or the user may not read
+        with suppress(CallFailed):  # the read fails on a learner, or without permission
             reads.append((member.label, client.with_options(endpoint=member.reached_at).revision()))
     for (first, earlier), (second, later) in pairwise(reads):
         if later < earlier:

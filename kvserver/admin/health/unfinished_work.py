@@ -57,7 +57,8 @@ def check_flags(member: Member, metrics: Metrics, member_count: int) -> Iterator
 
 
 def check_urls(members: Sequence[Member]) -> Iterator[Finding]:
-    """Report URLs in the member list that can't lead to their member, or that lack its TLS."""
+    """Report URLs in the member list that can't lead to their member, or that should use
+    https://."""
     for member in members:
         others = [other for other in members if other is not member]
         problem = _peer_url_problem(member, others) if member.peer_urls else ""
@@ -85,14 +86,14 @@ def _peer_url_problem(member: Member, others: Sequence[Member]) -> str:
     if plain and any(url.startswith("https://") for url in other_urls):
         return "other members use https://"
     if any(map(_is_remote, plain)) and member.reached_at.startswith("https://"):
-        return "its clients use TLS, and this port gives the same access without it"
+        return "its clients use TLS, and this port gives the same access without TLS"
     return ""
 
 
 def _client_url_problem(member: Member, others: Sequence[Member]) -> str:
     other_urls = {url for other in others for url in other.endpoints if url.startswith("http")}
     if other_urls.issuperset(member.endpoints):  # a load balancer may be an additional URL
-        return "another member has the same"
+        return "another member has the same URL"
     if any(map(_is_remote, other_urls)) and not any(map(_is_remote, member.endpoints)):
         return "other machines can't reach it there"
     without_tls = member.reached_at.replace("https://", "http://")

@@ -1,7 +1,9 @@
-"""Finds the changes in a key range: one by one, newest first, or between two revisions.
+"""Reads the changes in a key range newest first, and pairs the keys of two revisions for
+comparison.
 
-A watch only replays forwards, so the history is read backwards in windows. They grow quickly,
-because a quiet range in a busy cluster has few events in many revisions."""
+A watch can only replay forwards. So the history is divided into windows of revisions, and the
+newest window is read first. The windows grow quickly, because a rarely written range in a busy
+cluster has few events in many revisions."""
 
 from __future__ import annotations
 

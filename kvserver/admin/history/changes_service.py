@@ -103,8 +103,9 @@ def changes_around(
 
 
 def _samples(revisions: range) -> set[int]:
-    """Return evenly spaced revisions, and ever denser ones toward both ends. Records are often
-    missing in all but a small part, for example after a restore."""
+    """Choose the revisions to look up in one step of a search. They are spread over the whole
+    range, and are denser near both ends. That is because often only a small part has records, for
+    example after a restore."""
     samples: set[int] = set()
     width = len(revisions)
     while width:

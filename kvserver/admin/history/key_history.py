@@ -12,12 +12,14 @@ from kvserver.proto import kv_pb2
 
 
 class KeyHistory:
-    """The changes of one key up to the revision `until`, newest first, without `prev_kv`.
+    """Iterates over the changes of one key up to the revision `until`, newest first. The events
+    have no `prev_kv`.
 
-    A Range at a version's `mod_revision - 1` returns the previous version, so Range finds all
-    versions back to the key's creation. Only a replay finds a deletion. The replay starts no
-    earlier than `replay_from(its last revision)`, and takes at most `seconds`. The oldest version
-    may be older than `compacted`, the compact revision."""
+    A Range at a version's `mod_revision - 1` returns the previous version. That finds all versions
+    back to the key's creation. The oldest may be from before `compacted`, the compact revision.
+
+    Finding a deletion needs a replay, which may take up to `seconds`. `replay_from` is called with
+    the replay's last revision, and returns the oldest revision at which the replay may start."""
 
     def __init__(
         self,

@@ -76,7 +76,7 @@ class Replay:
         responds."""
         if self._until <= 1 or self.first_revision > self._until:
             # A new store is at revision 1 and nothing happened in it.
-            self._complete()
+            self._mark_complete()
             return
         if self._seconds <= 0:
             return
@@ -119,16 +119,16 @@ class Replay:
                 if self._stops_at_compaction:
                     return
                 if self.last_revision >= self._until:
-                    self._complete()
+                    self._mark_complete()
                 else:
                     self._create(watchers)
             elif response.events and response.watch_id == watchers.main_id:
                 watchers.on_main_events(response)
                 yield self._take(response)
                 if self.last_revision >= self._until:
-                    self._complete()
-            elif watchers.is_caught_up(response):
-                self._complete()
+                    self._mark_complete()
+            elif watchers.track_progress(response):
+                self._mark_complete()
             if self.is_complete:
                 return
 
@@ -151,7 +151,7 @@ class Replay:
             return list(response.events)
         return [event for event in response.events if event.kv.mod_revision <= self._until]
 
-    def _complete(self) -> None:
+    def _mark_complete(self) -> None:
         self.last_revision = max(self.last_revision, self._until)
         self.is_complete = True
 
@@ -187,7 +187,7 @@ class _Watchers:
         self._pending_ids: list[int] = []
         self._passes = 0
         self._progress_responses = 0
-        self._revisions = 0
+        self._revisions_in_pass = 0
         self._progress_responses_needed = 1
 
     def watch(self, request: rpc_pb2.WatchCreateRequest) -> None:
@@ -198,7 +198,7 @@ class _Watchers:
             self._stream.cancel(self.main_id)
         self.main_id = self._create(request)
         self._passes = 0
-        self._revisions = 0
+        self._revisions_in_pass = 0
         # The whole keyspace has an event of every revision: it needs no sentinel.
         self._needs_sentinel = not (request.key == FROM_NUL and request.range_end == FROM_NUL)
 
@@ -208,9 +208,9 @@ class _Watchers:
         watch_id = self._pending_ids.pop(0)
         if not response.canceled:
             if watch_id == self.main_id and self._needs_sentinel:
-                # For an older sentinel, etcd would read all later revisions again.
+                # Start sentinels at the newest revision, because etcd reads all later revisions.
                 self._newest = max(self._until, response.header.revision)
-                self._next_sentinel()
+                self._open_sentinel()
             return
         if watch_id == self.main_id:
             raise cancellation_error(response, self._stream.endpoint)
@@ -219,20 +219,20 @@ class _Watchers:
 
     def on_main_events(self, response: rpc_pb2.WatchResponse) -> None:
         self._progress_responses = 0
-        self._revisions += len({event.kv.mod_revision for event in response.events})
+        self._revisions_in_pass += len({event.kv.mod_revision for event in response.events})
 
-    def is_caught_up(self, response: rpc_pb2.WatchResponse) -> bool:
-        """Whether this response proves that the replay's main watch has delivered all past
-        events."""
+    def track_progress(self, response: rpc_pb2.WatchResponse) -> bool:
+        """Handle a sentinel's event or a progress response, and open the next sentinel if one is
+        needed. Return true once the main watch is known to have delivered all past events."""
         if response.watch_id == self._sentinel_id and response.events and not response.fragment:
             self._stream.cancel(self._sentinel_id)
-            is_full = self._revisions >= BATCH_REVISIONS
+            is_full = self._revisions_in_pass >= BATCH_REVISIONS
             self._passes = 0 if is_full else self._passes + 1
-            self._revisions = 0
+            self._revisions_in_pass = 0
             if self._passes >= SENTINEL_PASSES:
                 self._stream.polls_progress = True
             else:
-                self._next_sentinel()
+                self._open_sentinel()
             return False
         if not is_progress(response) or not self._stream.polls_progress:
             return False
@@ -240,7 +240,7 @@ class _Watchers:
             self._progress_responses += 1
         return self._progress_responses >= self._progress_responses_needed
 
-    def _next_sentinel(self) -> None:
+    def _open_sentinel(self) -> None:
         self._sentinel_id = self._create(
             rpc_pb2.WatchCreateRequest(
                 key=FROM_NUL, range_end=FROM_NUL, start_revision=self._newest

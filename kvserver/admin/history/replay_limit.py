@@ -1,12 +1,12 @@
 """Decides how far back the history can be replayed without delaying the cluster's writes.
 
-etcd serves a watch from a past revision by reading all later revisions, of all keys, while writes
-wait: about a second for 400,000 versions. So only recent revisions are replayed unless the user
-asks for more. Keydeck reads old revisions in slices, and has no limit.
+To serve a watch from a past revision, etcd reads all later revisions of all keys. Writes wait
+meanwhile, about a second for 400,000 versions. So only recent revisions are replayed, unless the
+user asks for more. Keydeck needs no such limit, because it reads old revisions in small batches.
 
-etcd doesn't report the size of a revision. It is measured with watches of all keys, which start
-further back step by step. The last step can exceed the limit, so sizes are remembered, and steps
-are short in a large database."""
+etcd doesn't report the size of a revision, so this module measures it in steps. Each step watches
+all keys from an earlier revision. The last step may itself read too much. To make that rare,
+measured sizes are cached, and steps are short in a large database."""
 
 from __future__ import annotations
 
@@ -30,17 +30,21 @@ FIRST_STEP_REVISIONS = 8
 STEP_REVISIONS_MAX = 250
 SHORT_STEP_REVISIONS = 32
 LARGE_DATABASE_BYTES = 48 * 1024 * 1024
-"""The size of a short step if each of its revisions has etcd's default request limit, 1.5 MiB."""
+"""A larger database is measured in short steps. This is the size of SHORT_STEP_REVISIONS revisions
+that each reach etcd's default request limit, 1.5 MiB."""
 LARGE_DATABASE_REVISIONS = 1_000
-"""How many revisions of a large database are recent. Each step takes etcd 100 ms."""
+"""The maximum number of revisions to replay in a large database. It is lower than RECENT_REVISIONS,
+because each of the short steps takes etcd 100 ms."""
 STEP_SECONDS = 20.0
 UNMEASURED_REVISIONS = 500
-"""How many revisions are recent for a user who may not read all keys, and so can't measure."""
+"""The maximum number of revisions to replay if their sizes can't be measured, because the user may
+not read all keys."""
 REVISION_LIMITS = (RECENT_REVISIONS, LARGE_DATABASE_REVISIONS, UNMEASURED_REVISIONS)
 
 
 def replay_delays_writes(client: Client) -> bool:
-    """Whether the client's current member may be etcd, which lacks Keydeck's Changes service."""
+    """Whether a replay may delay writes, as it does on etcd. The member is assumed to run etcd
+    unless it serves Keydeck's Changes service."""
     try:
         client.read(lambda stubs: stubs.changes.Authors, changes_pb2.AuthorsRequest())
     except CallFailed as error:
@@ -56,9 +60,11 @@ class ReplayLimit:
         self._sizes: dict[int, int] = {}
 
     def recent_start(self, client: Client, newest: int, compacted: int, until: int = 0) -> int:
-        """Return the oldest revision from which a watch is cheap; 1 if all retained ones are.
-        `compacted` is the compact revision. If the replay would end at `until`, and that is too old
-        anyway, return a later revision without measuring. Raises `CallFailed`."""
+        """Return the oldest revision from which a replay doesn't delay writes, or 1 if the whole
+        history can be replayed. Raises `CallFailed`.
+
+        `compacted` is the compact revision. `until` is the last revision that the caller wants. If
+        even `until` is too old, nothing is measured, and the result is some revision after it."""
         if not replay_delays_writes(client):
             return 1
         oldest = max(compacted, 1) + 1

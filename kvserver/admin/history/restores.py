@@ -1,7 +1,7 @@
 """Decides whether a cluster was restored between two observations.
 
-IDs are derived from the flags, so a cluster that is wiped or restored keeps them. But its revisions
-no longer mean the same changes."""
+After a restore, a revision number may stand for a different change than before. The cluster ID
+doesn't reveal a restore, because it is derived from the members' flags and so stays the same."""
 
 from __future__ import annotations
 

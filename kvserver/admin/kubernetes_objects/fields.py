@@ -48,7 +48,7 @@ class Field:
     def _zero(self) -> Value:
         return b"" if self.codec.wire_type == BYTES else 0
 
-    def _nothing(self) -> Json:
+    def _json_for_nil(self) -> Json:
         return ABSENT if self.omits_empty else None
 
     def _tagged(self, value: Value) -> bytes:
@@ -70,7 +70,7 @@ class Pointer(Field):
     """A Go struct field whose type is a pointer to a scalar or to a struct."""
 
     def read(self, values: Sequence[Value]) -> Json:
-        return self.codec.read(values[-1]) if values else self._nothing()
+        return self.codec.read(values[-1]) if values else self._json_for_nil()
 
     def write(self, value: Json) -> bytes:
         return b"" if value is None else self._tagged(self.codec.write(value))
@@ -96,7 +96,7 @@ class List(Field):
         read = self.codec.read
         if self.codec.wire_type == VARINT:
             values = _unpacked(values)
-        return [read(value) for value in values] or self._nothing()
+        return [read(value) for value in values] or self._json_for_nil()
 
     def write(self, value: Json) -> bytes:
         if not isinstance(value, list | None):
@@ -126,7 +126,7 @@ class Map(Field):
         return (BYTES,)
 
     def read(self, values: Sequence[Value]) -> Json:
-        return dict(map(self._read_entry, values)) or self._nothing()
+        return dict(map(self._read_entry, values)) or self._json_for_nil()
 
     def _read_entry(self, entry: Value) -> tuple[str, Json]:
         assert isinstance(entry, bytes)

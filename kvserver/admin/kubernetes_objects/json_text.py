@@ -33,7 +33,7 @@ class Embedded(dict[str, Json]):
 def parse(text: str) -> Json:
     """Parse any JSON value. An object is returned as an `Embedded`. Raises ObjectError."""
     try:
-        value = json.loads(text, parse_constant=_reject)
+        value = json.loads(text, parse_constant=_reject_non_finite)
     except json.JSONDecodeError as error:
         raise ObjectError(f"invalid JSON, line {error.lineno}: {error.msg}") from None
     except ObjectError:
@@ -45,7 +45,7 @@ def parse(text: str) -> Json:
     return Embedded(value, text) if isinstance(value, dict) else value
 
 
-def _reject(constant: str) -> None:
+def _reject_non_finite(constant: str) -> None:
     raise ObjectError(f"invalid JSON: {constant} is not allowed; numbers must be finite")
 
 

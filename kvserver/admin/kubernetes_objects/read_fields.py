@@ -1,4 +1,4 @@
-"""Reads protobuf's wire format; all functions raise `ObjectError`."""
+"""Reads protobuf's wire format. All functions raise `ObjectError` for malformed data."""
 
 from __future__ import annotations
 

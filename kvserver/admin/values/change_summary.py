@@ -30,8 +30,11 @@ class ChangeSummary:
 
 
 def summarize(before: bytes, after: bytes, mask: MaskPair = masked_pair) -> ChangeSummary:
-    """Compare two values, which should be `labelled` with their key. Kubernetes objects, gzip and
-    MessagePack are decoded, and `mask` hides the secrets."""
+    """Return the fields or words that differ between two values.
+
+    Pass the values through `secret_masks.labelled` first, so that secrets are also recognized by
+    their key. Kubernetes objects, gzip and MessagePack are decoded, and `mask` hides the
+    secrets."""
     if before == after:
         return ChangeSummary()
     before, after = unpacked_pair(before, after)

@@ -82,7 +82,7 @@ class KeyFileEntry:
 
 def encode_entry(key: KeyValue, kind: str) -> bytes:
     """Encode one key for an export. `kind` is one of FORMATS."""
-    return _encode(_fields(key), kind)
+    return _encode(_export_fields(key), kind)
 
 
 def encode_error(reason: str, kind: str) -> bytes:
@@ -116,8 +116,10 @@ def _represent_text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
 _Dumper.add_representer(str, _represent_text)
 
 
-def _fields(key: KeyValue) -> dict[str, Any]:
-    fields: dict[str, Any] = _text("key", key.key) | _text("value", key.value or b"")
+def _export_fields(key: KeyValue) -> dict[str, Any]:
+    fields: dict[str, Any] = _text_or_base64_field("key", key.key) | _text_or_base64_field(
+        "value", key.value or b""
+    )
     if key.lease:
         fields["lease"] = f"{key.lease:x}"
     # 64-bit numbers are strings, because JavaScript would round them.
@@ -127,7 +129,7 @@ def _fields(key: KeyValue) -> dict[str, Any]:
     return fields
 
 
-def _text(name: str, data: bytes) -> dict[str, str]:
+def _text_or_base64_field(name: str, data: bytes) -> dict[str, str]:
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:
@@ -139,10 +141,10 @@ def read_entries(stream: IO[bytes], kind: str) -> Iterator[KeyFileEntry]:
 
     NDJSON and YAML are read one entry at a time. A file that is one JSON object is read as a
     whole."""
-    mappings = _ndjson(stream) if kind == "ndjson" else _yaml(stream)
+    mappings = _read_ndjson(stream) if kind == "ndjson" else _read_yaml(stream)
     seen: set[bytes] = set()
     for line, pairs in mappings:
-        entry = _entry(pairs, line)
+        entry = _parse_entry(pairs, line)
         digest = key_digest(entry.key)
         if digest in seen:
             raise KeyFileError(f"line {line}: duplicate key")
@@ -155,7 +157,7 @@ def key_digest(key: bytes) -> bytes:
     return blake2b(key, digest_size=16).digest()
 
 
-def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
+def _read_ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
     """Yield the line number and the unchecked fields of each entry in a JSON or NDJSON file."""
     number = 0
     while text := stream.readline(LINE_BYTES_MAX + 1):
@@ -166,13 +168,13 @@ def _ndjson(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
             )
         if number == 1 and _begins_document(text):
             rest = stream.read(LINE_BYTES_MAX + 1 - len(text))
-            for fields in _document(text + rest):
+            for fields in _document_entries(text + rest):
                 yield number, fields
         elif text.strip():
-            yield number, _json(text, number, FIELDS_MAX)
+            yield number, _parse_json(text, number, FIELDS_MAX)
 
 
-def _json(data: bytes, line: int, fields_max: int) -> Any:
+def _parse_json(data: bytes, line: int, fields_max: int) -> Any:
     """Parse JSON. Objects become tuples of (name, value)."""
     try:
         text = data.decode("utf-8-sig")
@@ -195,13 +197,13 @@ def _begins_document(line: bytes) -> bool:
     return name not in {*FIELDS, *INFORMATIONAL_FIELDS, "error"}
 
 
-def _document(data: bytes) -> Iterator[Any]:
+def _document_entries(data: bytes) -> Iterator[Any]:
     """Yield the entries of a file that is one JSON object."""
     if len(data) > LINE_BYTES_MAX:
         raise KeyFileError(
             f"the JSON object is longer than {LINE_BYTES_MAX} bytes; {LARGE_FILE_ADVICE}"
         )
-    pairs = _json(data, 1, DOCUMENT_FIELDS_MAX)
+    pairs = _parse_json(data, 1, DOCUMENT_FIELDS_MAX)
     fields = dict(pairs)
     if isinstance(fields.get("header"), tuple):
         yield from _etcdctl_entries(fields.get("kvs", []))
@@ -229,7 +231,7 @@ def _etcdctl_entries(kvs: Any) -> Iterator[Any]:
         )
 
 
-def _yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
+def _read_yaml(stream: IO[bytes]) -> Iterator[tuple[int, Any]]:
     """Yield the mappings of a YAML list from parser events, without loading the whole document."""
     try:
         yield from _mappings(yaml.parse(stream, Loader=yaml.SafeLoader))
@@ -304,7 +306,7 @@ def _line_of(event: Any) -> int:
     return int(event.start_mark.line) + 1
 
 
-def _entry(pairs: Any, line: int) -> KeyFileEntry:
+def _parse_entry(pairs: Any, line: int) -> KeyFileEntry:
     """Check an entry's fields. `pairs` is a tuple of (name, value), because a dictionary would hide
     duplicate names."""
     if not isinstance(pairs, tuple):
@@ -321,14 +323,14 @@ def _entry(pairs: Any, line: int) -> KeyFileEntry:
         raise KeyFileError(
             f"line {line}: unknown field {min(unknown)!r}; expected key, value or lease"
         )
-    key = _bytes(fields, "key", line)
-    value = _bytes(fields, "value", line)
+    key = _parse_bytes(fields, "key", line)
+    value = _parse_bytes(fields, "value", line)
     if not key:
         raise KeyFileError(f"line {line}: key must not be empty")
-    return KeyFileEntry(key, value, _lease(fields.get("lease", ""), line), line)
+    return KeyFileEntry(key, value, _parse_lease(fields.get("lease", ""), line), line)
 
 
-def _bytes(fields: dict[str, Any], name: str, line: int) -> bytes:
+def _parse_bytes(fields: dict[str, Any], name: str, line: int) -> bytes:
     """Return the content of the field `name`, or the decoded content of `<name>_base64`."""
     given = [field for field in (name, f"{name}_base64") if field in fields]
     if len(given) != 1:
@@ -345,7 +347,7 @@ def _bytes(fields: dict[str, Any], name: str, line: int) -> bytes:
         raise KeyFileError(f"line {line}: {field} is not valid {encoding}") from None
 
 
-def _lease(text: Any, line: int) -> int:
+def _parse_lease(text: Any, line: int) -> int:
     try:
         lease = int(str(text), 16) if text else 0
     except ValueError:

@@ -17,7 +17,8 @@ def to_json(value: bytes) -> bytes | None:
     if not value or value[0] not in CONTAINER_TYPES or len(value) > PACKED_BYTES_MAX:
         return None
     try:
-        # Unpacking allocates arrays of the declared size; skipping first proves that it is real.
+        # Check with `skip` that the data is complete, because `unpackb` allocates each array at its
+        # declared size, which may be huge.
         unpacker = msgpack.Unpacker()
         unpacker.feed(value)
         unpacker.skip()

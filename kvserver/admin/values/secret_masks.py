@@ -29,7 +29,8 @@ _NAME = (
     rb"|(?:api|app|private|access|secret|signing|encryption|master)[_-]?key)"
 )
 _HINTS = re.compile(rb"pass|pwd|secret|token|credential|authorization|key|id_")
-"""Parts of all names of secrets, in lower case. Searching for them first is much faster."""
+"""A quick first test: every name of a secret contains one of these words, in lower case. Text
+without them can skip the slower patterns."""
 _SECRET_KEY = re.compile(
     rb"(?:%s(?:\.\w{1,5})?|\.key|id_rsa|id_ed25519)\Z"
     rb"|(?:\A|[/:])(?:secrets?|credentials|passwords|tokens)[/:]" % _NAME,
@@ -189,9 +190,9 @@ def _replace_in_fields(data: bytes, replacement: Replacement) -> bytes:
 def _scalars(field: Field, *, is_secret: bool) -> Iterator[tuple[Scalar, bool]]:
     """Yield all names and values in the order of the text, each with whether it is a secret."""
     if isinstance(field, Scalar):
-        is_switch = not field.is_string and field.value in ("true", "false", "null")
-        is_hidden = not field.value or field.value.startswith(MASK.decode())
-        yield field, is_secret and not (is_switch or is_hidden)
+        is_boolean_or_null = not field.is_string and field.value in ("true", "false", "null")
+        is_empty_or_masked = not field.value or field.value.startswith(MASK.decode())
+        yield field, is_secret and not (is_boolean_or_null or is_empty_or_masked)
     elif isinstance(field, list):
         for item in field:
             yield from _scalars(item, is_secret=is_secret)

@@ -13,7 +13,7 @@ import yaml
 
 YamlReader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 YAML_DEPTH_MAX = 100
-"""The parser's time for each token grows with the depth."""
+"""Deeper YAML is rejected, because the parser's time for each token grows with the depth."""
 LONG_TOML_NAME = re.compile(
     r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){20}"""
 )
@@ -77,7 +77,7 @@ def is_json(value: bytes) -> bool:
     return True
 
 
-def _json(text: str) -> Problem | None:
+def _json_problem(text: str) -> Problem | None:
     try:
         json.loads(text, parse_int=str)
         _check_json_tokens(text)
@@ -133,7 +133,7 @@ def _check_yaml_events(events: Iterable[yaml.Event]) -> None:
             raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)  # type: ignore[arg-type]
 
 
-def _yaml(text: str) -> Problem | None:
+def _yaml_problem(text: str) -> Problem | None:
     try:
         _check_yaml_events(yaml.parse(text, Loader=YamlReader))
     except yaml.MarkedYAMLError as error:
@@ -145,7 +145,7 @@ def _yaml(text: str) -> Problem | None:
     return None
 
 
-def _toml(text: str) -> Problem | None:
+def _toml_problem(text: str) -> Problem | None:
     if LONG_TOML_NAME.search(text):
         return None
     try:
@@ -163,8 +163,8 @@ def _toml(text: str) -> Problem | None:
 
 
 CHECKS: dict[bytes, Callable[[str], Problem | None]] = {
-    b"json": _json,
-    b"yaml": _yaml,
-    b"yml": _yaml,
-    b"toml": _toml,
+    b"json": _json_problem,
+    b"yaml": _yaml_problem,
+    b"yml": _yaml_problem,
+    b"toml": _toml_problem,
 }

@@ -33,7 +33,7 @@ HIDDEN_CHANGE = "hidden text changed"
 
 NUMBERED_MASK = re.compile(r"•#\d+")
 WORD = re.compile(r"•+#\d+|[\w.-]+|\s+|.")
-"""A numbered mask (secret_masks.py) is one word."""
+"""Splits text into the words that are compared. A numbered mask (secret_masks.py) is one word."""
 PLAIN_NAME = re.compile(r"[\w-]+")
 PLAIN_LABEL = re.compile(r"(?!\d+\Z)[\w./:@-]+")
 COMMENT = re.compile(r"(?<!•)#.*")
@@ -82,7 +82,10 @@ def differences(before: str, after: str) -> list[Difference]:
         changed = list(_changed_fields("", _tree(parse_fields(before)), _tree(parse_fields(after))))
     except (ValueError, RecursionError):
         return list(_changed_words("", before, after))
-    if not changed and (_is_json(before) != _is_json(after) or _remarks(before) != _remarks(after)):
+    if not changed and (
+        _is_json(before) != _is_json(after)
+        or _comments_and_anchors(before) != _comments_and_anchors(after)
+    ):
         return list(_changed_words("", before, after))
     changed.sort(key=lambda difference: difference.path.startswith("metadata."))
     essential = [
@@ -95,7 +98,7 @@ def _is_json(text: str) -> bool:
     return check("json", text) is None
 
 
-def _remarks(text: str) -> list[str]:
+def _comments_and_anchors(text: str) -> list[str]:
     """Return what YAML has besides its fields: the comments, and the lines with anchors."""
     if _is_json(text):
         return []
@@ -166,11 +169,12 @@ def _changed_items(path: str, old: list[Tree], new: list[Tree]) -> Iterator[Diff
 
 
 def _identifying_name(old: list[Tree], new: list[Tree]) -> str | None:
-    """Choose the field by which the items of two lists are matched. Its values must be unique
-    within each list.
+    """Choose the field by which the items of two lists are matched, or return None. The field's
+    values must be unique within each list.
 
-    A field in IDENTIFYING_NAMES is preferred. Items without one are matched by a string field, if
-    only one matches any items. Other numbers aren't used, because they are often settings."""
+    A field in IDENTIFYING_NAMES is preferred. Otherwise a string field is chosen, if it is the only
+    one that has a common value in both lists. Other numeric fields aren't chosen, because they are
+    often settings."""
     first = next(iter(old + new), None)
     if not isinstance(first, dict):
         return None
@@ -205,9 +209,11 @@ def _by_label(items: list[Tree], name: str) -> dict[str, Tree]:
 
 
 def _changed_positions(path: str, old: list[Tree], new: list[Tree]) -> Iterator[Difference]:
-    """Compare two lists by position, after aligning equal items, so that an insertion doesn't
-    change all later items. If a changed section has a different length than before, or several
-    objects, its items can't be paired, and are reported as removed and added."""
+    """Compare two lists by position. Equal items are aligned first, so that an insertion doesn't
+    change all later items.
+
+    The items of a changed section are compared in pairs if the section has kept its length and had
+    at most one object. Otherwise they are reported as removed and added."""
     for edit in changes(list(map(_sorted_text, old)), list(map(_sorted_text, new))):
         removed = range(edit.old_from, edit.old_to)
         added = range(edit.new_from, edit.new_to)

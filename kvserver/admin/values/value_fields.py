@@ -39,11 +39,12 @@ def parse_fields(text: str) -> Field:
     with custom tags. Raises RecursionError if the text is nested too deeply."""
     documents: list[Field] = []
     if text.lstrip().startswith(("{", "[")):
-        # Broken JSON is often valid YAML, but breaking it is more than a change of formatting.
+        # Don't fall back to YAML. Broken JSON is often valid YAML, so an edit that breaks the JSON
+        # would look like a change of formatting.
         if check("json", text) is None:
             documents = _json_items(JSON_TOKEN.finditer(text))
     elif len(text) <= YAML_CHARACTERS_MAX and check("yaml", text) is None:
-        # The parser doesn't count a byte order mark, which would shift all places.
+        # Replace a byte order mark, because the parser doesn't count it in the offsets it reports.
         unmarked = re.sub("^\ufeff", "\n", text)
         try:
             documents = [

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from console.equivalents.etcdctl import NO_SHELL_WORD, Etcdctl, go_string, shell_word
+from console.equivalents.etcdctl import NO_EQUIVALENT, Etcdctl, go_string, shell_word
 from kvserver.client.key_ranges import FROM_NUL, KeyRange
 from kvserver.client.txn import Put
 from tests.console.support.shell import run
@@ -51,7 +51,7 @@ def test_get_and_list_commands_find_the_key(tool, store, prefix: bytes, data: by
 
 
 def test_watch_of_a_range_without_an_end_has_no_command() -> None:
-    assert Etcdctl(("http://h:1",)).watch(KeyRange(b"a", FROM_NUL)) == NO_SHELL_WORD
+    assert Etcdctl(("http://h:1",)).watch(KeyRange(b"a", FROM_NUL)) == NO_EQUIVALENT
 
 
 def test_strings_are_quoted_as_in_go() -> None:
@@ -64,5 +64,5 @@ def test_shown_command_contains_the_user_but_not_the_password() -> None:
 
 @pytest.mark.integration
 def test_command_that_omits_a_value_writes_nothing(tool, store, prefix: bytes) -> None:
-    run(tool.guarded(Put(prefix, b"x"), base=0))
+    run(tool.conditional_write(Put(prefix, b"x"), base=0))
     assert store.get(prefix) is None

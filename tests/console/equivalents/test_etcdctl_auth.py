@@ -9,7 +9,7 @@ import pytest
 
 from console.domain.users.directory import Permission
 from console.equivalents import users as commands
-from console.equivalents.etcdctl import NO_SHELL_WORD, Etcdctl
+from console.equivalents.etcdctl import NO_EQUIVALENT, Etcdctl
 from kvserver.proto import auth_pb2, rpc_pb2
 from tests.console.support.shell import run
 from tests.support.access.clusters import AuthAdmin
@@ -69,7 +69,7 @@ def test_permission_commands_grant_and_revoke_the_exact_range(
 
 def test_permission_command_with_a_nul_byte_is_replaced_by_a_comment(tool) -> None:
     for permission in (Permission("read", b"a\x00b", b""), Permission("read", b"a", b"b\x00")):
-        assert commands.grant_permission(tool, "r", permission) == NO_SHELL_WORD
+        assert commands.grant_permission(tool, "r", permission) == NO_EQUIVALENT
 
 
 @pytest.mark.parametrize("name", ["amy", "-dash", "it's $me", "größe"])

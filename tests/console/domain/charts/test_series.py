@@ -13,7 +13,7 @@ from console.domain.charts.series import (
     answering,
     by_member,
     free_percent,
-    over_members,
+    max_over_members,
     predicted,
     rate,
     runs,
@@ -49,7 +49,7 @@ def test_unresponsive_member_causes_a_gap_in_the_chart() -> None:
     a, b = by_member(rows, Span(0, 180, 60), lambda item: item.revision)
     assert (a.name, values(a)) == ("A", [1, None, None])
     assert (b.name, values(b)) == ("B", [None, None, 9])
-    worst = over_members("x", rows, Span(0, 180, 60), lambda item: item.revision)
+    worst = max_over_members("x", rows, Span(0, 180, 60), lambda item: item.revision)
     assert values(worst) == [1, None, 9]
 
 

@@ -201,11 +201,11 @@ def role(name: str, *grants: tuple[str, bytes, bytes]) -> EtcdRole:
 def test_adjacent_ranges_of_two_roles_are_combined_and_a_gap_is_reported() -> None:
     item, other = role("one", ("read", b"a", b"c")), role("other", ("read", b"c", b"e"))
     decision = decide([item, other], READ, Span(b"a", b"e"))  # spec/auth.md case 6
-    assert [grant.role for grant in decision.deciding] == ["one", "other"]
+    assert [grant.role for grant in decision.allowing_grants] == ["one", "other"]
     gap = decide([item, role("other", ("read", b"d", b"e"))], READ, Span(b"a", b"e"))
     assert not gap.is_allowed
     assert gap.is_partly_allowed
-    assert gap.nearest_missing == Span(b"c", b"d")
+    assert gap.first_missing == Span(b"c", b"d")
 
 
 def test_decision_cites_the_permission_with_the_highest_range_end_when_several_overlap() -> None:
@@ -220,9 +220,15 @@ def test_denied_read_mentions_a_write_only_permission_on_the_same_keys() -> None
     held = [role("w", ("write", b"k", b""))]
     decision = decide(held, READ, span_of(b"k", b""))
     assert not decision.is_allowed
-    assert [[grant.role for grant in piece.near] for piece in decision.pieces] == [["w"]]
+    assert [[grant.role for grant in piece.wrong_kind_grants] for piece in decision.pieces] == [
+        ["w"]
+    ]
     wide = decide([*held, role("r", ("read", b"m", b""))], READ, Span(b"k", b"n"))
-    assert [[grant.role for grant in piece.near] for piece in wide.pieces] == [["w"], [], []]
+    assert [[grant.role for grant in piece.wrong_kind_grants] for piece in wide.pieces] == [
+        ["w"],
+        [],
+        [],
+    ]
 
 
 def test_root_may_do_everything_without_a_permission() -> None:
