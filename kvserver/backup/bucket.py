@@ -30,9 +30,9 @@ RETRIES: Any = {
 """The retries of all other requests. They are many, because one failed request ends a restore or
 the upload of a snapshot. The timeout counts from the start of a download, so only the number of
 retries is a useful limit."""
-OVERRIDE = "AWS_ENDPOINT_URL_S3"
+S3_ENDPOINT_VARIABLE = "AWS_ENDPOINT_URL_S3"
 """obstore prefers this variable to an endpoint that it is given."""
-ENDPOINT_VARIABLES = (OVERRIDE, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+ENDPOINT_VARIABLES = (S3_ENDPOINT_VARIABLE, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 TIMEOUTS = {"timeout": "24h", "read_timeout": "30s"}
 """A snapshot's download may take long, but must not stall."""
 UPLOAD_BYTES_PER_SECOND_MIN = 12_000
@@ -54,19 +54,22 @@ class Bucket:
         endpoint = config.get("endpoint")
         if endpoint is None:
             endpoint = next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), None)
-        elif (os.environ.get(OVERRIDE) or endpoint) != endpoint:
-            raise TargetError(f"{OVERRIDE} differs from the backup URL's endpoint: unset it")
+        elif (os.environ.get(S3_ENDPOINT_VARIABLE) or endpoint) != endpoint:
+            raise TargetError(
+                f"{S3_ENDPOINT_VARIABLE} differs from the backup URL's endpoint: unset it"
+            )
         if endpoint is not None and not re.fullmatch(r"https?://[^\s/]+\S*", endpoint):
             raise TargetError("a backup URL's endpoint must begin with https:// or http://")
         if endpoint and endpoint.startswith("http://"):
             client["allow_http"] = True
-        with self._explained("open"):
+        with self._converting_errors("open"):
             if bundle := os.environ.get("AWS_CA_BUNDLE"):
                 client["root_certificate"] = _read_certificates(bundle)
             store = partial(from_url, url, config=config, client_options=client)
             self._lister = store(retry_config=FIRST_RETRIES)
             self._reader = store(retry_config=RETRIES)
-            # With equal timeouts, a request that hangs is reported instead of repeated.
+            # The read and retry timeouts are equal, so that a hanging request fails without a
+            # retry.
             self._writer = cache(
                 lambda seconds: store(
                     client_options=client | {"read_timeout": f"{seconds}s"},
@@ -75,7 +78,7 @@ class Bucket:
             )
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
-        with self._explained("read"):
+        with self._converting_errors("read"):
             for retries_left in range(RETRIES["max_retries"], -1, -1):
                 offset = after
                 try:
@@ -93,28 +96,30 @@ class Bucket:
         file.writelines(self.chunks(name))
 
     def chunks(self, name: str) -> Iterator[bytes]:
-        with self._explained(f"read {name} in"):
+        with self._converting_errors(f"read {name} in"):
             try:
                 yield from map(bytes, self._reader.get(name).stream())
             except FileNotFoundError:
                 raise Damaged(f"{name} is missing in {self.url}") from None
-        self._lister = self._reader  # the URL is right, and a failure would now waste a download
+        # Retry listings more often from now on: the URL has proved right, and a failed listing
+        # would waste this download.
+        self._lister = self._reader
 
     def write(self, name: str, file: BinaryIO) -> None:
         size = file.seek(0, os.SEEK_END)
         rounded_size = 1 << size.bit_length()  # limits the number of cached writers
         seconds = min(rounded_size, SENT_BYTES_MAX) // UPLOAD_BYTES_PER_SECOND_MIN
         file.seek(0)
-        with self._explained("write to"):
+        with self._converting_errors("write to"):
             store = self._writer(WRITE_SECONDS_MIN + seconds)
             store.put(name, file, max_concurrency=PARALLEL_PARTS)
 
     def delete(self, name: str) -> None:
-        with self._explained("delete from"), suppress(FileNotFoundError):
+        with self._converting_errors("delete from"), suppress(FileNotFoundError):
             self._writer(WRITE_SECONDS_MIN).delete(name)
 
     @contextmanager
-    def _explained(self, action: str) -> Iterator[None]:
+    def _converting_errors(self, action: str) -> Iterator[None]:
         try:
             yield
         except (BaseError, OSError, ValueError) as error:
@@ -161,7 +166,7 @@ def _reason(error: Exception) -> str:
     if "InvalidMessage" in text:
         return "the server doesn't speak TLS"
     if "dns error" in text:
-        return "the server's name is unknown"
+        return "the server's host name can't be resolved"
     if "ConnectionRefused" in text:
         return "the connection is refused"
     if "error sending request" in text:

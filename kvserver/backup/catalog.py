@@ -24,9 +24,10 @@ from kvserver.backup.target import Target
 
 PARALLEL_READS = 8
 STEP_BACK_SECONDS_MIN = 3.0
-"""Series can overlap by less than this with a correct clock."""
+"""If the times of two consecutive series overlap by more than this, the clock was set back."""
 UNOBSERVED_SECONDS_MAX = 60.0
-"""If the cluster has changed while it wasn't observed for longer, that time is a gap."""
+"""A pause of the backup counts as a gap if it is longer than this and the cluster changed during
+it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +69,8 @@ class Moment:
     """A Unix time at which the cluster had this state."""
     changes: tuple[ChangesFile, ...] = ()
     series: Series | None = None
-    """The series that has recorded the users, if any, and the `point` in it."""
+    """The series that has recorded the users of this moment. `point` is the moment's position in
+    it. With None, the snapshot's users apply."""
     point: Point = format.BEGINNING
     notes: tuple[str, ...] = ()
     """Warnings for the user, which say why this may not be the requested state."""
@@ -80,8 +82,9 @@ class Moment:
         return self.period.target
 
     def from_older_snapshot(self, damage: Damaged) -> Moment:
-        """Return the same state, built from the previous snapshot, with a note on the `damage` of
-        this one. Raises `Damaged` if that is impossible, or `TargetError`."""
+        """Return the same moment, built from the previous snapshot because the current snapshot is
+        damaged. The result has a note about `damage`. Raises `Damaged` if no older snapshot leads
+        to this moment, or `TargetError`."""
         if not self.may_fall_back:
             raise damage
         older = [stored for stored in self.period.snapshots if stored < self.snapshot]
@@ -95,7 +98,7 @@ class Moment:
         return replace(self, snapshot=older[-1], changes=changes, notes=(*self.notes, note))
 
     def compact_revision(self) -> int:
-        """Return how far the cluster was compacted. Raises `TargetError`."""
+        """Return the cluster's compact revision at this moment. Raises `TargetError`."""
         revisions = [file.compact_revision for file in self.changes]
         for series in self.period.series:
             if self.series and self.snapshot.series <= series.name <= self.series.name:
@@ -106,9 +109,11 @@ class Moment:
         return max([self.snapshot.compact_revision, *reached])
 
     def users_files(self) -> tuple[list[UsersFile], list[UsersFile]]:
-        """Return the changes of users that may be in effect at this moment, and all users files
-        from the snapshot's series to the series after the moment's. Both lists are empty if the
-        snapshot's users apply. Raises `Damaged` or `TargetError`."""
+        """Return two lists of the files that describe users and roles.
+
+        The first list has the changes that may be in effect at this moment. The second has all
+        files, from the snapshot's series to the series that follows this moment's series. Both are
+        empty if the snapshot's users apply. Raises `Damaged` or `TargetError`."""
         if self.series is None or not self.series.head.users_files:
             return [], []
         path = self.period.series[: self.period.series.index(self.series) + 2]
@@ -199,7 +204,8 @@ class Period:
         return [(since, until) for since, until in gaps if since < self.end]
 
     def changes_after(self, revision: int) -> Iterator[ChangesFile]:
-        """Yield the files that follow a revision, until one is missing."""
+        """Yield the files with the changes after `revision`, in order. Stop where a revision is
+        missing."""
         for series in self.series:
             if series.head.revision > revision:
                 for file in format.list_changes(self.target, series.name, revision):
@@ -254,7 +260,7 @@ class Period:
             is_in_time = file.series == series.name and file.first_time_ms <= time * 1000
             return file.series < series.name or is_in_time
 
-        revision = max(snapshot.revision, _base(series))
+        revision = max(snapshot.revision, _parent_end_revision(series))
         if earlier := list(takewhile(is_earlier, self.changes_after(revision))):
             times_ms = format.read_changes(self.target, earlier[-1]).times_ms
             revision = max(revision, earlier[-1].first + bisect_right(times_ms, time * 1000) - 1)
@@ -292,11 +298,11 @@ class Period:
     def _missing(self, revision: int) -> Damaged:
         return Damaged(
             f"the changes of revision {revision} are missing in {self.target.url}; revision "
-            f"{revision - 1} is the last before them"
+            f"{revision - 1} is the last before the missing changes"
         )
 
 
-def _base(series: Series) -> int:
+def _parent_end_revision(series: Series) -> int:
     """Return the revision after which a series continues its parent; 0 without a parent."""
     return series.origin.parent_end.revision if series.origin else 0
 
@@ -318,7 +324,7 @@ def _has_step_back(series: Sequence[Series]) -> bool:
 
 def _has_unseen_changes(series: Series) -> bool:
     """Whether the cluster changed between the end of the parent and the start of `series`."""
-    return series.origin is not None and series.origin.start.revision > _base(series)
+    return series.origin is not None and series.origin.start.revision > _parent_end_revision(series)
 
 
 @dataclass(frozen=True, slots=True)
@@ -352,7 +358,7 @@ class Catalog:
 
     @property
     def cut_off(self) -> list[Series]:
-        """The recordings that would be in a period if no object were missing."""
+        """The series that can't be restored because an object that they need is missing."""
         usable = {series.name for period in self.periods for series in period.series}
         return [
             series
@@ -362,9 +368,11 @@ class Catalog:
 
     @property
     def candidates(self) -> list[Period]:
-        """The last period of each timeline that "the newest state" can mean. If there are several,
-        a person must choose. Clusters with earlier IDs don't count: a person has decided to replace
-        them by a restore."""
+        """The periods from which a restore of the newest state can choose: the last period of each
+        timeline. If there are several, a person must choose.
+
+        Timelines with an earlier cluster ID are omitted, because a person has already replaced that
+        cluster by a restore."""
         periods = [
             period for period in self.periods if period.cluster_id == self.newest().cluster_id
         ]
@@ -399,8 +407,8 @@ class Catalog:
         return Damaged(f"{damage}, and no older snapshot leads to this state: {advice}")
 
     def lag_seconds(self, now: float) -> float | None:
-        """The age of the newest restorable time, or None if there is no backup. An end in the
-        future counts like one in the past, so that a wrong clock doesn't hide a lag."""
+        """The age of the newest restorable time, or None if there is no backup. If that time is in
+        the future, the result is still positive, so that a wrong clock doesn't hide a lag."""
         return abs(now - self.periods[-1].end) if self.periods else None
 
     def find(self, *, time: float | None = None, revision: int = 0) -> Moment:
@@ -417,7 +425,7 @@ class Catalog:
         if moment.period.problem:
             notes.append(f"{moment.period.problem}.")
         if time is None and not revision:
-            notes += self._unusable_after(newest)
+            notes += self._notes_on_unusable_series(newest)
         return replace(moment, notes=tuple(notes))
 
     def _newest_moment(self) -> Moment:
@@ -425,7 +433,7 @@ class Catalog:
         newest = self.newest()
         return newest.at_revision(newest.last_revision)
 
-    def _unusable_after(self, period: Period) -> list[str]:
+    def _notes_on_unusable_series(self, period: Period) -> list[str]:
         """Return a note on the last series after `period` that can't be restored, if any."""
         usable = {series.name for other in self.periods for series in other.series}
         unusable = [
@@ -448,7 +456,10 @@ class Catalog:
             if period.first_revision <= revision <= period.last_revision
         ]
         if not periods:
-            raise NotRestorable(f"revision {revision} is not in the backup, {self._near(revision)}")
+            raise NotRestorable(
+                f"revision {revision} is not in the backup, "
+                f"{self._describe_nearest_revisions(revision)}"
+            )
         _require_one_timeline(periods, f"revision {revision} is in")
         for period in reversed(periods):
             if period.snapshots[0].revision <= revision:
@@ -467,7 +478,7 @@ class Catalog:
         has the corrected clock."""
         matches = self._series_at(time)
         if not matches or time > self.newest().end:
-            raise NotRestorable(self._outside(time))
+            raise NotRestorable(self._describe_missing_time(time))
         _require_one_timeline([period for period, _ in matches], f"{time_text(time)} is in")
         *others, (period, position) = matches
         moment = period.at_time(time, position)
@@ -517,7 +528,7 @@ class Catalog:
                     series for series in later.series if series.origin and series.name > last
                 )
 
-    def _outside(self, time: float) -> str:
+    def _describe_missing_time(self, time: float) -> str:
         """Return the error message for a time that can't be restored."""
         text = f"{time_text(time)} is not in the backup, which"
         end = self.periods[-1].end
@@ -534,7 +545,7 @@ class Catalog:
             return f"{text} begins at {time_text(after)}"
         return f"{text} has a gap from {time_text(before)} to {time_text(after)}"
 
-    def _near(self, revision: int) -> str:
+    def _describe_nearest_revisions(self, revision: int) -> str:
         """Return the end of the error message for a revision that can't be restored."""
         ends = [
             end for period in self.periods for end in (period.first_revision, period.last_revision)
@@ -582,7 +593,9 @@ def read_catalog(target: Target) -> Catalog:
     recorded = format.list_recorded_series(target)
     origins = {origin.series: origin for origin in format.list_origins(target)}
     names = {*snapshots, *origins}
-    for name in recorded - names:  # the first users are written before the head
+    # A series without a head counts only if it has recorded a change. Otherwise it may just be
+    # starting, because its first users files are written before its head.
+    for name in recorded - names:
         files = format.list_users(target, name)
         has_changed_users = any(file.index and not file.is_copy for file in files)
         if has_changed_users or any(format.list_changes(target, name)):
@@ -597,7 +610,7 @@ def read_catalog(target: Target) -> Catalog:
 
 
 def catalog_of(target: Target, series: Mapping[str, Series]) -> Catalog:
-    """Join series, in the order of their numbers, to periods."""
+    """Build a catalog by joining series into periods. `series` must be sorted by number."""
     continued = set()
     for child in series.values():
         origin = child.origin
@@ -620,7 +633,9 @@ def period_up_to(target: Target, series: Mapping[str, Series], name: str) -> Per
         if parent is None:
             break
         end = origin.parent_end
-        if parent.end != end:  # another runner has recorded more of it
+        # Cut the parent at the point where its child began, because the parent's runner may have
+        # recorded more after that.
+        if parent.end != end:
             head = replace(parent.head, revision=end.revision, time=end.time)
             kept = (
                 snapshot

@@ -61,12 +61,16 @@ DIGEST_BYTES = hashlib.sha256().digest_size
 
 _SERIES = r"(\d{8}-\d{8}-[0-9a-f]{16}-[0-9a-f]{8})"
 _TIME = r"(\d{4}(?:0[1-9]|1[0-2])[0-3]\dT\d{6}Z)"
-_TWO = r"(\d+)-(\d+)"
-_SNAPSHOT = re.compile(rf"{SNAPSHOTS}/{_SERIES}-(\d+)-{_TIME}-{_TWO}-(\d+)-([0-9a-f]{{16}})\.db")
-_CHANGES = re.compile(rf"{CHANGES}/{_SERIES}/(\d{{19}})-(\d{{19}})-{_TWO}-(\d+)")
-_USERS = re.compile(rf"{USERS}/{_SERIES}/(\d{{8}})-{_TWO}-([01])(?:-{_TWO}-{_TWO})?")
-_COMPACTION = re.compile(rf"{COMPACTIONS}/{_SERIES}/{_TWO}-(\d+)")
-_HEAD = re.compile(rf"{HEADS}/{_SERIES}-{_TWO}(?:-{_SERIES}-{_TWO})?")
+_TWO_NUMBERS = r"(\d+)-(\d+)"
+_SNAPSHOT = re.compile(
+    rf"{SNAPSHOTS}/{_SERIES}-(\d+)-{_TIME}-{_TWO_NUMBERS}-(\d+)-([0-9a-f]{{16}})\.db"
+)
+_CHANGES = re.compile(rf"{CHANGES}/{_SERIES}/(\d{{19}})-(\d{{19}})-{_TWO_NUMBERS}-(\d+)")
+_USERS = re.compile(
+    rf"{USERS}/{_SERIES}/(\d{{8}})-{_TWO_NUMBERS}-([01])(?:-{_TWO_NUMBERS}-{_TWO_NUMBERS})?"
+)
+_COMPACTION = re.compile(rf"{COMPACTIONS}/{_SERIES}/{_TWO_NUMBERS}-(\d+)")
+_HEAD = re.compile(rf"{HEADS}/{_SERIES}-{_TWO_NUMBERS}(?:-{_SERIES}-{_TWO_NUMBERS})?")
 
 
 def new_series(number: int, timeline: int, cluster_id: int) -> str:
@@ -152,7 +156,8 @@ class StoredSnapshot:
 
 
 def list_snapshots(target: Target, number_min: int = 0) -> dict[StoredSnapshot, bool]:
-    """Return the snapshots from a series on, oldest first, and whether each has its full size."""
+    """Map each snapshot to whether its stored object has the expected size, oldest first. Series
+    with a number below `number_min` are skipped."""
     is_whole = {}
     for name, stored_bytes in target.list(SNAPSHOTS, after=f"{SNAPSHOTS}/{number_min:08}"):
         if parts := _SNAPSHOT.fullmatch(name):
@@ -201,7 +206,8 @@ class Head:
     """The SHA-256 of the events of `revision`, if a watch has sent them."""
     users_files: int = 0
     surplus_min: int = 2**63
-    """The `surplus_min` of the sample at `time`. A lower one later on shows a restore."""
+    """`Sample.surplus_min` at `time`: a lower bound of the Raft index minus the revision. If the
+    cluster later has a lower surplus, it was restored."""
     has_snapshot: bool = False
     """Whether a stored snapshot and the changes after it led to this head when it was written."""
     is_stopped: bool = False
@@ -272,8 +278,10 @@ class Changes:
 def list_changes(
     target: Target, series: str, after: int = 0, *, also_damaged: bool = False
 ) -> Iterator[ChangesFile]:
-    """Yield the files of a series that have revisions above `after` and their full size, oldest
-    first. A week can have 300,000 files, so callers stop as early as they can."""
+    """Yield the files of `series` that contain revisions above `after`, oldest first. Files with a
+    wrong size are skipped, unless `also_damaged` is set.
+
+    A week can have 300,000 files, so callers should stop as early as they can."""
     folder = f"{CHANGES}/{series}"
     for name, size in target.list(folder, after=f"{folder}/{after + 1:019}"):
         if parts := _CHANGES.fullmatch(name):
@@ -330,18 +338,23 @@ def write_compaction(target: Target, compaction: Compaction) -> None:
 
 
 class UsersState(NamedTuple):
-    """Identifies users and roles. States compare in the order in which the cluster had them."""
+    """Identifies one state of the users and roles. An earlier state compares as less than a later
+    one."""
 
     series: str
     generation: int
-    """Rises when the series' earlier copies become useless, although `version` may be equal."""
+    """A counter that rises when the series' earlier copies of the users can no longer be trusted,
+    even if `version` is unchanged."""
     version: AuthVersion
 
 
 @dataclass(frozen=True, slots=True)
 class UsersFile:
-    """A *change*, which says that `state` took effect between two points, or a *copy* of the users
-    that a snapshot had in `state`. Indexes have no gaps, so a missing file is noticed."""
+    """A stored object about users and roles, of one of two kinds.
+
+    A *change* records that `state` took effect between `since` and `until`. A *copy* contains the
+    users and roles of `state`, taken from a snapshot. The indexes in a series are consecutive, so a
+    missing file is noticed."""
 
     index: int
     state: UsersState

@@ -35,7 +35,8 @@ def is_read(revisions: Iterable[Ttls]) -> bool:
 
 
 class LeaseReader:
-    """The leases whose TTLs are missing. It is thread-safe; one thread calls `read_some`."""
+    """Collects requests for the TTLs of leases, and reads them in rounds. It is thread-safe, but
+    only one thread may call `read_some`."""
 
     def __init__(self, wake: Callable[[], None] = lambda: None) -> None:
         """`wake` is called, in any thread, when there is something to read again."""
@@ -60,13 +61,15 @@ class LeaseReader:
             return bool(self._waiting)
 
     def give_up(self) -> None:
-        """Leave the missing TTLs unknown. In another timeline, the IDs may mean other leases."""
+        """Mark all requested TTLs as unknown. Call this when a new timeline begins, because the
+        same IDs may then belong to other leases."""
         with self._lock:
             for lease in list(self._waiting):
                 self._answer(lease, 0, 2**63)
 
     def read_some(self, get_lease: Callable[[int], rpc_pb2.LeaseTimeToLiveResponse]) -> bool:
-        """Read the oldest requests, and return whether more are due. Raises `CallFailed`."""
+        """Read the TTLs of the leases that have waited longest. Return True if a full round was
+        answered, so that the caller should continue without a pause. Raises `CallFailed`."""
         with self._lock:
             leases = list(islice(self._waiting, CALLS_PER_ROUND))
         answered = 0

@@ -11,8 +11,9 @@ period is damaged, the same evidence is taken from the period before it.
 
 In all other cases a new timeline begins, and retention keeps the last state of the old one.
 
-A cluster with another ID replaces all timelines without a choice. It is therefore accepted only if
-a person names the old ID, and the cluster was evidently restored.
+Once a cluster with another ID is backed up, restores of the newest state ignore all earlier
+timelines. Such a cluster is therefore accepted only if a person names the old ID, and the cluster
+was evidently restored.
 """
 
 from __future__ import annotations
@@ -103,7 +104,9 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
 
 def _check_restored(source: Source, catalog: Catalog, sample: Sample) -> None:
     """Raise `ForeignBackup` unless the cluster's Raft log or its keys show that it was restored."""
-    if sample.surplus_max < 0:  # a cluster that started empty has a Raft entry for each revision
+    # More revisions than Raft entries prove a restore, because a cluster that started empty has at
+    # least one entry for each revision.
+    if sample.surplus_max < 0:
         return
     with temporary_file() as file:
         snapshot = source.download(file, sample.revision)
@@ -188,7 +191,8 @@ def unchanged_users(target: Target, parent: Series, sample: Sample) -> Users | N
 
 
 def begin_timeline(catalog: Catalog, reason: str) -> None:
-    """Store and log why the next series begins a timeline. Raises `TargetError`."""
+    """Store and log the `reason` why the next series begins a new timeline. Raises
+    `TargetError`."""
     format.write_reason(catalog.target, catalog.next_number, reason)
     ended = catalog.newest()
     log.warning(
@@ -235,7 +239,8 @@ class Comparison(NamedTuple):
     lacks_many_keys: bool = False
     """At least half of the backup's keys without a lease are gone, or none of them is kept."""
     kept_keys: int = 0
-    """How many of the backup's keys without a lease the cluster has had ever since."""
+    """How many of the backup's keys without a lease still exist in the cluster with the same create
+    revision."""
 
 
 def compare(
@@ -266,7 +271,7 @@ def compare(
         for key, live_summary in live.items():
             if _contradicts(live_summary, stored.get(key), last):
                 differs = True
-        kept, rewritten, gone = _count_fates(stored, created)
+        kept, rewritten, gone = _count_kept_rewritten_gone(stored, created)
     if kept:
         remaining = kept + rewritten
     else:  # applications also write their keys again after the cluster was emptied
@@ -293,7 +298,9 @@ def _contradicts(live_summary: bytes, stored_summary: bytes | None, last_revisio
     return bool(modified <= last_revision or created != stored_created)
 
 
-def _count_fates(stored: KeyTable[bytes], created: KeyTable[int]) -> tuple[int, int, int]:
+def _count_kept_rewritten_gone(
+    stored: KeyTable[bytes], created: KeyTable[int]
+) -> tuple[int, int, int]:
     """Return how many of the backup's keys without a lease were kept, were deleted and written
     again, and are gone. `created` has the create revision of each key in the cluster."""
     kept = 0

@@ -24,7 +24,8 @@ class Policy:
     check_seconds: float = 60.0
     """How often the target is checked and retention is applied; also the longest retry delay."""
     stop_seconds: float = 5.0
-    """How long a stop waits for the users, for the next change, and for an upload of a snapshot."""
+    """The timeout of each step of a shutdown: copying the users, receiving the next change, and
+    finishing the upload of a snapshot."""
     pending_bytes_max: int = PENDING_BYTES_MAX
     restored_from: int = 0
     """The ID that the cluster had before a restore. If the target's backup ends with that ID, it

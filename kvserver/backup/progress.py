@@ -31,7 +31,7 @@ class Progress:
         self.snapshot_time = 0.0
         """The Unix time of the snapshot on which the changes build; 0 if there is none yet."""
         self.gaps = 0
-        """How often the backup couldn't be continued without a snapshot."""
+        """How many times the backup had to start again from a new snapshot."""
         self.timelines = 0
         """The number of `Catalog.candidates`. Above 1, a restore needs a person's choice."""
         self._errors: dict[str, Exception] = {}

@@ -30,7 +30,8 @@ BATCH_BYTES_MAX = 8 * 1024 * 1024
 REVISION_OVERHEAD_BYTES = 400
 """The memory that a `Revision` takes without its events."""
 SAMPLES_MAX = 100_000
-"""More than a day of samples, for as long as the target is unavailable."""
+"""The limit for the samples that accumulate while the target is unavailable. It is enough for more
+than a day."""
 CLOCK_STEP_SECONDS_MAX = 1.0
 
 _REVISION = attrgetter("revision")
@@ -54,8 +55,9 @@ class Sample:
     """The version of the users and roles, which was read after `revision`."""
     surplus_min: int = 0
     surplus_max: int = 0
-    """The Raft index minus the revision is between these two. Each revision takes an entry, so the
-    surplus never falls, unless a restore begins a new log."""
+    """The *surplus* is the Raft index minus the revision. It lies between `surplus_min` and
+    `surplus_max`. Each revision needs a Raft entry, so the surplus falls only if a restore begins a
+    new log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,11 +79,11 @@ def digest_of(events: bytes) -> str:
 
 
 class Recording:
-    """The changes after the sample `first`, or after the head of a `parent`. It does no I/O. It is
-    thread-safe, because it is the queue between the watch's thread and the `SeriesWriter`.
+    """The queue of changes between the watch's thread and the `SeriesWriter`. It is thread-safe and
+    does no I/O. It begins after the sample `first`, or after the head `parent` if that is given.
 
-    `unobserved_seconds_max` is the longest time between two observations. After a longer one,
-    even an equal revision may be a restored cluster's."""
+    The recording ends if the cluster isn't observed for `unobserved_seconds_max`, because the
+    cluster could have been restored unnoticed during that time."""
 
     def __init__(
         self,
@@ -99,7 +101,7 @@ class Recording:
         self._changed = threading.Condition()
         self._samples = [first]
         self._observed = first
-        self._heard = first.asked
+        self._last_contact_at = first.asked
         if parent and parent.revision < first.revision:
             earlier = replace(first, revision=parent.revision, asked=parent.time)
             self._samples.insert(0, replace(earlier, compact_revision=parent.compact_revision))
@@ -122,24 +124,25 @@ class Recording:
             self._changed.notify_all()
 
     def observe(self, sample: Sample) -> bool:
-        """Check a sample that was asked for after the previous one was answered, and return whether
-        the series goes on."""
+        """End the series if `sample` doesn't continue the previous sample, and return whether the
+        series goes on. The caller must request each sample after the previous one was answered."""
         with self._changed:
-            if reason := self._discontinuity(sample):
+            if reason := self._reason_to_end(sample):
                 self.end(reason)
             self._observed = sample
-            self._heard = max(self._heard, sample.asked)
+            self._last_contact_at = max(self._last_contact_at, sample.asked)
             return not self.ended.is_set()
 
     def note_data(self, now: float) -> None:
         """Count the arrival of snapshot or watch data as an observation of the cluster. Such data
         can delay the samples, but a member that is still sending hasn't been restored."""
         with self._changed:
-            if 0 < now - self._heard <= self._unobserved_seconds_max:
-                self._heard = now
+            if 0 < now - self._last_contact_at <= self._unobserved_seconds_max:
+                self._last_contact_at = now
 
     def add_sample(self, sample: Sample) -> None:
-        """Add a sample that `observe` has seen. The head may then claim its time."""
+        """Add a sample, so that the head can advance to the sample's time. The caller must first
+        pass it to `observe`."""
         with self._changed:
             last = self._samples[-1]
             if self.ended.is_set():
@@ -149,10 +152,10 @@ class Recording:
             else:
                 self._samples.append(sample)
 
-    def _discontinuity(self, sample: Sample) -> str:
+    def _reason_to_end(self, sample: Sample) -> str:
         """Return why a sample would end the series, or ""."""
         last = self._observed
-        unobserved = sample.answered - self._heard
+        unobserved = sample.answered - self._last_contact_at
         set_back = last.asked - sample.answered
         if sample.cluster_id != last.cluster_id:
             return "another cluster answers"
@@ -226,7 +229,7 @@ class Recording:
             self._changed.notify_all()
 
     def head(self) -> Head:
-        """Return how far the stored changes are complete."""
+        """Return a head with the revision and the time up to which all changes are stored."""
         with self._changed:
             sample = self._samples[self._last_stored_sample()]
             return Head(
@@ -239,7 +242,8 @@ class Recording:
             )
 
     def compact_revision_at(self, revision: int) -> int:
-        """Return the compact revision in the first sample that has `revision`, or in the last."""
+        """Return the cluster's compact revision when it reached `revision`. The value comes from
+        the first sample at or after `revision`, or from the latest sample if there is none yet."""
         with self._changed:
             position = bisect_left(self._samples, revision, key=_REVISION)
             return self._samples[min(position, len(self._samples) - 1)].compact_revision

@@ -49,8 +49,9 @@ from kvserver.storage.mvcc.revision import (
 
 UNKNOWN_TTL_SECONDS = 365 * 86400
 UNKNOWN_LOCK_TTL_SECONDS = 60
-"""The default of etcd's sessions. A lock that outlives its holder blocks all other clients."""
-NAMED_MAX = 10
+"""The TTL for a lock's lease if none was recorded; etcd's sessions have the same default. It is
+short, because a lock that outlives its holder blocks all other clients."""
+LISTED_NAMES_MAX = 10
 PARALLEL_SMALL_READS = 32
 SMALL_READS_BYTES_MAX = 512 * 1024
 
@@ -132,7 +133,8 @@ def count_keys(moment: Moment) -> int:
 
 
 def hash_kv(moment: Moment, compact_revision: int) -> int:
-    """Return the HashKV of a moment with keys, in a cluster that is compacted to a revision."""
+    """Return the hash that HashKV would report for `moment` in a cluster that is compacted to
+    `compact_revision`. The moment must have at least one key."""
     value: int = SEED
     with temporary_space(), open_state(moment) as state:
         for pairs in state.compacted(compact_revision, moment.revision):
@@ -230,7 +232,8 @@ class State:
             reached = file.last
 
     def _changes(self, files: Sequence[ChangesFile]) -> Iterator[format.Changes]:
-        """Read a few files at a time, because most are small and an object store is far away."""
+        """Yield the content of `files` in order. Several files are read in parallel, because most
+        are small and an object store has a high latency."""
         read = partial(format.read_changes, self.moment.target)
         with ThreadPoolExecutor(PARALLEL_SMALL_READS) as pool:
             while batch := files[:PARALLEL_SMALL_READS]:
@@ -239,15 +242,18 @@ class State:
                 yield from pool.map(read, batch)
                 files = files[len(batch) :]
 
-    def compacted(self, revision: int, seen: int) -> Iterator[list[Pair]]:
+    def compacted(self, revision: int, superseded_by: int) -> Iterator[list[Pair]]:
         """Yield the records that a compaction to `revision` keeps (spec/kv.md Z3). A record at or
-        before `revision` is also omitted if its key changed again by the revision `seen`."""
+        before `revision` is also omitted if its key changed again by the revision
+        `superseded_by`."""
         files = self.moment.changes
         if revision <= 0:
             yield from self.records(files, self.moment.revision)
             return
         with key_table() as newest:
-            for pairs in self.records([file for file in files if file.first <= seen], seen):
+            for pairs in self.records(
+                [file for file in files if file.first <= superseded_by], superseded_by
+            ):
                 for position, record in pairs:
                     is_gone = is_tombstone(position) and main_of(position) < revision
                     key = kv_pb2.KeyValue.FromString(record).key
@@ -279,9 +285,10 @@ class State:
     # The other tables
 
     def _leases(self, stored: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        """Return the snapshot's leases, and those that keys need: a key whose lease is missing
-        would never expire. A checkpoint of the remaining TTL is dropped, because renewals aren't
-        recorded."""
+        """Return the rows of the lease table: the snapshot's leases, plus every lease that a
+        restored key uses. A key whose lease is missing would never expire.
+
+        Each lease starts with its full TTL, because the backup doesn't record renewals."""
         leases = {
             record.ID: record.TTL for record in map(lease_pb2.Lease.FromString, stored.values())
         }
@@ -314,7 +321,7 @@ class State:
         if leases:
             key_of = {lease: key for key, lease in self.lease_of.items()}
             names = [f"{lease:x} of {repr(key_of[lease])[1:]}" for lease in leases]
-            self.notes.append(f"These leases {text}: {_some(names)}.")
+            self.notes.append(f"These leases {text}: {_abbreviated_list(names)}.")
 
     def _without_alarms(self, rows: dict[bytes, bytes]) -> dict[bytes, bytes]:
         """Drop all alarms, with a note. They belong to the old members."""
@@ -352,18 +359,19 @@ class State:
             self.notes.append(
                 "Users have lost their passwords and roles, because the backup has no snapshot "
                 "after their last change. Users, and the permissions of roles, "
-                f"may be out of date: check them.{self._last_known(files)}"
+                f"may be out of date: check them.{self._describe_last_known_users(files)}"
             )
             return self._usable(copies[-1].locked(), version)
         if all(copy == copies[0] for copy in copies) and set(versions) == {copies[0].version}:
             return copies[0]
         self.notes.append(
-            "Users or roles have changed at about this time. Only the access that the snapshots "
-            f"before and after it both have is restored.{self._last_known(files)}"
+            "Users or roles have changed at about this time. Access is restored only if the "
+            f"snapshots before and after this time both grant it."
+            f"{self._describe_last_known_users(files)}"
         )
         return self._usable(reduce(Users.common_with, reversed(copies)), version)
 
-    def _last_known(self, files: list[UsersFile]) -> str:
+    def _describe_last_known_users(self, files: list[UsersFile]) -> str:
         """Return a sentence that names the last time before the moment at which the users are fully
         known, or an empty string."""
         copied = {file.state for file in files if file.is_copy}
@@ -373,7 +381,7 @@ class State:
             second = (following.since.time_ms - 1) // 1000
             since = max(change.until.time, moment.period.start)
             if change.state in copied and since <= second <= moment.time:
-                text = f" The state of {time_text(second)} has all its users."
+                text = f" The users are fully known for the state of {time_text(second)}."
         return text
 
     def _usable(self, users: Users, version: AuthVersion) -> Users:
@@ -384,7 +392,9 @@ class State:
             if not (user.password or user.options.no_password)
         ]
         if names:
-            self.notes.append(f"These users have no password until you set one: {_some(names)}.")
+            self.notes.append(
+                f"These users have no password until you set one: {_abbreviated_list(names)}."
+            )
         if password:
             self.notes.append(f"The password of root isn't known, and is now {password}")
         return users
@@ -402,9 +412,9 @@ def copies_around(changes: list[UsersFile], files: list[UsersFile]) -> list[User
     return [copies[state] for state in states[first : last + 1]]
 
 
-def _some(names: list[str]) -> str:
-    more = [f"and {len(names) - NAMED_MAX} more"] if len(names) > NAMED_MAX else []
-    return ", ".join(names[:NAMED_MAX] + more)
+def _abbreviated_list(names: list[str]) -> str:
+    more = [f"and {len(names) - LISTED_NAMES_MAX} more"] if len(names) > LISTED_NAMES_MAX else []
+    return ", ".join(names[:LISTED_NAMES_MAX] + more)
 
 
 def _records(events: Iterable[kv_pb2.Event], first: int, last: int) -> Iterator[Pair]:

@@ -21,6 +21,7 @@ ABANDONED_SECONDS = 86400.0
 """The age at which a series without a snapshot is deleted. Until then, its first snapshot may still
 be on its way."""
 STOPPED_SECONDS = 60.0
+"""A runner counts as stopped if its head hasn't advanced for this long."""
 
 log = logging.getLogger(__name__)
 
@@ -51,26 +52,29 @@ def _latest_times(catalog: Catalog, now: float) -> dict[str, float]:
     return latest
 
 
-def _held_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[int]:
-    """Return the timelines whose recent or last changes are cut off by a missing object.
+def _protected_timelines(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[int]:
+    """Return the timelines whose recent or last changes can't be restored because an object is
+    missing.
 
-    They are kept whole: if the object is put back, a restore may need any of their objects."""
-    held = set()
+    Retention deletes nothing of these timelines: if the object is put back, a restore may need any
+    of their other objects."""
+    protected = set()
     for series in catalog.cut_off:
         timeline = format.timeline_of(series.name)
         later = (period for period in catalog.periods if period.series[-1].name > series.name)
         if is_recent(series.name) or all(period.timeline != timeline for period in later):
-            held.add(timeline)
+            protected.add(timeline)
     for period in catalog.periods:
         series = period.series[0]
         first = period.snapshots[0]
         begins_alone = first.index == 0 and series.origin and not series.origin.parent
+        # Changes from before the first snapshot show that an earlier snapshot is missing.
         if is_recent(first.name) and series.head.revision and not begins_alone:
             changes = next(format.list_changes(catalog.target, series.name), None)
-            users = _users_before(catalog.target, series.name, first.revision)
+            users = _user_changes_before(catalog.target, series.name, first.revision)
             if (changes and changes.last <= first.revision) or len(users) > 1:
-                held.add(period.timeline)
-    return held
+                protected.add(period.timeline)
+    return protected
 
 
 @lru_cache
@@ -93,7 +97,8 @@ def apply_retention(
 
     At most `count_max` snapshots are deleted, oldest first. If this fails halfway, all listed
     periods are still complete. Raises `TargetError`."""
-    catalog = read_catalog(target)  # only once: an object can go missing at any time
+    # Base all decisions on one listing, because an object can go missing at any time.
+    catalog = read_catalog(target)
     latest = _latest_times(catalog, now)
 
     def is_recent(name: str) -> bool:
@@ -104,12 +109,12 @@ def apply_retention(
         needed &= set(catalog.snapshots[-retention.snapshots :])
     last_periods = {period.timeline: period for period in catalog.periods}
     needed.update(period.snapshots[-1] for period in last_periods.values())
-    held = _held_timelines(catalog, is_recent)
+    protected = _protected_timelines(catalog, is_recent)
     old = [snapshot for snapshot in catalog.snapshots if snapshot not in needed]
     expiring = {format.timeline_of(snapshot.series) for snapshot in old}
-    for timeline in held & expiring:
-        log.warning("nothing of timeline %d is deleted, because an object is missing", timeline)
-    for timeline in (expiring - held) & last_periods.keys():
+    for timeline in protected & expiring:
+        log.warning("retention skips timeline %d, because one of its objects is missing", timeline)
+    for timeline in (expiring - protected) & last_periods.keys():
         # Check the snapshots that stay: if one is damaged, a restore needs its predecessor.
         bases = _kept_after_deleted(catalog, timeline, needed)
         try:
@@ -117,21 +122,23 @@ def apply_retention(
                 if not _is_intact(target, kept, now // 3600):
                     raise Damaged(f"{kept.name} is damaged")
         except BackupError as error:
-            log.warning("nothing of timeline %d is deleted: %s", timeline, error)
-            held.add(timeline)
-    deletable = [snapshot for snapshot in old if format.timeline_of(snapshot.series) not in held]
+            log.warning("retention skips timeline %d: %s", timeline, error)
+            protected.add(timeline)
+    deletable = [
+        snapshot for snapshot in old if format.timeline_of(snapshot.series) not in protected
+    ]
     old = deletable[:count_max]
     for snapshot in old:
         target.delete(snapshot.name)
         when = time_text(snapshot.time)
         log.info("deleted the snapshot of revision %d from %s", snapshot.revision, when)
-    _delete_unneeded_objects(catalog, old, held, now)
+    _delete_unneeded_objects(catalog, old, protected, now)
     return old
 
 
 def _recent_snapshots(catalog: Catalog, is_recent: Callable[[str], bool]) -> set[StoredSnapshot]:
-    """Return the snapshots on which recent moments build. A snapshot serves the time until the next
-    snapshot, or until the end of its period."""
+    """Return the snapshots that are needed to restore recent moments. A snapshot is needed for all
+    moments until the next snapshot, or until the end of its period."""
     recent = set()
     for period in catalog.periods:
         ends = [snapshot.name for snapshot in period.snapshots[1:]]
@@ -156,14 +163,14 @@ def _kept_after_deleted(
 
 
 def _delete_unneeded_objects(
-    catalog: Catalog, deleted: list[StoredSnapshot], held: set[int], now: float
+    catalog: Catalog, deleted: list[StoredSnapshot], protected: set[int], now: float
 ) -> None:
     """Delete abandoned objects, and the objects that only the `deleted` snapshots needed. The
-    `held` timelines are skipped."""
+    `protected` timelines are skipped."""
     target = catalog.target
     remaining: dict[str, Series] = {}
     for name, series in catalog.series.items():
-        if format.timeline_of(name) not in held:
+        if format.timeline_of(name) not in protected:
             kept = tuple(snapshot for snapshot in series.snapshots if snapshot not in deleted)
             remaining[name] = replace(series, snapshots=kept)
     # For each series: the revision and compact revision of the oldest snapshot that needs it.
@@ -191,11 +198,12 @@ def _is_being_recorded(catalog: Catalog, now: float) -> bool:
 
 
 def check_deletable(catalog: Catalog, timeline: int, now: float) -> None:
-    """Raise `NotRestorable` if `delete_timeline` would refuse."""
+    """Raise `NotRestorable` if the timeline doesn't exist, is the only timeline, or is still being
+    recorded at the Unix time `now`."""
     catalog.of_timeline(timeline)  # fails if there is no such timeline
     if {period.timeline for period in catalog.periods} <= {timeline}:
         raise NotRestorable(
-            f"timeline {timeline} is the only one in {catalog.target.url}, and wasn't deleted"
+            f"can't delete timeline {timeline}: it is the only timeline in {catalog.target.url}"
         )
     if timeline == catalog.newest().timeline and _is_being_recorded(catalog, now):
         raise NotRestorable(
@@ -241,7 +249,7 @@ def _delete_before(target: Target, series: str, revision: float, compacted: floa
     for compaction in list(format.list_compactions(target, series)):
         if compaction.revision < compacted:
             target.delete(compaction.name)
-    earlier_users = _users_before(target, series, revision)
+    earlier_users = _user_changes_before(target, series, revision)
     if earlier_users:
         needed = earlier_users[-1]
         for users in format.list_users(target, series):
@@ -249,7 +257,7 @@ def _delete_before(target: Target, series: str, revision: float, compacted: floa
                 target.delete(users.name)
 
 
-def _users_before(target: Target, series: str, revision: float) -> list[UsersFile]:
+def _user_changes_before(target: Target, series: str, revision: float) -> list[UsersFile]:
     files = format.list_users(target, series)
     return [file for file in files if not file.is_copy and file.until.revision < revision]
 

@@ -23,7 +23,7 @@ from kvserver.errors import BackupError
 
 LEASE_SECONDS = 0.005
 """The least time between two rounds of reading TTLs. The lease of a lock may end very soon."""
-LEAP_DOUBTED_SECONDS_MAX = 86400.0
+LEAP_IGNORED_SECONDS_MAX = 86400.0
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +73,7 @@ class Runner:
                     await self._record()
                     pauses = backoff(10 * RETRY_SECONDS)
                 except FAILURES as error:
-                    await self._handle(error)
+                    await self._handle_failure(error)
                 await self._pause(next(pauses))
         finally:
             await wait_until(
@@ -97,10 +97,12 @@ class Runner:
             self._thread.join()
 
     def before_series(self) -> None:
-        """Subclasses can check their connection here. It may block."""
+        """A hook that is called in a thread before each series, and may block. Subclasses can check
+        their connection here."""
 
     def next_target(self, refusal: ForeignBackup) -> Target:
-        """Return where to back up a cluster with another ID. By default, raise the refusal."""
+        """A hook that returns the target to use when the current one holds another cluster's
+        backups. By default, it raises `refusal`."""
         raise refusal
 
     def _run_in_thread(self) -> None:
@@ -112,7 +114,7 @@ class Runner:
                 self.progress.note_failure("start", error)
                 self.stopping.wait(next(pauses))
 
-    async def _handle(self, error: Exception) -> None:
+    async def _handle_failure(self, error: Exception) -> None:
         if isinstance(error, ForeignBackup):
             self._writer = None
             self._leases.give_up()
@@ -155,7 +157,7 @@ class Runner:
         if self._writer:
             unread = self._writer.unread_leases
         else:
-            unread = await in_thread(self._unread, catalog, place)
+            unread = await in_thread(self._request_missing_ttls, catalog, place)
         self._writer = SeriesWriter(
             self.source, self.target, self.policy, self.progress, self._leases, unread
         )
@@ -173,7 +175,7 @@ class Runner:
             await in_thread(lineage.begin_timeline, catalog, place.reason)
         self.progress.gaps += 1
 
-    def _unread(self, catalog: Catalog, place: lineage.Place) -> UnreadLeases:
+    def _request_missing_ttls(self, catalog: Catalog, place: lineage.Place) -> UnreadLeases:
         """Ask for the TTLs that the previous runner hasn't stored."""
         requests: UnreadLeases = []
         first = place.parent.head.unread_revision if place.parent else 0
@@ -193,7 +195,8 @@ class Runner:
         last = recorded[-1] if recorded else None
         if not (last and last.origin) or last.head.is_stopped or last.name in self._own_series:
             return
-        self._writer = None  # the other runner's retention applies
+        # Without a writer, this runner applies no retention to the other runner's backup.
+        self._writer = None
         await self._pause(2.5 * self.policy.upload_seconds)
         with suppress(Damaged):
             if await in_thread(format.read_head, self.target, last.origin) != last.head:
@@ -238,8 +241,8 @@ class Runner:
         return now - sum(seconds for seconds, until in self._leaps if monotonic < until)
 
     def _note_earlier_leaps(self, catalog: Catalog) -> None:
-        """Delay expiry after each pause in the backup, because the clock may have jumped forward
-        instead."""
+        """Treat each pause in the stored backup as a forward leap of the clock, which delays
+        expiry. The stored times can't show whether the backup paused or the clock jumped."""
         now = self.source.clock.wall()
         self._note_leap(now - catalog.newest().end)
         recorded = [
@@ -251,6 +254,6 @@ class Runner:
     def _note_leap(self, seconds: float, ago_seconds: float = 0.0) -> None:
         """Record a forward leap of the clock. Retention ignores the leap for a while, because the
         clock may still be corrected."""
-        remaining = min(seconds, LEAP_DOUBTED_SECONDS_MAX) - abs(ago_seconds)
+        remaining = min(seconds, LEAP_IGNORED_SECONDS_MAX) - abs(ago_seconds)
         if remaining > 1:
             self._leaps.append((seconds, self.source.clock.monotonic() + remaining))

@@ -90,11 +90,12 @@ class SeriesWriter:
         is the sample by which the series was placed. Raises `BackupError` or `CallFailed` if the
         series can't begin, or if its last changes can't be stored."""
         await self._begin(name, place.parent, seen)
-        self._spawn(self._samples)  # first, because the target may be slow
+        # Start sampling before the first write, because the target may be slow.
+        self._spawn(self._sample_regularly)
         try:
-            await self._announce(place.parent)
+            await self._write_first_head(place.parent)
             self._spawn(self._watch)
-            self._spawn(self._snapshots)
+            self._spawn(self._snapshot_regularly)
             await self._upload_until_end(stopping)
         finally:
             self._recording.end("it was stopped")
@@ -104,7 +105,7 @@ class SeriesWriter:
             await asyncio.wait(self._tasks)
         if self._fatal:
             if not (place.parent or self._has_snapshot):
-                await self._withdraw()
+                await self._delete_own_series()
             raise self._fatal
         return self._recording.end_reason
 
@@ -113,13 +114,15 @@ class SeriesWriter:
         first = await in_thread(self._source.sample, seen.compact_revision)
         is_behind = first.revision < seen.revision or first.surplus_max < seen.surplus_min
         if first.cluster_id != seen.cluster_id or is_behind:
-            raise BackupError("the cluster was replaced while the backup began")
+            raise BackupError(
+                "can't start the backup: the cluster has just been restored or replaced"
+            )
         start = Point.at(first.revision, first.answered)
         if parent:
             self._origin = Origin(name, start, parent.name, parent.end)
             head = replace(parent.head, revision=parent.end.revision, digest="")
             since = Point.at(parent.head.sampled_revision, parent.head.time)
-            self._users = UsersJournal(name, first.auth, since, await self._now())
+            self._users = UsersJournal(name, first.auth, since, await self._read_current_point())
             if self._users.needs_snapshot:
                 users = await in_thread(lineage.unchanged_users, self._target, parent, first)
                 if users is not None:
@@ -134,7 +137,7 @@ class SeriesWriter:
             first, policy.unobserved_seconds_max, self._lease_reader, head, policy.pending_bytes_max
         )
 
-    async def _announce(self, parent: Series | None) -> None:
+    async def _write_first_head(self, parent: Series | None) -> None:
         """Write the first head, which makes the series visible to other runners."""
         try:
             # Later changes of users without a head would look like damage. So the first users and a
@@ -153,13 +156,13 @@ class SeriesWriter:
             if await in_thread(_is_replaced, self._target, self._origin.series):
                 raise BackupError(f"another backup has just begun to write to {self._target.url}")
         except BackupError:
-            await self._withdraw()
+            await self._delete_own_series()
             raise
         self._progress.note_success("start", "watch", "sample", "snapshot", "users")
         if self._origin.parent:
             log.info("continuing after revision %d", self._origin.parent_end.revision)
 
-    async def _withdraw(self) -> None:
+    async def _delete_own_series(self) -> None:
         series = Series(self._origin.series, self._origin, Head(), ())
         with suppress(TargetError):
             await in_thread(delete_series, self._target, series)
@@ -171,7 +174,8 @@ class SeriesWriter:
             try:
                 await work()
             except Exception as error:
-                if not self._has_ended:  # the end cancels a snapshot
+                # Ignore errors after the end, because ending makes a snapshot's download fail.
+                if not self._has_ended:
                     self._fatal = error
                     self._recording.end(str(error))
 
@@ -184,7 +188,7 @@ class SeriesWriter:
     async def _wait(self, condition: Callable[[], object], seconds: float = math.inf) -> bool:
         return await wait_until(condition, seconds, self._policy.poll_seconds)
 
-    async def _now(self) -> Point:
+    async def _read_current_point(self) -> Point:
         return Point.at(await in_thread(self._source.revision), self._clock.wall())
 
     # The watch
@@ -223,7 +227,7 @@ class SeriesWriter:
 
     # Samples
 
-    async def _samples(self) -> None:
+    async def _sample_regularly(self) -> None:
         while not self._has_ended:
             await asyncio.sleep(self._policy.upload_seconds / 2)
             with self._progress.retried("sample", self._recording.ended):
@@ -237,8 +241,9 @@ class SeriesWriter:
             try:
                 sample = await in_thread(self._source.sample, last.compact_revision)
                 if self._recording.observe(sample) and self._users.is_change(sample.auth):
-                    self._users.note_change(sample.auth, since, await self._now())
-            except Denied as error:  # the watch would go on, and store keys without their users
+                    self._users.note_change(sample.auth, since, await self._read_current_point())
+            # End the series, because the watch would go on storing keys without their users.
+            except Denied as error:
                 if not self._has_ended:
                     self._users.note_denial(since)
                     self._recording.end(failure_text(error))
@@ -257,7 +262,7 @@ class SeriesWriter:
 
     # Snapshots
 
-    async def _snapshots(self) -> None:
+    async def _snapshot_regularly(self) -> None:
         """Store a snapshot when one is due, and in between take one whenever the users change.
         The two have separate retries, so that the users are copied while the target fails."""
         if not (self._progress.has_begun or self._origin.parent):
@@ -287,7 +292,8 @@ class SeriesWriter:
             await asyncio.sleep(max(pause, self._policy.poll_seconds))
 
     async def _snapshot_if_due(self) -> float:
-        """Store a snapshot unless a recent one leads to the present. Return the seconds to wait."""
+        """Store a snapshot, unless the current state can be restored from a recent snapshot. Return
+        the seconds until the next snapshot is due."""
         catalog = await in_thread(read_catalog, self._target)
         self._progress.timelines = len(catalog.candidates)
         series = catalog.series
@@ -304,7 +310,8 @@ class SeriesWriter:
         if period and is_restorable:
             self._progress.snapshot_time = period.snapshots[-1].time
             age_seconds = self._clock.wall() - period.snapshots[-1].time
-            if -2 < age_seconds < self._policy.snapshot_seconds:  # its time is rounded up
+            # The age can be slightly negative, because a snapshot's time is rounded up.
+            if -2 < age_seconds < self._policy.snapshot_seconds:
                 return self._policy.snapshot_seconds - age_seconds
         own_series = series.get(self._origin.series)
         index = 0
@@ -350,7 +357,8 @@ class SeriesWriter:
         return False
 
     async def _store_snapshot(self, snapshot: StoredSnapshot, file: BinaryIO) -> None:
-        """Store a snapshot after the changes that lead to it, so that no kill leaves a gap."""
+        """Store a snapshot. If an earlier snapshot exists, first wait until the changes between the
+        two are stored, so that a crash can't leave a gap."""
 
         def is_reached() -> bool:
             return self._head.revision >= snapshot.revision and self._head.time >= snapshot.time
@@ -394,7 +402,9 @@ class SeriesWriter:
             await self._wait(lambda: not self._users.needs_snapshot or self._has_ended, seconds)
             last = await self._sample()
         if not self._users.has_copy:
-            log.warning("the backup ends before a snapshot has the current users and passwords")
+            log.warning(
+                "the backup is stopping before it has copied the current users and passwords"
+            )
 
         def may_upload() -> bool:
             return recording.received >= last or self._has_ended or not recording.has_room()
@@ -411,15 +421,17 @@ class SeriesWriter:
             await self._upload()
         stored = recording.head().revision
         if stored < last:
-            log.warning("the backup ends at revision %d, but the cluster has %d", stored, last)
+            log.warning(
+                "the backup ends at revision %d, but the cluster is at revision %d", stored, last
+            )
         if not (self._has_snapshot or self._origin.parent):
             log.warning("the backup is stopped before its first snapshot is stored")
         stopped = replace(self._head, is_stopped=True)
         await in_thread(format.write_head, self._target, self._origin, stopped)
 
     async def _upload(self) -> None:
-        """Store the revisions received so far. A failed batch is repeated with the same revisions,
-        because its upload may still succeed."""
+        """Store the revisions received so far. A failed batch is retried with exactly the same
+        revisions, because the target may still complete the failed request."""
         recording = self._recording
         if await in_thread(_is_replaced, self._target, self._origin.series):
             recording.end("another backup has begun to write to the target")
@@ -464,7 +476,8 @@ class SeriesWriter:
                 self._users.mark_stored()
 
     async def _write_head(self) -> None:
-        head = self._recording.head()  # first, so that it is no newer than the users
+        # Take the head first, so that it never covers a change of users that isn't stored yet.
+        head = self._recording.head()
         await self._store_users()
         while self._unstored_compactions:
             await in_thread(format.write_compaction, self._target, self._unstored_compactions[0])
@@ -522,7 +535,7 @@ def _download(
 
 
 def _add_ttls(target: Target, file: ChangesFile, ttls: list[leases.Ttls]) -> None:
-    """Store changes again, with the TTLs that were read too late for them."""
+    """Store a file of changes again, with the lease TTLs that were read after its first upload."""
     with suppress(Damaged):  # the file has expired
         changes = format.read_changes(target, file)
         changes = replace(changes, ttl_seconds=leases.known([{**changes.ttl_seconds}, *ttls]))

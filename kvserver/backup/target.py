@@ -91,7 +91,7 @@ class Directory:
         """The root at the time of the last write, and the file that was written."""
 
     def list(self, folder: str, after: str = "") -> Iterator[tuple[str, int]]:
-        with self._explained("read"), suppress(FileNotFoundError):
+        with self._converting_errors("read"), suppress(FileNotFoundError):
             names = (f"{folder}/{name}" for name in os.listdir(self._root / folder))
             for name in sorted(name for name in names if name > after):
                 with suppress(FileNotFoundError):  # renamed or deleted meanwhile
@@ -101,7 +101,7 @@ class Directory:
         file.writelines(self.chunks(name))
 
     def chunks(self, name: str) -> Iterator[bytes]:
-        with self._explained("read"):
+        with self._converting_errors("read"):
             try:
                 with (self._root / name).open("rb") as stored:
                     while chunk := stored.read(1 << 20):
@@ -111,7 +111,7 @@ class Directory:
 
     def write(self, name: str, file: BinaryIO) -> None:
         path = self._root / name
-        with self._explained("write to"):
+        with self._converting_errors("write to"):
             self._make_directory(path.parent)
             root = self._root.stat()
             self._check_root()
@@ -119,7 +119,7 @@ class Directory:
             descriptor, partial = tempfile.mkstemp(prefix=prefix, dir=path.parent)
             try:
                 with os.fdopen(descriptor, "wb") as stored:
-                    self._hand_over(descriptor, path.parent)
+                    self._give_to_folder_owner(descriptor, path.parent)
                     shutil.copyfileobj(file, stored)
                     stored.flush()
                     system.sync(descriptor)
@@ -137,7 +137,7 @@ class Directory:
             if self._root in path.parents:
                 descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
                 try:
-                    self._hand_over(descriptor, path.parent)
+                    self._give_to_folder_owner(descriptor, path.parent)
                 except BaseException:
                     path.rmdir()
                     raise
@@ -145,7 +145,7 @@ class Directory:
                     os.close(descriptor)
             _sync(path.parent)
 
-    def _hand_over(self, descriptor: int, folder: Path) -> None:
+    def _give_to_folder_owner(self, descriptor: int, folder: Path) -> None:
         """Make the folder's owner the owner of a new file. Otherwise that user couldn't read a file
         that root has written."""
         owner = folder.stat()
@@ -165,19 +165,20 @@ class Directory:
             is_same = self._root.exists() and os.path.samestat(root, self._root.stat())
             if not (is_same or file.exists()):
                 raise TargetError(
-                    f"{self.url} was unmounted, moved or deleted: put it back, or start again"
+                    f"{self.url} was unmounted, moved or deleted: "
+                    f"put it back, or restart the backup"
                 )
 
     def delete(self, name: str) -> None:
         path = self._root / name
-        with self._explained("delete from"):
+        with self._converting_errors("delete from"):
             path.unlink(missing_ok=True)
         if path.parent.parent != self._root:
             with suppress(OSError):  # it isn't empty
                 path.parent.rmdir()
 
     @contextmanager
-    def _explained(self, action: str) -> Iterator[None]:
+    def _converting_errors(self, action: str) -> Iterator[None]:
         try:
             self._check_root()
             yield

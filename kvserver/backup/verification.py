@@ -32,11 +32,11 @@ def verify(moment: Moment) -> Restored:
         restored = _restore(replace(moment, may_fall_back=False))
     except Damaged as damage:
         _restore(moment)  # if a restore fails too, report its error
-        raise _with_fallback(damage) from None
+        raise _recoverable_damage(damage) from None
     for series in moment.period.series:
         for snapshot in series.truncated:
             if snapshot > moment.snapshot and snapshot.revision <= moment.revision:
-                raise _with_fallback(_wrong_size(moment.target, snapshot))
+                raise _recoverable_damage(_wrong_size(moment.target, snapshot))
     return restored
 
 
@@ -52,7 +52,7 @@ def _wrong_size(target: Target, snapshot: format.StoredSnapshot) -> Damaged:
     return Damaged(f"{snapshot.name} in {target.url} is damaged: its size is wrong")
 
 
-def _with_fallback(damage: Damaged) -> Damaged:
+def _recoverable_damage(damage: Damaged) -> Damaged:
     return Damaged(
         f"{damage}. A restore still works, from an older snapshot. Check the storage, and delete "
         "the damaged file"
@@ -109,15 +109,15 @@ def _problems(period: Period) -> Iterator[str]:
         next_revision = later.revision if later else period.last_revision
         end = min(next_revision, period.series[-1].head.revision)
         try:
-            keys = _keys(period.at_revision(max(end, snapshot.revision), snapshot))
+            keys = _digest_of_keys(period.at_revision(max(end, snapshot.revision), snapshot))
             is_comparable = later is not None and snapshot.revision <= end == later.revision
-            if later and is_comparable and keys != _keys(period.at_revision(end, later)):
+            if later and is_comparable and keys != _digest_of_keys(period.at_revision(end, later)):
                 yield f"the changes after {snapshot.name} don't lead to the keys of {later.name}"
         except Damaged as error:
             yield str(error)
 
 
-def _keys(moment: Moment) -> bytes:
+def _digest_of_keys(moment: Moment) -> bytes:
     """Return a digest of the records of all keys at a moment."""
     total = hashlib.sha256()
     with key_table() as digests:

@@ -135,7 +135,7 @@ def test_download_writes_a_private_snapshot_file(client: Client, tmp_path: Path)
     [
         ("backup list none", "there is no backup in none"),
         ("backup verify none", "there is no backup in none"),
-        ("backup delete backup 1", "timeline 1 is the only one"),
+        ("backup delete backup 1", "timeline 1: it is the only timeline"),
         ("backup run ftp://host", "a backup URL must be a directory or s3://"),
         ("backup run file", "can't read file: not a directory"),
         ("backup run new --snapshot-every=0", "--snapshot-every must be at least 1s"),

@@ -374,7 +374,7 @@ def test_last_state_of_an_ended_timeline_is_deleted_only_by_name(target: Target,
         delete_timeline(target, 4, T + 410)
     for timeline in (4, 1):
         delete_timeline(target, timeline, T + 500)
-    with pytest.raises(NotRestorable, match="timeline 3 is the only one"):
+    with pytest.raises(NotRestorable, match="timeline 3: it is the only timeline"):
         delete_timeline(target, 3, T + 500)
     assert len(files_in(Path(target.url))) == 3 and value(target) == "new3"
 
