@@ -41,7 +41,8 @@ DOWNLOAD_SECONDS = 86400.0
 STALL_SECONDS = 300.0
 """The longest wait for a chunk of a snapshot. A member whose disk hangs still answers pings."""
 PREPARED_BYTES_PER_SECOND_MIN = 1_000_000
-"""Keydeck reads its whole database before the first chunk, which therefore gets more time."""
+"""The slowest expected rate at which a member prepares a snapshot. It extends the timeout of the
+first chunk, because Keydeck first reads its whole database."""
 HASH_SECONDS = 120.0
 
 
@@ -76,8 +77,8 @@ class Source:
         return self._client.with_options(timeout_seconds=HASH_SECONDS).hash_kv(revision)
 
     def check_access(self, sample: Sample) -> None:
-        """Fail without the root role, or if the changes would come through etcd's gRPC proxy, whose
-        keys may differ from those in a snapshot."""
+        """Raise `CallFailed` if the user lacks the root role, or if the endpoint is etcd's gRPC
+        proxy. The proxy is refused because its keys may differ from the keys in a snapshot."""
         refuse_proxy(self._client.transport, FROM_NUL, FROM_NUL)
         if sample.auth.is_enabled:
             self._client.get_user("root")
@@ -87,7 +88,9 @@ class Source:
         sample. Raises `BackupError` during a CORRUPT alarm, so that nothing is stored."""
         try:
             return self._sample(compacted)
-        except CallFailed:  # a restored etcd waits for the Raft index in an old token
+        # Sign in again next time. A restored etcd doesn't answer a call with an old token, because
+        # it waits for the Raft index in that token.
+        except CallFailed:
             self._client.transport.forget_token()
             raise
 
@@ -104,7 +107,9 @@ class Source:
         auth = users.read_version(client)
         status = client.status()  # behind a load balancer, its member may be behind
         if any("CORRUPT" in text for text in status.errors):
-            raise BackupError("the cluster has a CORRUPT alarm, so a member may send wrong data")
+            raise BackupError(
+                "can't back up: the cluster has a CORRUPT alarm, so a member may send wrong data"
+            )
         return Sample(
             cluster_id=header.cluster_id,
             term=header.raft_term,
@@ -134,8 +139,11 @@ class Source:
     def download(
         self, file: BinaryIO, revision_min: int, on_data: Callable[[], None] = lambda: None
     ) -> StoredSnapshot:
-        """Write a snapshot to `file`, and check it. Also raises `BackupError`. `on_data` is called
-        for each chunk, and can cancel the download by raising an error."""
+        """Write a snapshot to `file`, and check it. `on_data` is called for each chunk, and can
+        cancel the download by raising an error.
+
+        Raises `BackupError` if the snapshot is invalid, stalls, or has a revision below
+        `revision_min`."""
         endpoint = self._snapshot_endpoint()
         time = 0.0
         with closing(self._chunks(endpoint)) as chunks:
@@ -146,11 +154,15 @@ class Source:
                 file.write(chunk)
         snapshot = describe(file, time)
         if snapshot.revision < revision_min:
-            raise BackupError(f"the snapshot of {endpoint} is behind the cluster")
+            raise BackupError(
+                f"can't use the snapshot of {endpoint}, because that member is behind the cluster: "
+                f"the snapshot has revision {snapshot.revision}, expected at least {revision_min}"
+            )
         return snapshot
 
     def _snapshot_endpoint(self) -> Endpoint:
-        """Return the client's member, or another one if its last snapshot has stalled."""
+        """Choose the member from which to download a snapshot. This is the client's current member,
+        but if a download from that member has stalled, the other members are preferred."""
         endpoint = self._client.transport.reachable()
         others = tuple(other for other in self._client.config.endpoints if other != endpoint)
         if endpoint != self._stalled:
@@ -159,8 +171,8 @@ class Source:
             return client.transport.reachable()
 
     def _chunks(self, endpoint: Endpoint) -> Generator[bytes, None, None]:
-        """Yield a member's snapshot, from a separate connection: on a slow link, samples would wait
-        behind its data."""
+        """Yield the chunks of a member's snapshot. The download uses a separate connection, so that
+        it doesn't delay the samples on a slow link."""
         preparation_seconds = self._client.status().dbSize / PREPARED_BYTES_PER_SECOND_MIN
         due = self.clock.monotonic() + preparation_seconds
         has_ended = threading.Event()
@@ -183,7 +195,10 @@ class Source:
                 if not has_stalled.is_set():
                     raise
                 self._stalled = endpoint
-                raise BackupError(f"the snapshot of {endpoint} has stalled") from None
+                raise BackupError(
+                    f"the download of the snapshot of {endpoint} has stalled: "
+                    f"no data arrived for {self._stall_seconds:g} s"
+                ) from None
             finally:
                 has_ended.set()
 
@@ -200,7 +215,7 @@ class Watch:
     _stream: WatchStream | None = None
 
     def open(self) -> None:
-        self._stream = WatchStream(self.own_client.transport, fragments=self.fragments)
+        self._stream = WatchStream(self.own_client.transport, fragment_attempt=self.fragments)
         request = rpc_pb2.WatchCreateRequest(
             key=FROM_NUL,
             range_end=FROM_NUL,
@@ -212,7 +227,8 @@ class Watch:
     async def follow(
         self, recording: Recording, on_created: Callable[[], None], last: float
     ) -> None:
-        """Run `follow` in a thread. `on_created` is called on the event loop."""
+        """Pass this watch's revisions to `recording` in a thread, until either of them ends or the
+        revision `last` is reached. `on_created` is called on the event loop."""
         assert self._stream is not None
         notify = partial(asyncio.get_running_loop().call_soon_threadsafe, on_created)
         await in_thread(follow, self._stream, recording, self.clock, notify, last)

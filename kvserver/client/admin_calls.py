@@ -83,12 +83,14 @@ class ClusterCalls(Calls):
         return await self.read(lambda s: s.maintenance.Alarm, request)
 
     async def disarm_alarm(self, member_id: int, alarm: int | str) -> rpc.AlarmResponse:
-        """End a member's alarm, `NOSPACE` or `CORRUPT`. `alarms` is empty if it wasn't active."""
+        """Clear a member's alarm, `NOSPACE` or `CORRUPT`. If the alarm wasn't active, the
+        response's `alarms` is empty."""
         request = rpc.AlarmRequest(action="DEACTIVATE", memberID=member_id, alarm=alarm)  # type: ignore[arg-type]
         return await self.write(lambda s: s.maintenance.Alarm, request)
 
     async def downgrade(self, action: str, version: str = "") -> rpc.DowngradeResponse:
-        """`validate`, `enable` or `cancel` a downgrade of the cluster to `version`, such as 3.6."""
+        """Manage a downgrade of the cluster to `version`, such as 3.6. `action` is `validate`,
+        `enable` or `cancel`."""
         request = rpc.DowngradeRequest(action=action.upper(), version=version)
         return await self.write(lambda s: s.maintenance.Downgrade, request)
 
@@ -111,7 +113,8 @@ class ClusterCalls(Calls):
                 written = file.write(chunk)
                 while isinstance(file, RawIOBase) and written is not None and written < len(chunk):
                     written += file.write(chunk[written:])
-            with suppress(AttributeError, UnsupportedOperation):  # only `close` completes an upload
+            # Some file objects, such as uploads, can't be flushed before they are closed.
+            with suppress(AttributeError, UnsupportedOperation):
                 file.flush()
 
         def cancel(_: object) -> None:
@@ -145,11 +148,11 @@ class AuthCalls(Calls):
 
     async def enable_auth(self) -> rpc.AuthEnableResponse:
         """Turn authentication on. The user `root` must exist and have the role `root`."""
-        return await self._change(lambda s: s.auth.AuthEnable, rpc.AuthEnableRequest())
+        return await self._change_auth(lambda s: s.auth.AuthEnable, rpc.AuthEnableRequest())
 
     async def disable_auth(self) -> rpc.AuthDisableResponse:
         """Turn authentication off. Users and roles remain."""
-        return await self._change(lambda s: s.auth.AuthDisable, rpc.AuthDisableRequest())
+        return await self._change_auth(lambda s: s.auth.AuthDisable, rpc.AuthDisableRequest())
 
     async def list_users(self) -> rpc.AuthUserListResponse:
         """List the names of the `users`."""
@@ -164,43 +167,47 @@ class AuthCalls(Calls):
         certificate."""
         options = auth_pb2.UserAddOptions(no_password=password is None)
         request = rpc.AuthUserAddRequest(name=name, password=password or "", options=options)
-        return await self._change(lambda s: s.auth.UserAdd, request)
+        return await self._change_auth(lambda s: s.auth.UserAdd, request)
 
     async def delete_user(self, name: str) -> rpc.AuthUserDeleteResponse:
         """Delete a user."""
-        return await self._change(lambda s: s.auth.UserDelete, rpc.AuthUserDeleteRequest(name=name))
+        return await self._change_auth(
+            lambda s: s.auth.UserDelete, rpc.AuthUserDeleteRequest(name=name)
+        )
 
     async def change_password(self, name: str, password: str) -> rpc.AuthUserChangePasswordResponse:
         """Change a user's password. Clients that use the old password then fail, including this
         client."""
         request = rpc.AuthUserChangePasswordRequest(name=name, password=password)
-        return await self._change(lambda s: s.auth.UserChangePassword, request)
+        return await self._change_auth(lambda s: s.auth.UserChangePassword, request)
 
     async def grant_role(self, user: str, role: str) -> rpc.AuthUserGrantRoleResponse:
         """Give a user a role."""
         request = rpc.AuthUserGrantRoleRequest(user=user, role=role)
-        return await self._change(lambda s: s.auth.UserGrantRole, request)
+        return await self._change_auth(lambda s: s.auth.UserGrantRole, request)
 
     async def revoke_role(self, user: str, role: str) -> rpc.AuthUserRevokeRoleResponse:
         """Take a role from a user."""
         request = rpc.AuthUserRevokeRoleRequest(name=user, role=role)
-        return await self._change(lambda s: s.auth.UserRevokeRole, request)
+        return await self._change_auth(lambda s: s.auth.UserRevokeRole, request)
 
     async def list_roles(self) -> rpc.AuthRoleListResponse:
         """List the names of the `roles`."""
         return await self.read(lambda s: s.auth.RoleList, rpc.AuthRoleListRequest())
 
     async def get_role(self, name: str) -> rpc.AuthRoleGetResponse:
-        """Read a role's permissions, `perm`."""
+        """Read a role's permissions. They are in the response's field `perm`."""
         return await self.read(lambda s: s.auth.RoleGet, rpc.AuthRoleGetRequest(role=name))
 
     async def add_role(self, name: str) -> rpc.AuthRoleAddResponse:
         """Add a role without permissions."""
-        return await self._change(lambda s: s.auth.RoleAdd, rpc.AuthRoleAddRequest(name=name))
+        return await self._change_auth(lambda s: s.auth.RoleAdd, rpc.AuthRoleAddRequest(name=name))
 
     async def delete_role(self, name: str) -> rpc.AuthRoleDeleteResponse:
         """Delete a role and take it from its users."""
-        return await self._change(lambda s: s.auth.RoleDelete, rpc.AuthRoleDeleteRequest(role=name))
+        return await self._change_auth(
+            lambda s: s.auth.RoleDelete, rpc.AuthRoleDeleteRequest(role=name)
+        )
 
     async def grant_permission(
         self,
@@ -215,7 +222,7 @@ class AuthCalls(Calls):
         start, range_end = bounds(key, end, prefix)
         permission = auth_pb2.Permission(permType=access.upper(), key=start, range_end=range_end)
         request = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
-        return await self._change(lambda s: s.auth.RoleGrantPermission, request)
+        return await self._change_auth(lambda s: s.auth.RoleGrantPermission, request)
 
     async def revoke_permission(
         self, role: str, key: Text, end: Text = b"", *, prefix: bool = False
@@ -223,9 +230,9 @@ class AuthCalls(Calls):
         """Revoke a role's permission. The keys must be exactly those for which it was granted."""
         start, range_end = bounds(key, end, prefix)
         request = rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=range_end)
-        return await self._change(lambda s: s.auth.RoleRevokePermission, request)
+        return await self._change_auth(lambda s: s.auth.RoleRevokePermission, request)
 
-    async def _change(self, method: MethodSelector, request: Any) -> Any:
+    async def _change_auth(self, method: MethodSelector, request: Any) -> Any:
         try:
             return await self.write(method, request)
         finally:

@@ -46,11 +46,13 @@ class Channels:
         self.endpoint = config.endpoints[0]
         """The current member."""
         self.moves = 0
+        """How often the client has moved to another member or has reconnected."""
         self.is_closed = False
         self.opened: set[Stubs] = set()
         self._is_usable = is_usable
         self._routes: dict[tuple[Route, Loop], Stubs] = {}
-        self._lock = threading.RLock()  # a finalizer may run while it is held
+        # The lock is reentrant, because a finalizer may use it in a thread that already holds it.
+        self._lock = threading.RLock()
 
     def require_open(self) -> None:
         """Raise `CallFailed` if the client is closed, and RuntimeError after an unsafe fork."""

@@ -104,7 +104,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
                 yield leaders.current
 
 
-def _call(
+def _blocking(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Client, P], T]:
     """Make a method of `Client` from one of `AsyncClient`, with its documentation."""
@@ -244,57 +244,57 @@ class Client:
             while run(leaders.advance()):
                 yield leaders.current
 
-    leader = _call(AsyncClient.leader)
+    leader = _blocking(AsyncClient.leader)
 
     # Keys and transactions
-    get = _call(AsyncClient.get)
-    range = _call(AsyncClient.range)
-    revision = _call(AsyncClient.revision)
-    put = _call(AsyncClient.put)
-    delete = _call(AsyncClient.delete)
-    txn = _call(AsyncClient.txn)
-    compact = _call(AsyncClient.compact)
+    get = _blocking(AsyncClient.get)
+    range = _blocking(AsyncClient.range)
+    revision = _blocking(AsyncClient.revision)
+    put = _blocking(AsyncClient.put)
+    delete = _blocking(AsyncClient.delete)
+    txn = _blocking(AsyncClient.txn)
+    compact = _blocking(AsyncClient.compact)
 
     # Leases
-    grant_lease = _call(AsyncClient.grant_lease)
-    renew_lease = _call(AsyncClient.renew_lease)
-    revoke_lease = _call(AsyncClient.revoke_lease)
-    get_lease = _call(AsyncClient.get_lease)
-    list_leases = _call(AsyncClient.list_leases)
+    grant_lease = _blocking(AsyncClient.grant_lease)
+    renew_lease = _blocking(AsyncClient.renew_lease)
+    revoke_lease = _blocking(AsyncClient.revoke_lease)
+    get_lease = _blocking(AsyncClient.get_lease)
+    list_leases = _blocking(AsyncClient.list_leases)
 
     # Members and maintenance
-    list_members = _call(AsyncClient.list_members)
-    add_member = _call(AsyncClient.add_member)
-    promote_member = _call(AsyncClient.promote_member)
-    update_member = _call(AsyncClient.update_member)
-    remove_member = _call(AsyncClient.remove_member)
-    move_leader = _call(AsyncClient.move_leader)
-    status = _call(AsyncClient.status)
-    hash_kv = _call(AsyncClient.hash_kv)
-    defragment = _call(AsyncClient.defragment)
-    list_alarms = _call(AsyncClient.list_alarms)
-    disarm_alarm = _call(AsyncClient.disarm_alarm)
-    downgrade = _call(AsyncClient.downgrade)
-    snapshot = _call(AsyncClient.snapshot)
+    list_members = _blocking(AsyncClient.list_members)
+    add_member = _blocking(AsyncClient.add_member)
+    promote_member = _blocking(AsyncClient.promote_member)
+    update_member = _blocking(AsyncClient.update_member)
+    remove_member = _blocking(AsyncClient.remove_member)
+    move_leader = _blocking(AsyncClient.move_leader)
+    status = _blocking(AsyncClient.status)
+    hash_kv = _blocking(AsyncClient.hash_kv)
+    defragment = _blocking(AsyncClient.defragment)
+    list_alarms = _blocking(AsyncClient.list_alarms)
+    disarm_alarm = _blocking(AsyncClient.disarm_alarm)
+    downgrade = _blocking(AsyncClient.downgrade)
+    snapshot = _blocking(AsyncClient.snapshot)
 
     # Users and roles
-    auth_status = _call(AsyncClient.auth_status)
-    enable_auth = _call(AsyncClient.enable_auth)
-    disable_auth = _call(AsyncClient.disable_auth)
-    list_users = _call(AsyncClient.list_users)
-    get_user = _call(AsyncClient.get_user)
-    add_user = _call(AsyncClient.add_user)
-    delete_user = _call(AsyncClient.delete_user)
-    change_password = _call(AsyncClient.change_password)
-    grant_role = _call(AsyncClient.grant_role)
-    revoke_role = _call(AsyncClient.revoke_role)
-    list_roles = _call(AsyncClient.list_roles)
-    get_role = _call(AsyncClient.get_role)
-    add_role = _call(AsyncClient.add_role)
-    delete_role = _call(AsyncClient.delete_role)
-    grant_permission = _call(AsyncClient.grant_permission)
-    revoke_permission = _call(AsyncClient.revoke_permission)
+    auth_status = _blocking(AsyncClient.auth_status)
+    enable_auth = _blocking(AsyncClient.enable_auth)
+    disable_auth = _blocking(AsyncClient.disable_auth)
+    list_users = _blocking(AsyncClient.list_users)
+    get_user = _blocking(AsyncClient.get_user)
+    add_user = _blocking(AsyncClient.add_user)
+    delete_user = _blocking(AsyncClient.delete_user)
+    change_password = _blocking(AsyncClient.change_password)
+    grant_role = _blocking(AsyncClient.grant_role)
+    revoke_role = _blocking(AsyncClient.revoke_role)
+    list_roles = _blocking(AsyncClient.list_roles)
+    get_role = _blocking(AsyncClient.get_role)
+    add_role = _blocking(AsyncClient.add_role)
+    delete_role = _blocking(AsyncClient.delete_role)
+    grant_permission = _blocking(AsyncClient.grant_permission)
+    revoke_permission = _blocking(AsyncClient.revoke_permission)
 
     # Other requests
-    read = _call(AsyncClient.read)
-    write = _call(AsyncClient.write)
+    read = _blocking(AsyncClient.read)
+    write = _blocking(AsyncClient.write)

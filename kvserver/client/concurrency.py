@@ -2,7 +2,10 @@
 
 Every client that wants the lock `name` creates the key `name/<lease>`. The oldest key holds the
 lock; the others wait until all older keys are deleted (spec/concurrency.md). Each of these requests
-is safe to repeat. The waiters of one client share their keys (`_Waiters`).
+is safe to repeat.
+
+A *place* is such a key with its lease. The waiters of one client share their places (`_Waiters`).
+A *use* is one acquisition of a lease or lock, by `acquire` or by a `with` block.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ T = TypeVar("T")
 
 GIVE_UP_SECONDS = 0.5
 """How long a call that has timed out or was cancelled still waits for its lease's revocation."""
-BEGINNINGS_MAX = 32
+STARTING_SESSIONS_MAX = 32
 """How many tasks at a time get a lease and join a lock's queue. In a larger burst, the requests
 would time out, and the first leases would need renewals before their keys exist."""
 RECHECK_SECONDS = 30.0
@@ -65,12 +68,13 @@ RUNS_LATER = (
     "can't decorate a coroutine or generator, because it would run after the release: "
     "use `with` inside the function"
 )
-GENERATOR_BLOCKS = "_GeneratorContextManager", "_AsyncGeneratorContextManager"
+CONTEXT_MANAGER_CLASSES = "_GeneratorContextManager", "_AsyncGeneratorContextManager"
 """The classes that functions with `contextmanager` or `asynccontextmanager` return."""
 
 _entered = ContextVar[tuple["_Use", ...]]("entered", default=())
-"""The `with` blocks of the current context. A pool's thread can serve another request while a
-generator's block is open."""
+"""The `with` blocks that were entered in the current context. The thread alone doesn't identify a
+block's owner, because a pool's thread can serve another request while a generator is suspended
+inside the block."""
 
 
 class _Use:
@@ -97,7 +101,7 @@ class _Use:
             following.turn.put(True)
 
 
-class _Crowded(set["_Waiters"]):
+class _ContendedLocks(set["_Waiters"]):
     """The locks for which several threads or tasks of a client wait."""
 
     def __init__(self, _: Transport) -> None:
@@ -116,15 +120,17 @@ class _Waiters:
     pass to a waiter that has just timed out."""
 
     def __init__(self, transport: Transport) -> None:
-        self._crowded = transport.shared(_Crowded)
+        self._contended = transport.shared(_ContendedLocks)
         self.queue: list[_Use] = []
         self.answered_at = -math.inf
         """When the cluster last answered a check for a waiter without a place."""
         self.unchecked_since = math.inf
-        """When the first waiter left after the last check of the queue."""
+        """The earliest time at which a waiter at the front has left since the lock's queue was last
+        read; infinity if none has left."""
         self._places: list[Session] = []
         self._adding: set[_Use] = set()
-        self._lock = threading.RLock()  # a finalizer may run while it is held
+        # The lock is reentrant, because a finalizer may use it in a thread that already holds it.
+        self._lock = threading.RLock()
 
     @property
     def places(self) -> list[Session]:
@@ -137,25 +143,26 @@ class _Waiters:
             use.waiters = self
             self.queue.append(use)
             if len(self.queue) > 1:
-                self._crowded.add(self)
+                self._contended.add(self)
 
     def reserve(self, use: _Use) -> bool:
-        """Return whether the client needs another place. If so, `use` must `add` it."""
+        """Reserve a new place if the client needs one, and return whether it was reserved. The
+        caller must then create the place and pass it to `add`."""
         with self._lock:
-            if has_room := self._has_room():
+            if needs_place := self._needs_place():
                 self._adding.add(use)
                 self._ask_for_place()
-            return has_room
+            return needs_place
 
-    def _has_room(self) -> bool:
-        contended_locks = max(len(self._crowded), 1)
+    def _needs_place(self) -> bool:
+        contended_locks = max(len(self._contended), 1)
         share = max(CLIENT_PLACES // contended_locks, 1)
         place_count = len(self.places) + len(self._adding)
         return place_count < min(len(self.queue), PLACES_MAX, share)
 
     def _ask_for_place(self) -> None:
         """If a place is missing, wake the newest idle waiter, which has the most time left."""
-        if self._has_room():
+        if self._needs_place():
             idle = [use for use in self.queue[-PLACES_MAX:] if use not in self._adding]
             if idle:
                 idle[-1].turn.put(True)
@@ -181,7 +188,8 @@ class _Waiters:
             return True
 
     def leave(self, use: _Use) -> list[Session]:
-        """End the wait, and return the places that are given up."""
+        """Remove `use` from the waiters. Give up the places that are no longer needed, and return
+        them."""
         with self._lock:
             self._adding.discard(use)
             is_stuck = False
@@ -191,7 +199,7 @@ class _Waiters:
                 is_stuck = now - self.unchecked_since > UNCHECKED_SECONDS_MAX
             use.leave(self.queue)
             if len(self.queue) <= 1:
-                self._crowded.discard(self)
+                self._contended.discard(self)
             kept = 0 if is_stuck else len(self.queue)
             ended = self._give_up(self.places[kept:])
             if not self._places:
@@ -215,7 +223,9 @@ class _Holder:
 
     def __init__(self, client: KeyCalls, ttl_seconds: int, timeout_seconds: float | None) -> None:
         if not isinstance(ttl_seconds, int) or ttl_seconds < 1:
-            raise ValueError("ttl_seconds must be a whole number of at least 1")
+            raise ValueError(
+                f"ttl_seconds must be a whole number of at least 1, not {ttl_seconds!r}"
+            )
         self._client = client
         self._ttl_seconds = ttl_seconds
         self._timeout = timeout_seconds
@@ -226,8 +236,9 @@ class _Holder:
         self._process = os.getpid()
         self._acquired: list[_Use] = []
         """The result of `acquire`, until a `release` takes it."""
-        self._block: object = None
-        """The thread or task whose `with` block holds this. It only serves to report a deadlock."""
+        self._block_owner: object = None
+        """The thread or task whose `with` block holds the lease or lock. It is used to detect a
+        deadlock."""
         self._uses: list[_Use] = []
         """The current use, and the blocks that wait for its end. Only one use is current, so
         that a holder that has lost the lock never sees the `guard` of its successor."""
@@ -298,7 +309,7 @@ class _Holder:
             raise
         finally:
             if session and is_block:
-                self._block = _caller()
+                self._block_owner = _caller()
                 self._last = session
             elif session:
                 self._last = session
@@ -307,7 +318,8 @@ class _Holder:
                 await self._end(use, seconds)
 
     def _check_sharing(self, use: _Use, is_block: bool, deadline: float) -> None:
-        """Raise RuntimeError if this object can't be acquired now, or if waiting would deadlock."""
+        """Raise RuntimeError if this object can't be acquired now, or if waiting would deadlock.
+        Unless `is_block` is set, this also appends `use` to `_uses`."""
         if is_block:
             is_in_use = bool(self._acquired)
         else:
@@ -319,18 +331,20 @@ class _Holder:
                 "use a separate object for each `acquire`, or share it only in `with` blocks"
             )
         is_own = self._current in _entered.get() or running_loop()
-        if self._block is _caller() and is_own and deadline == math.inf:
+        if self._block_owner is _caller() and is_own and deadline == math.inf:
             raise RuntimeError("this lock or lease is already held, and isn't reentrant")
 
     async def _obtain_shared(self, use: _Use, deadline: float) -> Session | None:
-        """Like `_obtain`, for a block, which must also become the current use."""
+        """Obtain a session for a `with` block, after the earlier blocks of this object have ended.
+        Return None at the deadline."""
         self._uses.append(use)
         if not await use.wait_in(self._uses, deadline):
             return None
         return await self._obtain(use, deadline)
 
     async def _obtain(self, use: _Use, deadline: float) -> Session | None:
-        """Return the session that the use holds, or None at the deadline."""
+        """Wait until `use` holds the lease or lock, and return its session; None at the
+        deadline."""
         session, _ = await self._new_session(use, deadline)
         return session
 
@@ -350,7 +364,7 @@ class _Holder:
         while True:
             session = use.session = Session(self._client, self._ttl_seconds)
             response = await semaphores.run(
-                name, BEGINNINGS_MAX, begin, max(answer_by, queued_until)
+                name, STARTING_SESSIONS_MAX, begin, max(answer_by, queued_until)
             )
             if not session.is_lost:
                 return session, response
@@ -359,12 +373,14 @@ class _Holder:
     async def _pause_after_loss(self, session: Session, answer_by: float) -> None:
         session.abandon()
         if monotonic() + RETRY_SECONDS >= answer_by:
-            raise self._client.transport.unavailable("the lease has ended too early")
+            raise self._client.transport.unavailable(
+                "the new lease expired or was revoked before it could be used"
+            )
         await sleep(RETRY_SECONDS)
 
     async def _begin(self, session: Session, answer_by: float) -> Any:
-        """Make the requests that don't wait for other holders. Raises `Unavailable` if one has no
-        response at `answer_by`."""
+        """Grant the session's lease. Locks override this to also create their key. Raises
+        `Unavailable` if the cluster hasn't responded at the time `answer_by`."""
         await session.grant(answer_by)
 
     async def _release(self) -> bool:
@@ -377,8 +393,9 @@ class _Holder:
         return await self._check_and_end(use, self._client._seconds) is None
 
     async def _check_and_end(self, use: _Use, seconds: float) -> str | None:
-        """End a use within about `seconds`. Return None if it was held until now, and
-        otherwise the end of a sentence that describes the loss."""
+        """Check that `use` still holds its lease or lock, and release it, within about `seconds`.
+        Return None if it was held until now. Otherwise return a text for the error message, such as
+        `LOST`."""
         session = use.session
         assert session
         deadline = deadline_in(seconds)
@@ -393,7 +410,8 @@ class _Holder:
         return LOST if session.was_lease_missing else loss
 
     async def _end(self, use: _Use, seconds: float) -> None:
-        """End a use at any stage. Safe to repeat."""
+        """End `use`, whether it is still waiting or already holding, and wait up to `seconds` for
+        the revocation of its lease. Calling this again is harmless."""
         with suppress(ValueError):
             self._acquired.remove(use)
         try:
@@ -405,7 +423,7 @@ class _Holder:
                 await place.revoked.wait(until)
         finally:
             if self._current is use:
-                self._block = None
+                self._block_owner = None
             use.leave(self._uses)
         use.is_over = True
 
@@ -415,7 +433,9 @@ class _Holder:
         return self
 
     async def _exit(self, error: BaseException | None) -> None:
-        if self._block is None:  # a child process has used the object inside its parent's block
+        # There is nothing to release if a child process has used this object inside its parent's
+        # block.
+        if self._block_owner is None:
             return
         use = self._uses[0]
         if isinstance(error, SystemExit) and not error.code:
@@ -490,7 +510,7 @@ class Lease(_Holder):
             # Another decorator may have hidden the function's kind.
             if inspect.iscoroutine(result) or (inspect.isgenerator(result) and wraps_generator):
                 result.close()
-            elif type(result).__name__ not in GENERATOR_BLOCKS:
+            elif type(result).__name__ not in CONTEXT_MANAGER_CLASSES:
                 return result
             raise TypeError(RUNS_LATER)
 
@@ -609,7 +629,9 @@ class _Queued(_Holder):
                 return place
             if len(keys) > 1:
                 predecessor = keys[1]
-                if not await self._wait_for(place, predecessor.key, response.header, deadline):
+                if not await self._wait_for_deletion(
+                    place, predecessor.key, response.header, deadline
+                ):
                     return None
             if not keys or place.is_lost:
                 place.abandon()
@@ -635,8 +657,10 @@ class _Queued(_Holder):
         return self._client.transport.shared(_Waiters, name)
 
     async def _check_cluster(self, deadline: float) -> None:
-        """Raise `Unavailable` during an outage. A waiter without a place sends no other request, so
-        it would report that the lock is held."""
+        """Raise `Unavailable` if the cluster doesn't respond.
+
+        A waiter without a place sends no other request. Without this check, it would report during
+        an outage that another client holds the lock."""
         if deadline == math.inf:
             return
         transport = self._client.transport
@@ -657,7 +681,7 @@ class _Queued(_Holder):
         put = Put(key, self._value, session.id)
         is_absent = Compare(key, "create", "=", 0)
         join = txn_request(Txn(guards=(is_absent,), then=(put, Get(key)), otherwise=(Get(key),)))
-        join.success.add(request_range=self._newest())
+        join.success.add(request_range=self._newest_keys_request())
         try:
             response = await repeat(self._client, lambda c: c.write(_txn, join), answer_by)
         except CallFailed as failure:
@@ -673,8 +697,9 @@ class _Queued(_Holder):
     async def _check(self, place: Session, answer_by: float) -> Any:
         """Read the lock's queue up to `place`.
 
-        If the previous read was interrupted, this one runs in a thread, and the next waiter can use
-        its response. On a slow link, every waiter may be cancelled before a response arrives."""
+        On a slow link, every waiter may be cancelled before its response arrives. So after an
+        interrupted read, the next read runs in a separate thread. It survives a cancellation, and
+        the next waiter can use its response."""
         if place.is_being_checked and not place.check:
             until = deadline_in(ATTEMPT_SECONDS)
             place.check = in_thread(lambda: run(self._read_queue(place, until)))
@@ -692,10 +717,10 @@ class _Queued(_Holder):
 
     async def _read_queue(self, place: Session, answer_by: float) -> Any:
         check = txn_request(Txn((place.guard,)))
-        check.success.add(request_range=self._newest(place.revision))
+        check.success.add(request_range=self._newest_keys_request(place.revision))
         return await repeat(self._client, lambda c: c.read(_txn, check), answer_by)
 
-    def _newest(self, revision_max: int = 0) -> rpc.RangeRequest:
+    def _newest_keys_request(self, revision_max: int = 0) -> rpc.RangeRequest:
         """The request for the newest two keys of the queue: a waiter and its predecessor."""
         return rpc.RangeRequest(
             key=self._prefix,
@@ -706,10 +731,11 @@ class _Queued(_Holder):
             limit=2,
         )
 
-    async def _wait_for(
+    async def _wait_for_deletion(
         self, session: Session, key: bytes, header: rpc.ResponseHeader, deadline: float
     ) -> bool:
-        """Wait until `key` or the lease may have ended. Return False at the deadline."""
+        """Wait until the queue should be read again, because `key` may have been deleted or
+        `session` may have ended. Return False at the deadline."""
         if monotonic() >= deadline:
             return False
         with closing(session.watch_deletion(key, header.revision, session.wakeups.put)):
@@ -752,7 +778,7 @@ class Election(Lock):
     """A `Lock` whose holder, the leader, publishes a value for `leader` and `observe`."""
 
     def proclaim(self, value: Text) -> None:
-        """Change the published value. Raises `LockLost` if this no longer leads."""
+        """Change the published value. Raises `LockLost` if the leadership was lost."""
         run(self._proclaim(value))
 
 
@@ -760,7 +786,7 @@ class AsyncElection(AsyncLock):
     """An `Election` for `async with` and for coroutine functions."""
 
     async def proclaim(self, value: Text) -> None:
-        """Change the published value. Raises `LockLost` if this no longer leads."""
+        """Change the published value. Raises `LockLost` if the leadership was lost."""
         await self._proclaim(value)
 
 

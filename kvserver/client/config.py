@@ -126,13 +126,15 @@ class ClientConfig:
     def __post_init__(self) -> None:
         if not self.endpoints:
             raise ValueError("a cluster needs at least one endpoint")
-        if bool(self.tls_certificate) != bool(self.tls_key):  # gRPC would abort the process
+        # Check this here, because gRPC aborts the process if only one of the two is given.
+        if bool(self.tls_certificate) != bool(self.tls_key):
             raise ValueError("the client certificate and its key must be given together")
         has_tls = any(endpoint.is_tls for endpoint in self.endpoints)
         if has_tls and self.tls_ca is None:
             object.__setattr__(self, "tls_ca", _system_certificates())
         if has_tls and self.tls_ca == b"":
-            raise ValueError("the CA file is empty")  # gRPC would trust its bundled authorities
+            # Reject an empty CA file, because gRPC would silently trust its bundled authorities.
+            raise ValueError("the CA file is empty")
 
     @classmethod
     def of(
@@ -168,7 +170,8 @@ class ClientConfig:
         )
 
     def renewed(self) -> ClientConfig:
-        """Return these settings with the current content of `tls_files`, unless that is invalid."""
+        """Read `tls_files` again, and return settings with their current content. If a file is
+        unreadable or invalid, return the settings unchanged."""
         old = [self.tls_ca, self.tls_certificate, self.tls_key]
         with suppress(OSError, ValueError):
             new = [
@@ -196,7 +199,8 @@ def _parse_endpoints(endpoints: str | Iterable[str], has_tls_options: bool) -> t
         raise ValueError("an endpoint can't contain credentials: use user and password")
     for text in texts:
         if text.startswith(("http://", "https://")):
-            Endpoint.parse(text)  # `of_flag` would ignore a path
+            # Reject a URL with a path, which `of_flag` would silently ignore.
+            Endpoint.parse(text)
     has_https = any(text.startswith("https://") for text in texts)
     prefers_tls = has_https or has_tls_options
     parsed = tuple(Endpoint.of_flag(text, prefers_tls=prefers_tls) for text in texts)
@@ -221,11 +225,15 @@ def _check_values(options: Options) -> None:
         raise ValueError("timeout_seconds must be a positive number, or math.inf for no limit")
     for size in (options.get("receive_bytes_max", 1), options.get("send_bytes_max", 1)):
         if not isinstance(size, int) or not 0 < size < 2**31:
-            raise ValueError("a size limit must be a whole number of bytes below 2 GiB")
+            raise ValueError(
+                "receive_bytes_max and send_bytes_max must be a positive whole number of bytes "
+                f"below 2 GiB, not {size!r}"
+            )
 
 
 def _check_tls_files(*files: str | PathLike[str] | None) -> None:
-    """Raise ValueError for files that gRPC would reject only with a line in its log."""
+    """Raise ValueError if the CA, certificate or key file is invalid. gRPC itself would only log
+    the problem."""
     ca, certificate, key = files
     if bool(certificate) != bool(key):
         raise ValueError("cert_file and key_file must be given together")

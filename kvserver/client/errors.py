@@ -40,7 +40,8 @@ DEFINITE_FAILURES = frozenset({"etcdserver: unhealthy cluster", NOT_FOR_LEARNER}
 """Error messages that prove a write wasn't applied, although their gRPC code is in TRANSIENT_CODES
 (spec/cluster.md §3.6)."""
 RESPONSE_DROPPED = "Received message larger"
-"""gRPC's error for a response above the size limit. Servers write theirs in lower case."""
+"""Part of gRPC's error for a response above the client's size limit. The capital R distinguishes it
+from a server's error for a request that is too large."""
 RESPONSE_REFUSED = "keydeck: the transaction was executed"
 """The beginning of Keydeck's error for a response that would be too large."""
 SIGN_IN_FAILURES = ("user name is empty", "invalid user ID or password")
@@ -101,7 +102,7 @@ class CallFailed(ClientError):
     def __new__(
         cls, code: Code, message: str, endpoint: str, *, was_sent: bool, is_write: bool = False
     ) -> CallFailed:
-        kind = _kind_of(code, message, is_write and was_sent) if cls is CallFailed else cls
+        kind = _exception_class(code, message, is_write and was_sent) if cls is CallFailed else cls
         return super().__new__(kind)
 
     def __init__(
@@ -182,7 +183,7 @@ class LockLost(ClientError):
     there. Another client may have held it meanwhile."""
 
 
-def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
+def _exception_class(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
     if message in DEFINITE_FAILURES:
         return CallFailed
     if code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED) or message.endswith(DENIALS):
@@ -190,14 +191,14 @@ def _kind_of(code: Code, message: str, is_sent_write: bool) -> type[CallFailed]:
     is_dropped = RESPONSE_DROPPED in message or message.startswith(RESPONSE_REFUSED)
     if is_sent_write and (code in TRANSIENT_CODES or is_dropped or message == NoSpace.message):
         return OutcomeUnknown
-    if code in FAILOVER_CODES or _is_from_no_member(code, message):
+    if code in FAILOVER_CODES or _is_from_other_server(code, message):
         return Unavailable
     if "revision has been compacted" in message:
         return Compacted
     return CallFailed
 
 
-def _is_from_no_member(code: Code, message: str) -> bool:
+def _is_from_other_server(code: Code, message: str) -> bool:
     is_vague = code in TRANSIENT_CODES or code is Code.UNIMPLEMENTED
     return is_vague and any(part in message for part in NOT_A_MEMBER)
 
@@ -214,7 +215,7 @@ def is_member_at_fault(failure: CallFailed) -> bool:
     return (
         failure.code in FAILOVER_CODES
         or failure.message == NOT_FOR_LEARNER
-        or _is_from_no_member(failure.code, failure.message)
+        or _is_from_other_server(failure.code, failure.message)
     )
 
 

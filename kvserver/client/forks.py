@@ -47,8 +47,10 @@ def register(transport: Forkable) -> None:
 
 @cache
 def keep_grpc_initialized() -> object:
-    """Open a channel that never connects or closes. After its last channel gRPC shuts down in the
-    background, and a fork during that time crashes or hangs older releases."""
+    """Keep gRPC initialized, by opening a channel that never connects or closes.
+
+    When its last channel closes, gRPC shuts down in the background. Older releases crash or hang if
+    the process forks during that time."""
     gevent = sys.modules.get("gevent.monkey")
     if gevent and gevent.is_module_patched("threading"):
         return None  # gRPC's greenlet would keep running, and a forked worker would never exit

@@ -21,6 +21,7 @@ SortField = Literal["key", "version", "create", "mod", "value"]
 PAGE_BYTES = 4 * 1024 * 1024
 PAGE_SECONDS = 10.0
 PAGE_GROWTH_MAX = 4.0
+PAGE_GROWTH_AFTER_FAILURE = 1.125
 FIRST_PAGE_KEYS = 20
 """With etcd's limit for values, this many keys always fit into a response."""
 
@@ -96,7 +97,8 @@ class KeyCalls(Calls):
                 yield kv
 
     async def revision(self, key: Text = b"\0", end: Text = b"") -> int:
-        """Return the cluster's current revision. The user must be allowed to read the keys."""
+        """Return the cluster's current revision. This reads `key`, or the range up to `end`, so
+        choose keys that the user is allowed to read."""
         return (await self.range(key or b"\0", end, count_only=True)).header.revision
 
     async def put(
@@ -127,7 +129,9 @@ class KeyCalls(Calls):
         """Atomically run `then` if all comparisons in `when` hold, and else `otherwise`. The
         response has `succeeded`, and an item in `responses` for each operation that ran."""
         txn = Txn(tuple(when), tuple(then), tuple(otherwise))
-        if txn.guards and not txn.operations:  # a member would answer this without a quorum
+        # Add a read, because a member answers a transaction without operations from its local data,
+        # which may be out of date.
+        if txn.guards and not txn.operations:
             response = await self.txn(txn.guards, [Get(txn.guards[0].key, keys_only=True)])
             del response.responses[:]
             return response
@@ -176,8 +180,8 @@ class KeyCalls(Calls):
 
 
 class Pages:
-    """Reads a range at one revision. The size of each page, and the time that it took, decide the
-    limit of the next."""
+    """Reads a range of keys in pages, all at one revision. The number of keys in a page depends on
+    the size and the duration of the previous page."""
 
     def __init__(
         self,
@@ -189,7 +193,7 @@ class Pages:
         keys_only: bool,
     ) -> None:
         if page_keys < 1:
-            raise ValueError("page_keys must be at least 1")
+            raise ValueError(f"page_keys must be at least 1, not {page_keys}")
         if end:
             self._start, self._end = bounds(prefix or FROM_NUL, end, is_prefix=False)
         else:
@@ -219,7 +223,7 @@ class Pages:
                     raise
                 # Pages grow slowly from now on: an abandoned page still uses bandwidth.
                 self._limit = max(1, self._limit // 8)
-                self._growth = 1.125
+                self._growth = PAGE_GROWTH_AFTER_FAILURE
                 continue
             self._limit = 0
             if page.more:

@@ -52,7 +52,8 @@ PROBE_LATE_SECONDS = 0.5
 PROBE_SECONDS = 5.0
 """The timeout of a probe, unless `connect_seconds` is longer."""
 SEARCH_SECONDS = 2.0
-"""Without a quorum: how long a search waits for silent members, and the time until the next one."""
+"""While no member has a quorum, a search waits this long for members that haven't responded. It is
+also the pause between two such searches."""
 FRESH_SECONDS = 3.0
 """How long writes are sent without a new probe, after a member has shown that it has a quorum."""
 TICK_SECONDS = 0.1
@@ -96,7 +97,8 @@ class Known:
     written_key: bytes = b""
 
     def is_foreign(self, cluster_id: int | None) -> bool:
-        """Whether this is the ID of another cluster. An unknown ID isn't."""
+        """Whether `cluster_id` differs from the ID of the client's cluster. False if either ID is
+        unknown."""
         return bool(self.cluster_id and cluster_id) and cluster_id != self.cluster_id
 
     def probe(self) -> rpc_pb2.RangeRequest:
@@ -130,9 +132,11 @@ class Monitor:
         self._search_at = 0.0
         self._idle_at = 0.0
         self._is_stopping = False
-        self._lock = threading.RLock()  # a finalizer may run while it is held
-        self._runner: object = None
-        """Identifies the thread. A thread whose start was interrupted has another value."""
+        # The lock is reentrant, because a finalizer may use it in a thread that already holds it.
+        self._lock = threading.RLock()
+        self._thread_token: object = None
+        """A token that identifies the current thread. If an exception interrupts the start of a
+        thread, its token isn't stored here, and that thread exits at once."""
         self._process = 0
 
     # For any thread
@@ -148,7 +152,9 @@ class Monitor:
         return any(call.thread.name != THREAD_NAME for call in self._pending.copy())
 
     def confirm(self, moves: int) -> None:
-        """Record that the member that was current after `moves` moves has shown a quorum."""
+        """Record that a member has shown that it has a quorum. `moves` is the value of
+        `Channels.moves` when the request was sent; the record counts only until the client moves to
+        another member."""
         self._fresh_until = {moves: monotonic() + FRESH_SECONDS}
 
     def begin(self, call: Pending) -> None:
@@ -173,7 +179,8 @@ class Monitor:
             return result
 
     async def check(self, deadline: float) -> Result | None:
-        """Wait for a check; return None at the deadline. Raises like `Channels.require_open`."""
+        """Request a check and return its result; None at the deadline. Raises `CallFailed` if the
+        client is closed, and RuntimeError after an unsafe fork."""
         self._channels.require_open()
         call = Pending(deadline)
         try:
@@ -191,18 +198,19 @@ class Monitor:
         self._wakeups.put(None)
 
     def _start_thread(self) -> bool:
-        """Return whether the thread runs. It can't be started while the interpreter exits."""
+        """Start the monitor's thread if needed, and return whether it runs. It can't be started
+        while the interpreter exits."""
         if sys.is_finalizing():
             return False
         self._idle_at = monotonic() + IDLE_SECONDS
         self._is_stopping = False
-        if self._runner is None or self._process != os.getpid():  # uWSGI forks without hooks
-            runner = object()
+        if self._thread_token is None or self._process != os.getpid():  # uWSGI forks without hooks
+            thread_token = object()
             with suppress(RuntimeError):
-                in_thread(lambda: self._run(runner))
+                in_thread(lambda: self._run(thread_token))
                 self._process = os.getpid()
-                self._runner = runner
-        return self._runner is not None
+                self._thread_token = thread_token
+        return self._thread_token is not None
 
     def _publish(self, result: Result) -> None:
         with self._lock:
@@ -214,8 +222,8 @@ class Monitor:
 
     # In the monitor's thread
 
-    def _run(self, runner: object) -> None:
-        while self._is_needed(runner):
+    def _run(self, thread_token: object) -> None:
+        while self._is_needed(thread_token):
             is_due = self._late_calls() and monotonic() >= self._checked_at + LATE_SECONDS
             if not (self._is_requested or is_due):
                 self._wait()
@@ -226,16 +234,17 @@ class Monitor:
                 failure = CallFailed(Code.UNAVAILABLE, str(error), "", was_sent=False)
                 result = Result(Health.NO_ANSWER, failure)
             self._publish(result)
-            if result.failure:  # limits the rate of new connections
+            # Pause after a failure, to limit the rate of new connections.
+            if result.failure:
                 threading.Event().wait(TICK_SECONDS)
 
-    def _is_needed(self, runner: object) -> bool:
+    def _is_needed(self, thread_token: object) -> bool:
         with self._lock:
             is_idle = self._is_stopping or monotonic() >= self._idle_at
             has_work = self._is_requested or (self._pending and not self._channels.is_closed)
-            if self._runner is runner and is_idle and not has_work:
-                self._runner = None
-            return self._runner is runner
+            if self._thread_token is thread_token and is_idle and not has_work:
+                self._thread_token = None
+            return self._thread_token is thread_token
 
     def _wait(self) -> None:
         run(self._wakeups.wait(monotonic() + TICK_SECONDS))
@@ -244,7 +253,8 @@ class Monitor:
     def _late_calls(self) -> list[Pending]:
         late = []
         for call in self._pending.copy():
-            if monotonic() > call.deadline:  # a signal handler may have skipped its `end`
+            # Remove expired calls, because an exception from a signal handler can skip `end`.
+            if monotonic() > call.deadline:
                 self.end(call)
             elif monotonic() >= call.began_at + LATE_SECONDS:
                 late.append(call)
@@ -270,20 +280,23 @@ class Monitor:
                 self._fresh_until = {}
                 candidates += [probe(channels.take_new(e)) for e in channels.config.endpoints]
                 self._search(candidates)
-                self._wait_until_late(current)  # a slow cluster is no reason to move
+                # Give the current member more time, because the whole cluster may be slow.
+                self._wait_until_late(current)
             self.is_token_rejected = current.is_token_rejected
             if not _is_cluster_replaced(candidates):
                 candidates = self._without_foreign(candidates)
-            best = max(candidates, key=lambda candidate: candidate.health)  # the first of equals
+            # The current member wins a tie, because it is first in the list.
+            best = max(candidates, key=lambda candidate: candidate.health)
             if best is not current:
                 self._move(best.stubs)
                 moves += 1
             self._adopt_cluster(best)
         if best.health is not Health.SERVING:
-            return Result(best.health, self._explain(candidates))
+            return Result(best.health, self._most_useful_error(candidates))
         self.confirm(moves)
         self.raft_term = best.raft_term or self.raft_term
-        # A follower of etcd 3.4 doesn't answer a read during which its leader has stopped.
+        # Send late reads again after an election, because a follower of etcd 3.4 never answers a
+        # read that was in progress when its leader stopped.
         if best is current and self._has_late_read_of_earlier_term():
             channels.restart_reads()
         return Result(Health.SERVING)
@@ -296,7 +309,7 @@ class Monitor:
             if candidate.is_foreign and candidate.cluster_id not in self._reported_ids:
                 self._reported_ids.add(candidate.cluster_id)
                 log.warning(
-                    "Not using %s: it belongs to the cluster %x, and this client to %x",
+                    "Not using %s: it belongs to the cluster %x, but this client's cluster is %x",
                     candidate.stubs.endpoint,
                     candidate.cluster_id,
                     self._known.cluster_id,
@@ -332,7 +345,8 @@ class Monitor:
     def _needs_search(self, current: _Candidate) -> bool:
         if current.is_foreign:
             return True
-        if current.health is Health.NO_QUORUM:  # limits the handshakes while there is no leader
+        # Search less often while there is no leader, because each search opens connections.
+        if current.health is Health.NO_QUORUM:
             return monotonic() >= self._search_at
         return current.health is not Health.SERVING
 
@@ -349,13 +363,14 @@ class Monitor:
                 return
             if all(candidate.has_result for candidate in candidates):
                 break
-            # A learner reports no ID, so only the silent members can rule out a restore.
-            may_follow = health is Health.LEARNER and own != candidates
-            if health > Health.NO_ANSWER and monotonic() >= give_up_at and not may_follow:
+            # If only a learner and another cluster have responded, keep waiting. A learner reports
+            # no cluster ID, so only the remaining members can rule out a restore.
+            may_be_restored = health is Health.LEARNER and own != candidates
+            if health > Health.NO_ANSWER and monotonic() >= give_up_at and not may_be_restored:
                 break
         self._search_at = monotonic() + SEARCH_SECONDS
 
-    def _explain(self, candidates: list[_Candidate]) -> CallFailed:
+    def _most_useful_error(self, candidates: list[_Candidate]) -> CallFailed:
         """Choose the most useful error: a missing quorum, a TLS problem, or a failed connection."""
         for candidate in candidates:
             if candidate.health is Health.NO_QUORUM:
@@ -407,7 +422,8 @@ class _Candidate:
         self.failure = no_answer(str(stubs.endpoint))
         self.raft_term = 0
         self.cluster_id = None if known.cluster_id else 0
-        """None while it is awaited; 0 if it isn't needed, or if the member doesn't report it."""
+        """The member's cluster ID. None until it arrives; 0 if it isn't needed, or if the member
+        doesn't report it."""
         self.is_token_rejected = False
         self._known = known
         self._metadata = (*REQUIRE_LEADER, ("token", token)) if token else REQUIRE_LEADER
@@ -426,7 +442,8 @@ class _Candidate:
 
     @property
     def has_result(self) -> bool:
-        """Whether a probe has ended, and its result doesn't wait for the cluster ID."""
+        """Whether `health` is known: a probe has ended, and the cluster ID has arrived if it is
+        needed."""
         return self._probed is self.health
 
     @property

@@ -35,7 +35,9 @@ async def promote(transport: Transport, request: rpc.MemberPromoteRequest, secon
 
     search_seconds = min(transport.config.connect_seconds, (deadline - monotonic()) / 2)
     with ExitStack() as opened:
-        channel = await _find(transport, opened, leader, status.header.cluster_id, search_seconds)
+        channel = await _connect_to_member(
+            transport, opened, leader, status.header.cluster_id, search_seconds
+        )
         if channel is not None:
             return await transport.write_on(channel, _promote, request, deadline - monotonic())
     try:
@@ -52,7 +54,7 @@ async def promote(transport: Transport, request: rpc.MemberPromoteRequest, secon
         ) from None
 
 
-async def _find(
+async def _connect_to_member(
     transport: Transport, opened: ExitStack, member: rpc.Member, cluster_id: int, seconds: float
 ) -> Stubs | None:
     """Return a channel on which `member` responds, or None after at most `seconds`. All channels
@@ -87,8 +89,9 @@ async def _find(
 
 
 def _candidates(config: ClientConfig, advertised_urls: Iterable[str]) -> set[Endpoint]:
-    """Return the configured endpoints, which may be tunnels, and the advertised ones. A client
-    with TLS never sends its token as plain text."""
+    """Return the endpoints at which the leader may be reachable: the configured endpoints, which
+    may be tunnels, and its `advertised_urls`. If the client uses TLS, advertised URLs without TLS
+    are omitted, so that the auth token isn't sent to them as plain text."""
     endpoints = set(config.endpoints)
     needs_tls = any(endpoint.is_tls for endpoint in endpoints)
     for url in advertised_urls:

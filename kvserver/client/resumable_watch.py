@@ -47,27 +47,35 @@ TOKEN_PAUSE_SECONDS_MAX = 0.5
 PROGRESS_SECONDS = 2.0
 """The interval of progress requests, which advance idle watches and show that the member runs. A
 stream without watches is closed after that time."""
-CHECK_SECONDS = 5.0
+READ_SECONDS_MIN = 5.0
 DENIED_SECONDS_MAX = 30.0
 """How long a refused watch is retried with new auth tokens, if the user can read its keys."""
 UNREAD_BYTES_MAX = 16 * 1024 * 1024
 """The memory for a watch's unread events, not counting the last response."""
-EVENT_BYTES = 200
+EVENT_OVERHEAD_BYTES = 200
 """The memory of an event in addition to its encoding."""
+UNREAD_UPDATES_BEFORE_MERGE = 16
+"""With more unread updates than this, a new status (`Progress` or `Resuming`) replaces a status at
+the end of the queue, so that the queue of an idle watch doesn't grow for ever."""
+ALL_WATCHES_ID = -1
+"""The watch ID in a response that applies to all watches of the stream."""
 SLOW_READER_SECONDS = 0.5
-"""For how long a watch with too many unread events may delay the others, before it is taken off the
-stream until they have been read."""
-PROGRESS_RELEASES_MIN = {(3, 4): 31, (3, 5): 13}
-"""Earlier patch releases of etcd answer a progress request before events that precede it."""
+"""How long a watch with too many unread events may delay the other watches. After this time, it is
+removed from the stream until its reader has caught up."""
+SAFE_PROGRESS_PATCH_MIN = {(3, 4): 31, (3, 5): 13}
+"""The first patch release of each etcd version whose progress responses can be trusted: 3.4.31 and
+3.5.13. Earlier releases may report a revision before they have sent all events up to it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
     """A watch update: the watch is established and will deliver every event from `revision` on.
-    `is_progress` is set for a member's periodic notification, and after `request_progress`."""
+
+    `is_notification` is true if the update is a member's periodic progress notification, or the
+    response to `request_progress`."""
 
     revision: int
-    is_progress: bool = field(default=False, compare=False)
+    is_notification: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,15 +160,17 @@ class ResumableWatch:
             self.updates.put(None)
 
     def request_progress(self) -> None:
-        """Request a progress notification. It arrives as a `Progress` with `is_progress`."""
+        """Request a progress notification. It arrives as a `Progress` with `is_notification`."""
         self._subscription.wants_progress = True
         if stream := self._shared.stream:
             stream.request_progress()
 
     async def peek(self, deadline: float = math.inf) -> WatchUpdate | Exception | None:
-        """Return the next update or the permanent error, and keep it until `drop`. Return None at
-        the deadline, or if the watch or the client is closed. Raises RuntimeError if the watch was
-        created before a fork."""
+        """Return the next update or the permanent error, and leave it in the queue until `drop` is
+        called. The first call opens the watch.
+
+        Return None at the deadline, or if the watch or the client is closed. Raises RuntimeError if
+        the watch was created before a fork."""
         if self._process != os.getpid():
             raise RuntimeError("this watch belongs to the parent process: create it after the fork")
         if not self._is_open:
@@ -178,7 +188,8 @@ class ResumableWatch:
         self._shared.drop(self._subscription, update)
 
     async def take(self, deadline: float = math.inf) -> WatchUpdate | None:
-        """Like `peek`, but remove the update and raise the error."""
+        """Remove and return the next update; None at the deadline, or if the watch is closed. After
+        a permanent error, close the watch and raise that error."""
         update = await self.peek(deadline)
         if isinstance(update, Exception):
             self.close()
@@ -213,7 +224,7 @@ class _Subscription:
         """The cluster's ID, and the highest revision that it is known to have reached."""
         self.created_revision = 0
         """The member's revision when it created the watch."""
-        self.earlier_requests = 0
+        self.progress_requests_before_create = 0
         """How many progress requests the stream had sent before the watch's creation."""
         self.unread_bytes = 0
         self.is_paused = False
@@ -225,56 +236,62 @@ class _Subscription:
         self._on_change = on_change
         self._delivered = 0
         """How many events of the revision at `position` were delivered."""
-        self._skipped = 0
+        self._duplicates_left = 0
         """How many of the delivered events the current stream will still send again."""
 
     def create_request(self, watch_id: int) -> rpc_pb2.WatchCreateRequest:
+        """Return the request that creates this watch at its current position. Also prepare to skip
+        the events of that revision that were already delivered."""
         request = rpc_pb2.WatchCreateRequest()
         request.CopyFrom(self.request)
         request.start_revision = self.position
         request.progress_notify = True
         request.watch_id = watch_id
-        self._skipped = self._delivered
+        self._duplicates_left = self._delivered
         return request
 
     def deliver(self, update: WatchUpdate | Exception) -> None:
-        is_state = isinstance(update, Progress | Resuming)
+        is_status = isinstance(update, Progress | Resuming)
         waiting = self.updates.items
         if self._on_change:
-            if not is_state:
+            if not is_status:
                 self._on_change(isinstance(update, Events))
             return
         with suppress(IndexError):  # the reader has taken everything meanwhile
-            if is_state and len(waiting) > 16 and isinstance(waiting[-1], Progress | Resuming):
+            if (
+                is_status
+                and len(waiting) > UNREAD_UPDATES_BEFORE_MERGE
+                and isinstance(waiting[-1], Progress | Resuming)
+            ):
                 waiting[-1] = update
                 return
         self.updates.put(update)
 
     def advance(self, revision: int) -> None:
-        """Record that no events are left up to `revision`."""
+        """Record that the watch has no more events to deliver up to and including `revision`."""
         if revision >= self.position:
             self.position = revision + 1
             self._delivered = 0
-            self._skipped = 0
+            self._duplicates_left = 0
 
-    def progress(self, revision: int, *, is_periodic: bool) -> None:
-        is_progress = is_periodic or self.wants_progress
+    def report_progress(self, revision: int, *, is_periodic: bool) -> None:
+        is_notification = is_periodic or self.wants_progress
         self.wants_progress = False
         self.seen.revision = max(self.seen.revision, revision)
-        if is_progress or revision >= self.position:
+        if is_notification or revision >= self.position:
             self.advance(revision)
-            self.deliver(Progress(self.position, is_progress))
+            self.deliver(Progress(self.position, is_notification))
 
-    def events(self, response: rpc_pb2.WatchResponse) -> Events:
+    def consume_events(self, response: rpc_pb2.WatchResponse) -> Events:
         """Advance past a response, and return the events that weren't delivered before."""
-        events = response.events[self._skipped :]
-        self._skipped = max(0, self._skipped - len(response.events))
+        events = response.events[self._duplicates_left :]
+        self._duplicates_left = max(0, self._duplicates_left - len(response.events))
         newest = response.events[-1].kv.mod_revision
         self.seen.revision = max(self.seen.revision, newest)
         self.advance(newest - 1 if response.fragment else newest)
         if response.fragment:
             self._delivered += sum(1 for event in events if event.kv.mod_revision == newest)
-        size = 0 if self._on_change else response.ByteSize() + EVENT_BYTES * len(events)
+        size = 0 if self._on_change else response.ByteSize() + EVENT_OVERHEAD_BYTES * len(events)
         return Events(events, response.header, self.position, size)
 
 
@@ -290,11 +307,12 @@ class _SharedStream:
         self._watches: dict[_Subscription, None] = {}
         self._by_id: dict[int, _Subscription] = {}
         self._uncreated: deque[_Subscription] = deque()
-        """The watches that wait for their creation. They are requested one at a time, because a
-        refusal doesn't name its watch."""
+        """The watches that the member hasn't created yet. Their create requests are sent one at a
+        time, because a refusal doesn't say which watch was refused."""
         self._ids = count(FIRST_CHOSEN_ID)
-        self._runner: object = None
-        """Identifies the thread. A thread whose start was interrupted has another value."""
+        self._thread_token: object = None
+        """A token that identifies the current thread. If an exception interrupts the start of a
+        thread, its token isn't stored here, and that thread exits at once."""
         self._pause = PAUSE_SECONDS
         self._tick_at = 0.0
         self._used_at = 0.0
@@ -304,7 +322,9 @@ class _SharedStream:
         lets the other watches receive events even if every new token is soon outdated."""
         self._trusts_progress: bool | None = None
         self._progress_responses = 0
-        self._fragments = 0
+        self._fragment_attempt = 0
+        """How many streams have failed because a response was too large. While it is above 0, new
+        streams ask the member to split large responses into fragments."""
 
     # For any thread
 
@@ -312,15 +332,16 @@ class _SharedStream:
         with self._lock:
             if watch.is_ended:
                 return
-            if self._runner is None:
-                runner = object()
-                in_thread(lambda: self._run(runner))
-                self._runner = runner
+            if self._thread_token is None:
+                thread_token = object()
+                in_thread(lambda: self._run(thread_token))
+                self._thread_token = thread_token
             try:
                 if watch not in self._watches:
                     self._watches[watch] = None
                     self._enqueue(watch)
-            except BaseException:  # an unsent request would hold up all later ones
+            # Restart the stream, because an unsent create request would block all later ones.
+            except BaseException:
                 if self.stream:
                     self.stream.close()
                 raise
@@ -337,7 +358,9 @@ class _SharedStream:
         with self._lock:
             if watch.updates.items[0] is update:  # a newer state may have replaced it
                 watch.unread_bytes -= size_bytes
-                del watch.updates.items[0]  # not a call, after which a signal handler could run
+                # Use `del` instead of `popleft()`, because Python may run a signal handler after a
+                # call. If that handler raised, the caller would lose the update.
+                del watch.updates.items[0]
 
     def resume(self, watch: _Subscription) -> None:
         """Continue to receive a watch's events if enough of them have been read."""
@@ -349,7 +372,8 @@ class _SharedStream:
                     watch.is_paused = False
 
     def stop_if_idle(self) -> bool:
-        """Let the stream and its thread end now and return True, unless there are watches."""
+        """If there are no watches, close the stream, which also ends its thread. Return whether
+        there are no watches."""
         with self._lock:
             if not self._watches and self.stream:
                 self.stream.close()
@@ -360,8 +384,9 @@ class _SharedStream:
             return
         self._uncreated.append(watch)
         if len(self._uncreated) == 1:
-            # Once a watch starts at the next revision, the member ignores progress requests until
-            # the next write (spec/watch.md W11), which another new watch may follow.
+            # Request progress for the existing watches before the new one is created. After a watch
+            # starts at the next revision, the member ignores progress requests until the next write
+            # (spec/watch.md W11). With frequent new watches, it would never answer.
             if self._trusts_progress and self._by_id and monotonic() >= self._extra_progress_at:
                 self._extra_progress_at = monotonic() + PROGRESS_SECONDS / 4
                 self.stream.request_progress()
@@ -400,17 +425,18 @@ class _SharedStream:
         ask = self._transport.send_to(endpoint, lambda s: s.maintenance.Status, request, seconds)
         try:
             version = run(ask).version
-        except CallFailed as error:  # only later releases protect the status
+        # Only recent releases deny a Status call, so a denial proves a safe release.
+        except CallFailed as error:
             return True if isinstance(error, Denied) else None
         numbers = [int(number) for number in re.findall(r"\d+", version)]
         major, minor, patch = [*numbers, 0, 0, 0][:3]
-        return (major, minor) >= (3, 4) and patch >= PROGRESS_RELEASES_MIN.get((major, minor), 0)
+        return (major, minor) >= (3, 4) and patch >= SAFE_PROGRESS_PATCH_MIN.get((major, minor), 0)
 
     # In the stream's thread
 
-    def _run(self, runner: object) -> None:
+    def _run(self, thread_token: object) -> None:
         with self._lock:
-            if self._runner is not runner:
+            if self._thread_token is not thread_token:
                 return
         while True:
             failure: Exception | None = None
@@ -426,19 +452,19 @@ class _SharedStream:
                 if self._transport.is_closed:
                     failure = self._transport.unavailable("the client is closed")
                 if failure:
-                    self._report(failure)
+                    self._handle_failure(failure)
                     self._changed.wait_for(self._is_unneeded, self._pause)
                     self._pause = min(self._pause * 2, PAUSE_SECONDS_MAX)
                 if not self._watches:
-                    self._runner = None
+                    self._thread_token = None
                     self._pause = PAUSE_SECONDS
                     return
 
     def _is_unneeded(self) -> bool:
         return not self._watches or self._transport.is_closed
 
-    def _report(self, failure: Exception) -> None:
-        if isinstance(failure, _NewToken):
+    def _handle_failure(self, failure: Exception) -> None:
+        if isinstance(failure, _TokenExpired):
             self._transport.forget_token()
         elif isinstance(failure, CallFailed) and self._may_recover(failure):
             level = logging.WARNING if isinstance(failure, TlsFailed) else logging.INFO
@@ -463,9 +489,11 @@ class _SharedStream:
         watch.deliver(error)
 
     def _read_stream(self) -> None:
-        self._transport.metadata()
+        self._transport.metadata(signs_in=True)  # called only to sign in
         self._new_token_at = math.inf
-        stream = WatchStream(self._transport, fragments=self._fragments, on_tick=self._tick)
+        stream = WatchStream(
+            self._transport, fragment_attempt=self._fragment_attempt, on_tick=self._tick
+        )
         endpoint = self.endpoint = stream.endpoint
         try:
             with self._lock:
@@ -481,9 +509,9 @@ class _SharedStream:
                 raise self._transport.unavailable("the member ended the watch")
         except CallFailed as error:
             if is_token_expired(error) and self._transport.config.user:
-                raise _NewToken from None
+                raise _TokenExpired from None
             if stream.needs_fragments(error):
-                self._fragments += 1
+                self._fragment_attempt += 1
                 return
             raise
         finally:
@@ -492,7 +520,7 @@ class _SharedStream:
     def _handle(self, response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> None:
         if response.created:
             self._on_created(response, endpoint)
-        elif response.watch_id == -1:
+        elif response.watch_id == ALL_WATCHES_ID:
             if response.canceled:
                 raise cancellation_error(response, endpoint)
             self._on_progress(response.header.revision)
@@ -502,16 +530,19 @@ class _SharedStream:
     def _on_progress(self, revision: int) -> None:
         """Advance the watches after the response to a progress request.
 
-        The response says nothing about a watch that was created after the request. A watch is known
-        to be older if the revision has risen since its creation, or if the stream has more
-        responses than it had requests at that time: each request gets at most one response."""
+        The response applies only to watches that existed when the request was sent. Either of two
+        facts proves that a watch existed. First, the revision has risen since the watch was
+        created. Second, more responses have arrived than requests were sent before the watch was
+        created. Each request gets at most one response, so this response answers a later
+        request."""
         self._progress_responses += 1
         for watch in [*self._by_id.values()]:
-            is_later = self._progress_responses > watch.earlier_requests
-            if is_later or revision > watch.created_revision:
-                watch.progress(revision, is_periodic=False)
-        if self._fragments and self.stream and not self._uncreated:
-            self._fragments = 0  # all watches have caught up
+            answers_later_request = self._progress_responses > watch.progress_requests_before_create
+            if answers_later_request or revision > watch.created_revision:
+                watch.report_progress(revision, is_periodic=False)
+        if self._fragment_attempt and self.stream and not self._uncreated:
+            # All watches have caught up, so reopen the stream without fragments, which are slow.
+            self._fragment_attempt = 0
             self.stream.close()
 
     def _on_watch_response(
@@ -533,15 +564,15 @@ class _SharedStream:
                 raise error
             self._end(watch, error)
         elif response.events:
-            self._on_events(watch, watch.events(response))
+            self._on_events(watch, watch.consume_events(response))
         else:
-            watch.progress(response.header.revision, is_periodic=True)
+            watch.report_progress(response.header.revision, is_periodic=True)
 
     def _on_created(self, response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> None:
         with self._lock:
             assert self.stream
             watch = self._uncreated.popleft()
-            watch.earlier_requests = self.stream.progress_requests_before_create
+            watch.progress_requests_before_create = self.stream.progress_requests_before_create
             while self._uncreated and self._uncreated[0].is_ended:
                 self._uncreated.popleft()
             if self._uncreated:
@@ -549,7 +580,9 @@ class _SharedStream:
             if not response.canceled:
                 watch.id = response.watch_id
                 self._by_id[response.watch_id] = watch
-                if watch in self._watches:  # on the next stream, those that still wait come first
+                # Move the watch to the end, so that a new stream first creates the watches that are
+                # still waiting.
+                if watch in self._watches:
                     del self._watches[watch]
                     self._watches[watch] = None
             if watch.is_ended:
@@ -576,8 +609,10 @@ class _SharedStream:
         watch.deliver(Progress(watch.position))
 
     def _needs_new_token(self, watch: _Subscription, error: CallFailed) -> bool:
-        """Whether a watch was refused only because the stream's auth token is outdated. etcd 3.4
-        reports that as a missing permission, so a read of the same keys decides."""
+        """Whether a watch was refused only because the stream's auth token is outdated.
+
+        etcd 3.4 reports an outdated token as a missing permission. So this method reads the watched
+        keys: if the read succeeds, the user has the permission."""
         if is_token_expired(error):
             return True
         if not isinstance(error, Denied):
@@ -593,13 +628,15 @@ class _SharedStream:
 
     def _count(self, request: rpc_pb2.RangeRequest) -> Any:
         request.count_only = True
-        seconds = min(max(self._transport.config.timeout_seconds, CHECK_SECONDS), SECONDS_MAX)
+        seconds = min(max(self._transport.config.timeout_seconds, READ_SECONDS_MIN), SECONDS_MAX)
         return run(self._transport.read(lambda s: s.kv.Range, request, seconds))
 
     def _check_history(self, watch: _Subscription, header: rpc_pb2.ResponseHeader) -> None:
-        """Raise `Rewound` unless the member continues the history that the watch has seen."""
+        """Raise `Rewound` if the cluster's revision has gone back or its ID has changed. Otherwise
+        record both in `watch.seen`."""
         seen = watch.seen
-        if header.revision < seen.revision:  # the member may only be behind the others
+        # This member may just be lagging, so get the cluster's revision with a linearizable read.
+        if header.revision < seen.revision:
             header = self._count(rpc_pb2.RangeRequest(key=watch.request.key or b"\0")).header
         if header.revision < seen.revision:
             text = f"the cluster's revision went back from {seen.revision} to {header.revision}"
@@ -633,5 +670,5 @@ class _SharedStream:
                     return
 
 
-class _NewToken(Exception):
+class _TokenExpired(Exception):
     """Ends a stream so that it is opened again with a new auth token."""

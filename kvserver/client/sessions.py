@@ -40,8 +40,8 @@ T = TypeVar("T")
 
 RETRY_SECONDS = 0.2
 ATTEMPT_SECONDS = 2.0
-"""The timeout of the first attempt of a request. If the leader has failed, a member holds a request
-for seven seconds, although a new leader is elected much earlier."""
+"""The timeout of the first attempt of a request. It is short because, if the leader has failed, a
+member holds a request for seven seconds, although a new leader is elected much earlier."""
 RENEWALS_PER_TTL = 3
 RENEWAL_SECONDS_MAX = 20.0
 """The timeout of a renewal, unless the lease ends earlier."""
@@ -50,7 +50,8 @@ CHECKED_KEYS_MAX = 100
 CANCEL_SECONDS = 0.01
 """The time that `close` gives to tasks that have just been cancelled, to leave their blocks."""
 RETRIES_PER_SECOND = 200
-"""How often all leases of a client together are retried, if their time to live allows that."""
+"""The limit for retried renewals and revocations, for all leases of a client together. Leases with
+a short time to live may exceed it."""
 
 
 def is_temporary(failure: CallFailed) -> bool:
@@ -144,8 +145,8 @@ class Session:
         return self.is_lost
 
     async def is_still_held(self, deadline: float) -> bool:
-        """Like `not is_lost`, but also ask the cluster whether a lock's key still exists. Raises
-        `CallFailed` if that is unknown at the deadline."""
+        """Whether the session isn't lost and, for a lock, its key still exists in the cluster.
+        Raises `CallFailed` if the cluster hasn't answered at the deadline."""
         if self.is_lost:
             return False
         if not self.key or sys.is_finalizing():
@@ -165,7 +166,8 @@ class Session:
                 if not failure.message.endswith("lease already exists"):
                     raise
                 ttl = 0
-            if monotonic() - sent_at > ttl / 3:  # it was granted at an unknown time
+            # After a slow or repeated grant, the expiry is uncertain, so renew the lease now.
+            if monotonic() - sent_at > ttl / 3:
                 sent_at = monotonic()
                 ttl = (await client.renew_lease(self.id)).TTL
             self.ttl_seconds = ttl or self.ttl_seconds
@@ -211,7 +213,8 @@ class Session:
         self._begin_release()
 
     def _begin_release(self) -> bool:
-        """End the session, and return whether its lease needs a revocation."""
+        """End the session, and start revoking its lease in the background if that is needed. Return
+        whether the revocation was started."""
         # A child process leaves its parent's lease alone. While the interpreter exits, the other
         # threads are frozen.
         if self._process != os.getpid() or sys.is_finalizing():
@@ -238,7 +241,8 @@ class Session:
                     log.warning("The lease %x can't be renewed yet: %s", self.id, failure.reason)
         if self.is_held and self.released_at is None and monotonic() >= self.expires_at:
             log.warning("The lease %x has expired or was revoked", self.id)
-        if not self.is_held and self.released_at is None:  # its key could delay other waiters
+        # Revoke the lease of a waiter, because its key could delay the other waiters.
+        if not self.is_held and self.released_at is None:
             self.abandon()
 
     async def _renew(self) -> float:
@@ -247,7 +251,9 @@ class Session:
         seconds = min(self.expires_at - sent_at, RENEWAL_SECONDS_MAX)
         client = self._client.with_options(timeout_seconds=seconds)
         ttl: int = (await client.renew_lease(self.id)).TTL
-        if not self.is_lost:  # the member counts from a later moment, so the client gives up first
+        # Count the TTL from the time of sending, so that the client treats the lease as expired
+        # before the cluster does.
+        if not self.is_lost:
             self.expires_at = sent_at + ttl
         if self.is_held and self.key:
             if not self._keeper.unchecked:
@@ -297,7 +303,8 @@ class Session:
                 await self.revoked.wait(self._retry_at())
 
     async def _revoke(self, seconds: float) -> CallFailed | None:
-        """Revoke the lease once. Return the error if that must be repeated."""
+        """Try once to revoke the lease. Return the error if it is temporary, so that the caller
+        retries; otherwise return None."""
         deadline = monotonic() + seconds
         for request in (self._revoke_lease, self._delete_key):
             try:
@@ -306,7 +313,11 @@ class Session:
                 if is_temporary(failure) and not self._client.transport.is_closed:
                     return failure
                 if failure.code is not Code.NOT_FOUND:
-                    log.warning("The lease %x stays until it expires: %s", self.id, failure.reason)
+                    log.warning(
+                        "The lease %x can't be revoked, and stays until it expires: %s",
+                        self.id,
+                        failure.reason,
+                    )
             self._is_revocation_answered = True
         self.revoked.put(None)
         return None
@@ -365,7 +376,8 @@ class Keeper(Background):
         self.stop_waiting()
 
     def stop_if_idle(self) -> bool:
-        """Let the thread end now and return True, unless a lease is still renewed or revoked."""
+        """Let the thread end if it has no jobs. Return False if a lease is still being renewed or
+        revoked."""
         self.stop_waiting()
         return all(session.revoked.items for session in self._sessions())
 

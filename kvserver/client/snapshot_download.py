@@ -45,7 +45,9 @@ class SnapshotDownload(Download):
             if self.sent_bytes < data_bytes:
                 self._hash.update(blob)
                 if self.sent_bytes + len(blob) > data_bytes:
-                    raise self._damaged(f"received more than the announced {data_bytes} bytes")
+                    raise self._damaged(
+                        f"the snapshot has more than the announced {data_bytes} bytes"
+                    )
             elif blob != self._hash.digest():
                 raise self._damaged("the snapshot doesn't match its SHA-256 digest")
             self.sent_bytes += len(blob)

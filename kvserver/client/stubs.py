@@ -24,8 +24,9 @@ OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.initial_reconnect_backoff_ms", 200),
     # Keepalive pings also continue on a stream that only receives.
     ("grpc.http2.max_pings_without_data", 0),
-    # The pings that measure the bandwidth are answered behind large messages, and would time out
-    # on a slow link. Keepalive pings follow only silence. Without measuring, the window is fixed.
+    # Use a fixed flow-control window, and disable the pings that measure the bandwidth. Their
+    # responses wait behind large messages, so they would time out on a slow link. Keepalive pings
+    # don't have this problem, because they are sent only when no data arrives.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 4 * 1024 * 1024),
     # An unused connection is closed after one to two such periods, before a NAT silently drops it.
@@ -112,8 +113,8 @@ class Stubs:
 
 
 def renewal(stubs: Stubs) -> Any:
-    """Select the method that renews a lease. A stream with one request and one response is a plain
-    call, which needs no thread."""
+    """Select the method that renews a lease. It calls the streaming LeaseKeepAlive as a unary
+    method, because gRPC would start a thread for each stream."""
     return stubs.keep_alive_once
 
 
@@ -138,8 +139,8 @@ MethodSelector = Callable[[Stubs], Any]
 
 
 class FirstResponse:
-    """Makes a bidirectional method look like a unary one. The requests stay open, because etcd's
-    proxy doesn't answer after their end."""
+    """Makes a bidirectional method look like a unary one. The request stream stays open until the
+    response arrives, because etcd's gRPC proxy doesn't respond once that stream has ended."""
 
     def __init__(self, method: Any) -> None:
         self._method = method
@@ -174,7 +175,7 @@ class _NoResponse(grpc.RpcError):  # type: ignore[misc]
 
 def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
     keep_grpc_initialized()
-    # TLS has no absolute names (RFC 6066 §3), and etcd rejects them.
+    # Remove a trailing dot, because TLS forbids it (RFC 6066 §3) and etcd rejects it.
     name = (config.tls_server_name or endpoint.host).removesuffix(".")
     options = [
         *OPTIONS,
@@ -188,8 +189,8 @@ def _open_channel(api: Any, endpoint: Endpoint, config: ClientConfig) -> Any:
     ]
     if name != endpoint.host:
         options.append(("grpc.ssl_target_name_override", name))
-    # Tracing libraries replace these functions. Their interceptors make `future` block, and return
-    # streams that can't be cancelled.
+    # `unwrap` bypasses the wrappers of tracing libraries, because their interceptors make `future`
+    # block, and return streams that can't be cancelled.
     if not endpoint.is_tls:
         return unwrap(api.insecure_channel)(endpoint.target, options=options)
     config = config.renewed()

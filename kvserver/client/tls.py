@@ -73,7 +73,8 @@ def may_be_tls(endpoint: Endpoint, failure: CallFailed) -> bool:
 
 
 def explained(config: ClientConfig, endpoint: Endpoint, failure: CallFailed) -> CallFailed:
-    """Return a `TlsFailed` if TLS has caused the failure, and else the failure. May block."""
+    """Return a `TlsFailed` that names the problem if TLS has caused `failure`; otherwise return
+    `failure`. This may block, because it connects to the endpoint again."""
     if may_be_tls(endpoint, failure) and (problem := tls_problem(config, endpoint)):
         return TlsFailed(Code.UNAVAILABLE, problem, str(endpoint), was_sent=False)
     return failure

@@ -108,7 +108,8 @@ class Transport:
         forks.register(self)
 
     def _begin_in_process(self, config: ClientConfig) -> None:
-        self._lock = threading.RLock()  # a finalizer may run while it is held
+        # The lock is reentrant, because a finalizer may use it in a thread that already holds it.
+        self._lock = threading.RLock()
         self._channels = Channels(config, is_usable=forks.is_grpc_usable)
         self.monitor = Monitor(self._channels, self._known)
         self.semaphores = Semaphores()
@@ -171,7 +172,8 @@ class Transport:
         return bool(self._shared) and not self.is_closed
 
     def stop_if_idle(self) -> bool:
-        """Begin to end the threads and channels and return True, unless the client is in use."""
+        """Return False if the client is in use. Otherwise begin to stop its threads and close its
+        channels, and return True."""
         if self.is_closed:
             return True
         if self.monitor.has_callers or any(stubs.loop for stubs in self._channels.opened.copy()):
@@ -204,14 +206,16 @@ class Transport:
             send = partial(self._resend, select_method, request, deadline, interval)
         else:
             send = partial(self._call, Current.READS, select_method, request, deadline)
-        return await self._in_turn(request, partial(self._with_failover, send, deadline), deadline)
+        return await self._send_limited(
+            request, partial(self._with_failover, send, deadline), deadline
+        )
 
     async def write(self, select_method: MethodSelector, request: Any, seconds: float) -> Any:
         """Send a write, which is executed at most once. Raises `Unavailable` if no member accepts
         it within `seconds`, and `OutcomeUnknown` if its response is lost."""
         deadline = monotonic() + seconds
-        send = partial(self._until_accepted, select_method, request, deadline)
-        return await self._in_turn(request, send, deadline)
+        send = partial(self._write_until_accepted, select_method, request, deadline)
+        return await self._send_limited(request, send, deadline)
 
     def reachable(self, deadline: float = math.inf) -> Endpoint:
         """Check the current member, and return its endpoint or that of its replacement. A member
@@ -235,7 +239,7 @@ class Transport:
                     return
         self.monitor.request_check()
 
-    async def _in_turn(
+    async def _send_limited(
         self, request: Any, send: Callable[[Metadata], Awaitable[T]], deadline: float
     ) -> T:
         """Call `send` when fewer than `CALLS_MAX` similar calls are in progress.
@@ -244,7 +248,8 @@ class Transport:
         behind calls that need one, and no call waits behind calls to a failed member."""
         name = type(request), getattr(request, "serializable", False), self._channels.moves
         call = partial(self._when_ready, send, deadline)
-        # A write that is sent just before its deadline would have an unknown outcome.
+        # Start no call in the last fifth of its timeout, because a write that times out has an
+        # unknown outcome.
         start_by = deadline - (deadline - monotonic()) / 5
         return await self.semaphores.run(name, CALLS_MAX, call, start_by)
 
@@ -255,7 +260,11 @@ class Transport:
                 return await self.with_token(send, deadline)
             except Unavailable as failure:
                 is_permanent = isinstance(failure, TlsFailed) and failure.affects_all
-                if is_permanent or not self.config.waits_for_ready or _is_near(deadline):
+                if (
+                    is_permanent
+                    or not self.config.waits_for_ready
+                    or _is_too_late_to_retry(deadline)
+                ):
                     raise
             await sleep(RETRY_SECONDS)
 
@@ -275,14 +284,14 @@ class Transport:
                         continue
                     raise
                 failure = error
-            if failure.message == MOVED and not _is_near(deadline):
+            if failure.message == MOVED and not _is_too_late_to_retry(deadline):
                 continue
             result = await self.monitor.check(deadline)
             if result and result.failure:
                 is_refused = result.health is Health.LEARNER and failure.message == NOT_FOR_LEARNER
                 if result.health is Health.NO_ANSWER or is_refused:
                     raise _unsent(result.failure)
-            if _is_near(deadline):
+            if _is_too_late_to_retry(deadline):
                 break
             if attempt:
                 await sleep(RETRY_SECONDS)
@@ -297,17 +306,17 @@ class Transport:
         if not has_alternative or self.monitor.is_fresh or is_token_expired(refusal):
             return False
         await self.monitor.check(deadline)
-        return str(self.endpoint) != refusal.endpoint and not _is_near(deadline)
+        return str(self.endpoint) != refusal.endpoint and not _is_too_late_to_retry(deadline)
 
     def _require_current_token(self, metadata: Metadata) -> None:
-        """Make `with_token` start again if the call's token has been discarded, as after a restore.
-        etcd would hold a call with the old cluster's token until its deadline."""
+        """Raise `Denied` if the token in `metadata` has been discarded, as after a restore, so that
+        `with_token` signs in again. etcd wouldn't answer a call with the old cluster's token."""
         token = dict(metadata).get("token")
         if token and token not in (self.config.token, self._known.token):
             message = "the auth token is no longer valid"
             raise CallFailed(Code.UNAUTHENTICATED, message, str(self.endpoint), was_sent=False)
 
-    async def _until_accepted(
+    async def _write_until_accepted(
         self, select_method: MethodSelector, request: Any, deadline: float, metadata: Metadata
     ) -> Any:
         """Send a write, and repeat it as long as it fails with one of the `REFUSALS`."""
@@ -326,18 +335,18 @@ class Transport:
                     self.monitor.request_check()
                 if not failure.message.startswith(REFUSALS):
                     raise
-                if _is_near(deadline):
+                if _is_too_late_to_retry(deadline):
                     raise _unsent(failure) from None
             else:
                 header = getattr(response, "header", None)
                 if header and self._known.is_foreign(header.cluster_id):
-                    await self._follow_or_fail(header.cluster_id, deadline)
+                    await self._check_foreign_write(header.cluster_id, deadline)
                 else:
                     self.monitor.confirm(moves)
                 return response
             await sleep(RETRY_SECONDS)
 
-    async def _follow_or_fail(self, cluster_id: int, deadline: float) -> None:
+    async def _check_foreign_write(self, cluster_id: int, deadline: float) -> None:
         """Handle a write that another cluster has acknowledged. Raises `OutcomeUnknown`, unless
         that cluster has replaced the client's own."""
         endpoint = str(self.endpoint)
@@ -355,7 +364,7 @@ class Transport:
                 raise self._last_failure()
             if result.failure is None:
                 return
-            if result.health is not Health.NO_QUORUM or _is_near(deadline):
+            if result.health is not Health.NO_QUORUM or _is_too_late_to_retry(deadline):
                 raise _unsent(result.failure)
 
     async def _resend(
@@ -371,17 +380,17 @@ class Transport:
         calls: dict[Any, Endpoint] = {}
         ended = Inbox[Any]()
         pending = Pending(deadline)
-        sent_in = None
+        situation_at_send = None
         due_at = 0.0
         try:
             self.monitor.begin(pending)
             while True:
                 situation = (self._channels.moves, self.monitor.raft_term)
-                is_due = monotonic() >= due_at or situation != sent_in
+                is_due = monotonic() >= due_at or situation != situation_at_send
                 if not calls or (is_due and monotonic() < deadline):
-                    sent_in = situation
+                    situation_at_send = situation
                     due_at = monotonic() + interval_seconds
-                    seconds = _left(deadline)
+                    seconds = _seconds_left(deadline)
                     call = self._start(Current.CONTROL, select_method, request, seconds, metadata)
                     calls[call] = self.endpoint
                     call.add_done_callback(ended.put)
@@ -487,9 +496,10 @@ class Transport:
         an iterator of requests. The iterator raises gRPC's errors."""
         metadata = self._as_user((*self.metadata(), *metadata))
         stubs = self._channels.take(route)
-        with self._starting(stubs):
+        with self._converting_closed_errors(stubs):
             call = select_method(stubs)(requests, timeout=seconds, metadata=metadata)
-        weak = weakref.ref(call)  # gRPC cancels a stream that is no longer referenced
+        # Use a weak reference, so that gRPC still cancels a stream that the caller has dropped.
+        weak = weakref.ref(call)
         if not call.add_callback(lambda: self._release(stubs, weak())):
             self._release(stubs, call)
         return call
@@ -509,7 +519,8 @@ class Transport:
         metadata: Metadata,
         is_write: bool = False,
     ) -> Any:
-        """Make one call. At the current member, the monitor runs if it is late or cancelled."""
+        """Make one gRPC call, without retries. If a call to the current member is late or
+        cancelled, the monitor checks that member."""
         stubs = self._channels.take(route, grpc_loop())
         is_monitored = isinstance(route, Current)
         pending = Pending(deadline, 0 if is_write else self.monitor.raft_term)
@@ -517,7 +528,7 @@ class Transport:
         try:
             if is_monitored:
                 self.monitor.begin(pending)
-            with self._starting(stubs):
+            with self._converting_closed_errors(stubs):
                 method = select_method(stubs)
                 response = await self._invoke(stubs, method, request, deadline, metadata, is_write)
             if route is Current.READS and hasattr(response, "header"):
@@ -527,7 +538,9 @@ class Transport:
             raise
         except (KeyboardInterrupt, SystemExit, GeneratorExit):
             raise
-        except BaseException:  # the caller's own timeout may end every call before it is late
+        # Check the member after a cancellation. If the caller has a very short timeout, no call
+        # would ever last long enough to cause a check.
+        except BaseException:
             if is_monitored:
                 self.monitor.request_check()
             raise
@@ -548,7 +561,7 @@ class Transport:
         is_write: bool,
     ) -> Any:
         """Call a gRPC method in the cheapest way for this thread, and convert its errors."""
-        seconds = _left(deadline)
+        seconds = _seconds_left(deadline)
         task = asyncio.current_task() if stubs.loop else None
         cancellations = task.cancelling() if task else 0
         try:
@@ -568,7 +581,9 @@ class Transport:
             await asyncio.sleep(0)  # `grpc.aio` drops anyio's exception, which is raised again here
             raise
         except BaseException:
-            if is_blocking.get():  # a signal handler may have raised while gRPC held a lock
+            # Stop using the channel, because a signal handler may have raised while gRPC held one
+            # of the channel's locks.
+            if is_blocking.get():
                 self._channels.retire(stubs)
             raise
 
@@ -581,7 +596,7 @@ class Transport:
         metadata: Metadata,
     ) -> Any:
         stubs = self._channels.take(route)
-        with self._starting(stubs):
+        with self._converting_closed_errors(stubs):
             call = select_method(stubs).future(request, timeout=seconds, metadata=metadata)
         call.add_done_callback(partial(self._release, stubs))
         return call
@@ -593,7 +608,7 @@ class Transport:
             self._channels.release(stubs, failure_of(ended, str(stubs.endpoint)))
 
     @contextmanager
-    def _starting(self, stubs: Stubs) -> Iterator[None]:
+    def _converting_closed_errors(self, stubs: Stubs) -> Iterator[None]:
         """Convert gRPC's errors for a call that starts on a closed channel."""
         try:
             yield
@@ -615,7 +630,7 @@ class Transport:
         """Return the gRPC metadata with the auth token. If there is no token yet and `signs_in` is
         set, log in first, which needs a quorum."""
         if signs_in and self.config.user and not self._token_metadata():
-            return run(self._signed_in(math.inf))
+            return run(self._wait_for_sign_in(math.inf))
         return self._token_metadata()
 
     def forget_token(self) -> None:
@@ -639,7 +654,7 @@ class Transport:
         for rejections in count():
             metadata = self._token_metadata()
             if not metadata and monotonic() >= self._auth_is_off_until:
-                metadata = await self._signed_in(deadline)
+                metadata = await self._wait_for_sign_in(deadline)
             try:
                 return await send(self._as_user(metadata))
             except CallFailed as error:
@@ -650,7 +665,7 @@ class Transport:
                         self._known.token = None
                         self._auth_is_off_until = 0.0
                 pause = min(rejections * 0.02, 1.0)
-                if rejections and _is_near(limit - pause):
+                if rejections and _is_too_late_to_retry(limit - pause):
                     raise Unavailable(
                         Code.UNAVAILABLE, error.message, error.endpoint, was_sent=False
                     ) from None
@@ -658,9 +673,12 @@ class Transport:
         raise AssertionError
 
     def _as_user(self, metadata: Metadata) -> Metadata:
-        """Keep a user's call that has no token from running as the client certificate's user.
-        Members ignore the certificate of a call with the gateway's header. An invalid token would
-        do the same, but older etcd releases reject it even while authentication is off."""
+        """Return `metadata` with an extra header if the call would otherwise run as the client
+        certificate's user instead of the configured user. That happens when there is no token.
+
+        The header is that of the HTTP gateway, which makes members ignore the certificate. An
+        invalid token would have the same effect, but older etcd releases reject it even while
+        authentication is off."""
         if self.config.user and self.config.tls_certificate and "token" not in dict(metadata):
             return (*metadata, ("grpcgateway-accept", "*/*"))
         return metadata
@@ -669,7 +687,7 @@ class Transport:
         token = self.config.token or self._known.token
         return (("token", token),) if token else ()
 
-    async def _signed_in(self, deadline: float) -> Metadata:
+    async def _wait_for_sign_in(self, deadline: float) -> Metadata:
         """Wait for a sign-in, and start one unless one is running. A member checks only a few
         passwords per second, so concurrent calls would time out if each of them signed in."""
         with self._lock:
@@ -731,10 +749,10 @@ def _unsent(failure: CallFailed) -> CallFailed:
     return unsent
 
 
-def _is_near(deadline: float) -> bool:
+def _is_too_late_to_retry(deadline: float) -> bool:
     """Whether too little time is left for another attempt."""
     return monotonic() + RETRY_SECONDS >= deadline
 
 
-def _left(deadline: float) -> float:
+def _seconds_left(deadline: float) -> float:
     return max(deadline - monotonic(), CALL_SECONDS_MIN)

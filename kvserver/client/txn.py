@@ -39,9 +39,11 @@ def lease_id(lease: int | HeldLease | None) -> int:
 class Compare:
     """A condition of a transaction, such as `Compare("key", "value", "=", "text")`.
 
-    `target` is `value`, `version`, `create` or `mod` (revisions), or `lease`; all but the value are
-    0 for a missing key. `sign` is `=` (or `==`), `!=`, `<` or `>`. With `end`, the condition must
-    hold for every key in `[key, end)` (spec/kv.md C4)."""
+    `target` names the property of the key that is compared with `given`: `value`, `version`,
+    `create` (the create revision), `mod` (the mod revision) or `lease`. For a missing key, the
+    numeric properties are 0. `sign` is `=` (or `==`), `!=`, `<` or `>`.
+
+    With `end`, the condition must hold for every key in `[key, end)` (spec/kv.md C4)."""
 
     key: bytes
     target: Target
@@ -147,7 +149,10 @@ def _compare(guard: Compare) -> rpc_pb2.Compare:
     if guard.sign not in COMPARE_RESULTS or guard.target not in COMPARE_TARGETS:
         signs = " ".join(COMPARE_RESULTS)
         targets = ", ".join(COMPARE_TARGETS)
-        raise ValueError(f"a comparison needs a valid target ({targets}) and sign ({signs})")
+        raise ValueError(
+            f"invalid comparison with target {guard.target!r} and sign {guard.sign!r}; "
+            f"the target must be one of {targets}, and the sign one of {signs}"
+        )
     compare = rpc_pb2.Compare(
         key=guard.key,
         range_end=guard.end,

@@ -87,7 +87,8 @@ class Inbox(Generic[T]):
         return None
 
     def _block(self, seconds: float) -> None:
-        empty = threading.Lock()  # an interrupted `Event.wait` can block the thread that sets it
+        # Wait on a Lock, because an interrupted `Event.wait` can block the thread that calls `set`.
+        empty = threading.Lock()
         empty.acquire()
         with self._waking(empty.release):
             if not self.items:
@@ -125,11 +126,13 @@ class Background:
     appear to run in all greenlets."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()  # a finalizer may run while it is held
+        # The lock is reentrant, because a finalizer may use it in a thread that already holds it.
+        self._lock = threading.RLock()
         self._jobs: dict[Job, None] = {}
         self._ready = Inbox[Job | None]()
-        self._runner: object = None
-        """Identifies the thread. A thread whose start was interrupted has another value."""
+        self._thread_token: object = None
+        """A token that identifies the current thread. If an exception interrupts the start of a
+        thread, its token isn't stored here, and that thread exits at once."""
         self._idle_until = 0.0
         self._idle_seconds = IDLE_SECONDS
 
@@ -140,29 +143,35 @@ class Background:
     def start(self, job: Job) -> None:
         """Start a job unless an equal one is running."""
         with self._lock:
-            self._ready.put(job)  # first, because a signal handler may raise
+            # Queue the job before it is registered. In the other order, an exception from a signal
+            # handler could leave a registered job that never runs.
+            self._ready.put(job)
             self._jobs[job] = None
-            if self._runner is None:
-                runner = object()
+            if self._thread_token is None:
+                thread_token = object()
                 with suppress(RuntimeError):  # the interpreter exits
-                    in_thread(lambda: self._work(runner))
-                    self._runner = runner
+                    in_thread(lambda: self._work(thread_token))
+                    self._thread_token = thread_token
 
     def stop_waiting(self) -> None:
         """Let the thread end now if there are no jobs."""
         self._idle_until = 0.0
         self._ready.put(None)
 
-    def _work(self, runner: object) -> None:
+    def _work(self, thread_token: object) -> None:
         """Continue each job when it is woken or its timeout is due, until no jobs are left."""
         started: dict[Job, Callable[[], float]] = {}
         due: dict[Job, float] = {}
         check_at = math.inf
         while True:
             with self._lock:
-                if self._runner is runner and not self._jobs and monotonic() >= self._idle_until:
-                    self._runner = None
-                if self._runner is not runner:
+                if (
+                    self._thread_token is thread_token
+                    and not self._jobs
+                    and monotonic() >= self._idle_until
+                ):
+                    self._thread_token = None
+                if self._thread_token is not thread_token:
                     return
             now = monotonic()
             if now >= check_at:
@@ -193,7 +202,7 @@ async def sleep(seconds: float) -> None:
 
 
 async def has_ended(future: Any, deadline: float = math.inf) -> bool:
-    """Wait for a future of gRPC or of a thread, at most until `deadline`."""
+    """Wait for a future of gRPC or of a thread, and return whether it has ended by `deadline`."""
     ended = Inbox[Any]()
     future.add_done_callback(ended.put)
     return await ended.wait(deadline)
@@ -226,7 +235,8 @@ def in_thread(function: Callable[[], T]) -> Future[T]:
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run one of the client's coroutines to its end in this thread."""
-    context = copy_context()  # an interrupt could prevent resetting the caller's
+    # Use a copy of the context, so that an interrupt can't leave `is_blocking` set for the caller.
+    context = copy_context()
     context.run(is_blocking.set, True)
     try:
         context.run(coroutine.send, None)
@@ -237,8 +247,10 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def require_threads() -> None:
-    """Raise RuntimeError if uWSGI runs no threads between requests, or will fork this process. It
-    doesn't call Python's hooks, so its workers would rely on threads that they don't have."""
+    """Raise RuntimeError if background threads can't work under uWSGI.
+
+    That is the case if uWSGI has threads disabled, or if it hasn't forked its workers yet. uWSGI
+    doesn't call Python's fork hooks, so a worker would rely on threads of its parent."""
     uwsgi: Any = sys.modules.get("uwsgi")
     if not hasattr(uwsgi, "worker_id"):
         return

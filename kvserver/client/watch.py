@@ -32,7 +32,7 @@ def watch_request(
     """Return the request for the arguments of `Client.watch`. Raises ValueError if they are
     invalid."""
     if start_revision < 0:
-        raise ValueError("start_revision must not be negative")
+        raise ValueError(f"start_revision must not be negative, but is {start_revision}")
     start, range_end = bounds(key, end, prefix)
     return rpc_pb2.WatchCreateRequest(
         key=start, range_end=range_end, start_revision=start_revision, prev_kv=prev_kv
@@ -52,9 +52,9 @@ class _Watch:
         self._events: list[Event] = []
         self._returned = 0
         """How many of `_events` were returned."""
-        self._applied: object = None
+        self._last_update: object = None
         """The last update, which is received again if its removal was interrupted."""
-        self._complete = request.start_revision - 1
+        self._complete_revision = request.start_revision - 1
         """The revision up to which all events are in `_events`, or were returned."""
         self._error: Exception | None = None
         self._is_closed = False
@@ -66,8 +66,8 @@ class _Watch:
         `revision + 1`. It also advances, within seconds, when only other keys change. Use it in
         the thread or task that reads the events."""
         if self._returned < len(self._events):
-            return min(self._complete, self._events[self._returned].kv.mod_revision - 1)
-        revision = self._complete
+            return min(self._complete_revision, self._events[self._returned].kv.mod_revision - 1)
+        revision = self._complete_revision
         unread = []
         if self._updates and not self._error:
             unread = list(self._updates.updates.items)
@@ -89,9 +89,10 @@ class _Watch:
             # This read also reports a cluster that is unreachable or denies access.
             now = await self._client.revision(self._request.key)
             if not self._request.start_revision:
-                self._complete = now
-            # A watch that waits for a later revision would keep the others from advancing.
-            start = min(self._complete, now) + 1
+                self._complete_revision = now
+            # Never start at a future revision, because such a watch would stop the progress of the
+            # other watches on the stream. `_receive` drops the events that are too early.
+            start = min(self._complete_revision, now) + 1
             self._updates = ResumableWatch(self._client.transport, self._request, start=start)
             weakref.finalize(self, self._updates.close)
             self._updates.open()
@@ -115,7 +116,7 @@ class _Watch:
                 if not is_batch:
                     return events[first:end], end
                 revision = events[first].kv.mod_revision
-                if revision <= self._complete:
+                if revision <= self._complete_revision:
                     while end < len(events) and events[end].kv.mod_revision == revision:
                         end += 1
                     return events[first:end], end
@@ -124,12 +125,13 @@ class _Watch:
         return [], self._returned
 
     async def _receive(self, deadline: float) -> bool:
-        """Take one update. A watch that has failed raises its error again."""
+        """Wait for one update, and add its events to `_events`. Return False at the deadline, or if
+        the watch is closed. If the watch has failed, every call raises its error."""
         if self._error:
             raise self._error
         updates = await self._start()
         update = await updates.peek(deadline)
-        if isinstance(update, Gap) and update.last > self._complete:
+        if isinstance(update, Gap) and update.last > self._complete_revision:
             text = f"etcdserver: mvcc: {COMPACTED}"
             update = Compacted(Code.OUT_OF_RANGE, text, str(updates.endpoint), was_sent=True)
         if isinstance(update, Exception):
@@ -138,15 +140,17 @@ class _Watch:
             raise update
         if update is None:
             return False
-        if update is not self._applied:
+        if update is not self._last_update:
             events = self._events[self._returned :]
-            complete = max(self._complete, update.revision - 1)
+            complete = max(self._complete_revision, update.revision - 1)
             if isinstance(update, Events):
                 events += [
-                    event for event in update.events if event.kv.mod_revision > self._complete
+                    event
+                    for event in update.events
+                    if event.kv.mod_revision > self._complete_revision
                 ]
             # One assignment, so that a KeyboardInterrupt can't lose or repeat an event.
-            self._events, self._returned, self._complete, self._applied = (
+            self._events, self._returned, self._complete_revision, self._last_update = (
                 events,
                 0,
                 complete,
@@ -159,10 +163,12 @@ class _Watch:
 class Watch(_Watch):
     """The changes of some keys, as `Event`s in order, without gaps or duplicates.
 
-    Use it with `with` and `for`. It continues at any member after a failure, for as long as that
-    takes. It raises `Compacted` if events were compacted before they were read, `Rewound` if the
-    cluster has lost its history, and another `CallFailed` if it can't continue. The iteration ends
-    when the watch or its client is closed. One thread may read it. After an exception from a
+    Open the watch in a `with` block, and iterate over it in one thread. The iteration ends when the
+    watch or its client is closed. If a member fails, the watch reconnects to any member, and
+    retries without a time limit.
+
+    It raises `Compacted` if events were compacted before they were read, `Rewound` if the cluster
+    has lost its history, and another `CallFailed` if it can't continue. After an exception from a
     signal handler, such as KeyboardInterrupt, the next call continues at the same event."""
 
     def get(self, timeout_seconds: float | None = None) -> Event | None:

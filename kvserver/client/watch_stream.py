@@ -30,7 +30,7 @@ IDLE_SECONDS = 2.0
 """How long a stream may go without an event or a new revision before its member is probed. A
 stopped process, a hanging disk or a network that drops packets doesn't close the connection."""
 
-_NAMES = {code.name.title().replace("_", ""): code for code in Code}
+_CODES_BY_GO_NAME = {code.name.title().replace("_", ""): code for code in Code}
 """The status codes by the names that Go prints, such as PermissionDenied."""
 
 BATCH_REVISIONS = 1000
@@ -58,19 +58,20 @@ class WatchStream:
         endpoint: Endpoint | None = None,
         *,
         seconds: float | None = None,
-        fragments: int = 0,
+        fragment_attempt: int = 0,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        """Open a stream to `endpoint`, or to the client's current member. Without `endpoint`, the
-        stream fails when the client moves, or when the member has no leader and so gets no new
-        events (spec/watch.md §7). A thread of gRPC calls `on_tick` at least every
-        `PROGRESS_SECONDS`.
+        """Open a stream to `endpoint`, or to the client's current member.
 
-        `fragments` is the number of earlier streams for which `needs_fragments` was true. If it is
-        above 0, the member splits large responses. That isn't the default, because etcd takes
+        Without `endpoint`, the stream fails when the client moves to another member. It also fails
+        when the member has no leader, because the member then gets no new events (spec/watch.md
+        §7). A thread of gRPC calls `on_tick` at least every `PROGRESS_SECONDS`.
+
+        `fragment_attempt` is the number of earlier streams for which `needs_fragments` was true. If
+        it is above 0, the member splits large responses. That isn't the default, because etcd takes
         minutes of processor time to split the events of a large deletion."""
         self._on_tick = on_tick
-        self._fragments = fragments
+        self._fragment_attempt = fragment_attempt
         self.endpoint = endpoint or transport.reachable()
         self._transport = transport
         self._is_monitored = endpoint is None
@@ -93,7 +94,7 @@ class WatchStream:
 
     def create(self, request: rpc_pb2.WatchCreateRequest) -> None:
         self._requested_keys.append(request.key)
-        request.fragment = bool(self._fragments)
+        request.fragment = bool(self._fragment_attempt)
         if request.watch_id >= FIRST_CHOSEN_ID:
             self._chooses_ids = True
         self._requests.put(rpc_pb2.WatchRequest(create_request=request))
@@ -103,8 +104,11 @@ class WatchStream:
 
         This can also happen with fragments: etcd doesn't split a response that was ready before it
         confirmed the watch. So up to `FRAGMENTED_STREAMS_MAX` streams are tried."""
-        if self._fragments:
-            return self._fragments < FRAGMENTED_STREAMS_MAX and RESPONSE_DROPPED in error.message
+        if self._fragment_attempt:
+            return (
+                self._fragment_attempt < FRAGMENTED_STREAMS_MAX
+                and RESPONSE_DROPPED in error.message
+            )
         return error.code is Code.RESOURCE_EXHAUSTED
 
     def cancel(self, watch_id: int) -> None:
@@ -181,7 +185,8 @@ class WatchStream:
 
 
 def refuse_proxy(transport: Transport, key: bytes, range_end: bytes) -> None:
-    """Raise `CallFailed` if the current endpoint is etcd's gRPC proxy. Briefly watches the keys."""
+    """Raise `CallFailed` if the current endpoint is etcd's gRPC proxy. To detect the proxy, this
+    briefly watches the range from `key` to `range_end`."""
     request = rpc_pb2.WatchCreateRequest(key=key, range_end=range_end, watch_id=FIRST_CHOSEN_ID)
     with closing(WatchStream(transport)) as stream:
         stream.create(request)
@@ -202,7 +207,7 @@ def cancellation_error(response: rpc_pb2.WatchResponse, endpoint: Endpoint) -> C
     message = text
     if text.startswith("rpc error: code = ") and " desc = " in text:
         name, _, message = text.removeprefix("rpc error: code = ").partition(" desc = ")
-        code = _NAMES.get(name, Code.UNKNOWN)
+        code = _CODES_BY_GO_NAME.get(name, Code.UNKNOWN)
     elif "permission denied" in text:
         code = Code.PERMISSION_DENIED
     elif "watcher range is empty" in text:

@@ -100,7 +100,7 @@ def test_invalid_arguments_delete_nothing(etcd: Client, key: str) -> None:
         etcd.delete(key, "z", prefix=True)
     with pytest.raises(CallFailed, match="key is not provided"):
         etcd.delete("", b"\0")
-    with pytest.raises(ValueError, match="a comparison needs"):
+    with pytest.raises(ValueError, match="invalid comparison"):
         etcd.txn([Compare(key, "value", ">=", "v")], [Delete(key)])
     assert etcd.get(key).value == b"v"
 

@@ -30,7 +30,7 @@ from kvserver.client import (
     Unavailable,
     waiting,
 )
-from kvserver.client.concurrency import BEGINNINGS_MAX
+from kvserver.client.concurrency import STARTING_SESSIONS_MAX
 from kvserver.client.key_calls import KeyCalls
 from kvserver.client.resumable_watch import ResumableWatch
 from kvserver.client.semaphores import Semaphores
@@ -446,9 +446,9 @@ async def test_burst_of_tasks_has_a_limited_number_of_requests_in_progress(
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         await etcd.put(name, "")
         await asyncio.gather(*(etcd.put(name, "") for _ in range(3 * CALLS_MAX)))
-        await asyncio.gather(*map(lock, range(3 * BEGINNINGS_MAX)))
+        await asyncio.gather(*map(lock, range(3 * STARTING_SESSIONS_MAX)))
     assert peaks["PutRequest"] <= CALLS_MAX
-    assert peaks["LeaseGrantRequest"] <= BEGINNINGS_MAX
+    assert peaks["LeaseGrantRequest"] <= STARTING_SESSIONS_MAX
 
 
 @asynccontextmanager
@@ -456,7 +456,7 @@ async def unanswered_calls(etcd: AsyncClient, *requests: object) -> AsyncIterato
     """Take all turns for the methods of these requests."""
     calls = [
         asyncio.ensure_future(
-            etcd.transport._in_turn(request, lambda _: asyncio.Event().wait(), math.inf)
+            etcd.transport._send_limited(request, lambda _: asyncio.Event().wait(), math.inf)
         )
         for request in requests * CALLS_MAX
     ]
@@ -504,10 +504,10 @@ async def test_lock_that_is_tried_once_waits_for_its_turn(
     monkeypatch.setattr("kvserver.client.concurrency.ATTEMPT_SECONDS", 0.0)
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         earlier = partial(
-            etcd.transport.semaphores.run, (Session, None), BEGINNINGS_MAX, slow, math.inf
+            etcd.transport.semaphores.run, (Session, None), STARTING_SESSIONS_MAX, slow, math.inf
         )
         lock = etcd.lock(name)
-        await asyncio.gather(*(earlier() for _ in range(BEGINNINGS_MAX)), lock.acquire(0))
+        await asyncio.gather(*(earlier() for _ in range(STARTING_SESSIONS_MAX)), lock.acquire(0))
         assert await lock.release()
 
 
@@ -663,7 +663,7 @@ async def test_waiter_that_gives_up_leaves_its_place_to_the_next(
     async with AsyncClient(member.endpoint, timeout_seconds=SECONDS_MAX) as etcd:
         first, second = (etcd.lock(name, ttl_seconds=600) for _ in range(2))
         with other.lock(name, ttl_seconds=600):
-            monkeypatch.setattr(first, "_wait_for", time_out)
+            monkeypatch.setattr(first, "_wait_for_deletion", time_out)
             tasks = [asyncio.create_task(lock.acquire()) for lock in (first, second)]
             places = await has_places(first, 2)
             other.put(f"{name}/later", "")

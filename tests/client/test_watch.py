@@ -175,9 +175,12 @@ def test_watch_survives_a_stream_on_which_etcd_ignores_the_request_for_fragments
 
     def ignore_once(stream: WatchStream, request: rpc_pb2.WatchCreateRequest) -> None:
         streams.append(stream)
-        wanted, stream._fragments = stream._fragments, stream._fragments * (len(streams) > 2)
+        wanted, stream._fragment_attempt = (
+            stream._fragment_attempt,
+            stream._fragment_attempt * (len(streams) > 2),
+        )
         create(stream, request)
-        stream._fragments = wanted
+        stream._fragment_attempt = wanted
 
     monkeypatch.setattr(WatchStream, "create", ignore_once)
     revisions = [put(client, b"k", bytes(1_000_000)) for _ in range(5)]

@@ -96,7 +96,7 @@ class Replay:
 
     def _read_from(self, endpoint: Endpoint, fragments: int = 0) -> Iterator[list[Any]]:
         transport = self._client.transport
-        stream = WatchStream(transport, endpoint, seconds=self._seconds, fragments=fragments)
+        stream = WatchStream(transport, endpoint, seconds=self._seconds, fragment_attempt=fragments)
         try:
             with closing(stream):
                 yield from self._read(stream)

@@ -181,7 +181,7 @@ class EventPrinter:
                     _print_cancel_reason(COMPACTED_MESSAGE)
                     _print_response(output, item.header, [], compact_revision=item.last)
                     return
-                elif isinstance(item, Progress) and item.is_progress and self._prints_progress:
+                elif isinstance(item, Progress) and item.is_notification and self._prints_progress:
                     print(f"progress notify: {item.revision - 1}", flush=True)
         except CallFailed as failure:
             _print_cancel_reason(failure_text(failure))
