@@ -242,8 +242,8 @@ class SeriesWriter:
                 sample = await in_thread(self._source.sample, last.compact_revision)
                 if self._recording.observe(sample) and self._users.is_change(sample.auth):
                     self._users.note_change(sample.auth, since, await self._read_current_point())
-            # End the series, because the watch would go on storing keys without their users.
             except Denied as error:
+                # End the series, because the watch would go on storing keys without their users.
                 if not self._has_ended:
                     self._users.note_denial(since)
                     self._recording.end(failure_text(error))

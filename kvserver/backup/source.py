@@ -88,9 +88,9 @@ class Source:
         sample. Raises `BackupError` during a CORRUPT alarm, so that nothing is stored."""
         try:
             return self._sample(compacted)
-        # Sign in again next time. A restored etcd doesn't answer a call with an old token, because
-        # it waits for the Raft index in that token.
         except CallFailed:
+            # Sign in again next time. A restored etcd doesn't answer a call with an old token,
+            # because it waits for the Raft index in that token.
             self._client.transport.forget_token()
             raise
 

@@ -340,8 +340,8 @@ class _SharedStream:
                 if watch not in self._watches:
                     self._watches[watch] = None
                     self._enqueue(watch)
-            # Restart the stream, because an unsent create request would block all later ones.
             except BaseException:
+                # Restart the stream, because an unsent create request would block all later ones.
                 if self.stream:
                     self.stream.close()
                 raise
@@ -425,8 +425,8 @@ class _SharedStream:
         ask = self._transport.send_to(endpoint, lambda s: s.maintenance.Status, request, seconds)
         try:
             version = run(ask).version
-        # Only recent releases deny a Status call, so a denial proves a safe release.
         except CallFailed as error:
+            # Only recent releases deny a Status call, so a denial proves a safe release.
             return True if isinstance(error, Denied) else None
         numbers = [int(number) for number in re.findall(r"\d+", version)]
         major, minor, patch = [*numbers, 0, 0, 0][:3]

@@ -538,9 +538,9 @@ class Transport:
             raise
         except (KeyboardInterrupt, SystemExit, GeneratorExit):
             raise
-        # Check the member after a cancellation. If the caller has a very short timeout, no call
-        # would ever last long enough to cause a check.
         except BaseException:
+            # Check the member after a cancellation. If the caller has a very short timeout, no call
+            # would ever last long enough to cause a check.
             if is_monitored:
                 self.monitor.request_check()
             raise
