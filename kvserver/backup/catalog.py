@@ -431,6 +431,14 @@ class Catalog:
     def _newest_moment(self) -> Moment:
         _require_one_timeline(self.candidates, "the backup has")
         newest = self.newest()
+        for series in self.cut_off:  # damage must not make the choice for an emptied cluster
+            timeline = format.timeline_of(series.name)
+            if timeline < newest.timeline and format.cluster_of(series.name) == newest.cluster_id:
+                raise NotRestorable(
+                    f"timeline {timeline} has no usable snapshot, and timeline {newest.timeline} "
+                    f"may lack its data: choose the latter with --timeline {newest.timeline}, or "
+                    f"remove timeline {timeline} with `kvctl backup delete`"
+                )
         return newest.at_revision(newest.last_revision)
 
     def _notes_on_unusable_series(self, period: Period) -> list[str]:

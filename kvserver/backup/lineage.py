@@ -6,14 +6,14 @@ proof. If it doesn't, a snapshot is downloaded and compared.
 
 If the cluster has compacted that revision, no proof is possible. The timeline then continues with a
 new period if the cluster has evidently kept its data: its Raft log goes on, none of its keys
-contradicts the backup, and it still has most of the backup's keys without a lease. If the newest
-period is damaged, the same evidence is taken from the period before it.
+contradicts the backup, and it still has most of the backup's keys without a lease. A key that was
+deleted and written again doesn't count, because applications also refill an emptied cluster.
 
 In all other cases a new timeline begins, and retention keeps the last state of the old one.
 
 Once a cluster with another ID is backed up, restores of the newest state ignore all earlier
-timelines. Such a cluster is therefore accepted only if a person names the old ID, and the cluster
-was evidently restored.
+timelines. Such a cluster is therefore accepted only if a person names the old ID, and the cluster's
+Raft log proves a restore.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from kvserver.storage.mvcc.revision import is_tombstone, main_of
 SUMMARY = struct.Struct("qqqq")
 """A record's create revision, mod revision, lease and hash."""
 OTHER_DATA = "the cluster had other data than the backup, as after a restore or a loss of data"
-KEYS_GONE = "at least half of the keys disappeared while the backup wasn't recording"
+KEYS_GONE = "at least half of the keys were deleted while the backup wasn't recording"
 DAMAGED = "the backup's newest state was damaged"
 RESTORED = "the cluster was restored"
 
@@ -82,15 +82,13 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
         return Place(catalog.next_number)
     period = catalog.newest()
     if period.cluster_id == restored_from and sample.cluster_id != restored_from:
-        _check_restored(source, catalog, sample)
+        _check_restored(catalog, sample)
         return Place(catalog.next_number, reason=RESTORED)
     advice = f"use another URL, or after a restore, add --restored-from {period.cluster_id:x}"
     check_cluster_id(catalog, sample.cluster_id, advice)
     if sample.revision < period.last_revision:
         return Place(catalog.next_number, reason=OTHER_DATA)
     comparison = _compare_cluster(source, period, sample)
-    if _continues_despite_damage(source, catalog, sample, comparison):
-        return Place(period.timeline, reason=DAMAGED)
     if reason := _why_timeline_ends(catalog, sample, comparison):
         return Place(catalog.next_number, reason=reason)
     if comparison.is_compacted:
@@ -102,48 +100,14 @@ def find_place(source: Source, catalog: Catalog, sample: Sample, restored_from: 
     return Place(period.timeline, last if last.origin else None)
 
 
-def _check_restored(source: Source, catalog: Catalog, sample: Sample) -> None:
-    """Raise `ForeignBackup` unless the cluster's Raft log or its keys show that it was restored."""
-    # More revisions than Raft entries prove a restore, because a cluster that started empty has at
-    # least one entry for each revision.
-    if sample.surplus_max < 0:
-        return
-    with temporary_file() as file:
-        snapshot = source.download(file, sample.revision)
-        for period in reversed(catalog.periods):
-            revision = min(snapshot.revision, period.last_revision)
-            revision = max(revision, period.snapshots[0].revision)
-            comparison = compare(snapshot, file, period, revision)
-            if comparison.kept_keys and not comparison.lacks_many_keys:
-                return
-    raise ForeignBackup(
-        f"the cluster {sample.cluster_id:x} seems to have started empty, because it lacks the keys "
-        f"in {catalog.target.url}: restore it from that backup, or use another URL"
-    )
-
-
-def _continues_despite_damage(
-    source: Source, catalog: Catalog, sample: Sample, comparison: Comparison
-) -> bool:
-    """Whether the end of the newest timeline is damaged, but an earlier period shows that the
-    cluster has kept its data. `comparison` is that with the newest period."""
-    timeline = catalog.of_timeline(catalog.newest().timeline)
-    last = timeline.newest().series[-1]
-    cut_off = [series for series in timeline.cut_off if series.name > last.name]
-    is_damaged = bool(cut_off[0].truncated) if cut_off else comparison.is_damaged
-    if not is_damaged:
-        return False
-    for series in (last, *cut_off):
-        if sample.revision < series.end.revision or _has_log_gone_back(series, sample):
-            return False
-    with temporary_file() as file:
-        snapshot = source.download(file, sample.revision)
-        for period in reversed(timeline.periods):
-            earlier = compare(snapshot, file, period)
-            if not earlier.is_damaged:
-                has_lost_data = earlier.differs or earlier.has_new_log or earlier.lacks_many_keys
-                return earlier.kept_keys > 0 and not has_lost_data
-    return False
+def _check_restored(catalog: Catalog, sample: Sample) -> None:
+    """Raise `ForeignBackup` unless the cluster has more revisions than Raft entries. That proves a
+    restore, because a cluster that started empty has at least one entry for each revision."""
+    if sample.surplus_max >= 0:
+        raise ForeignBackup(
+            f"the cluster {sample.cluster_id:x} may have started empty: restore it from "
+            f"{catalog.target.url} with --new-cluster, or back it up to another URL"
+        )
 
 
 def _compare_cluster(source: Source, period: Period, sample: Sample) -> Comparison:
@@ -237,28 +201,22 @@ class Comparison(NamedTuple):
     is_compacted: bool = False
     """The cluster no longer has the backup's last revision."""
     lacks_many_keys: bool = False
-    """At least half of the backup's keys without a lease are gone, or none of them is kept."""
-    kept_keys: int = 0
-    """How many of the backup's keys without a lease still exist in the cluster with the same create
-    revision."""
+    """At least half of the backup's keys without a lease are gone."""
 
 
-def compare(
-    snapshot: StoredSnapshot, file: BinaryIO, period: Period, revision: int = 0
-) -> Comparison:
-    """Compare the keys at a period's `revision` (0: its last) with those in a cluster's snapshot.
+def compare(snapshot: StoredSnapshot, file: BinaryIO, period: Period) -> Comparison:
+    """Compare the keys at a period's last revision with those in a cluster's snapshot.
 
     If the snapshot doesn't have that revision, compare only those of its current keys that were
     created by then. Raises `BackupError`."""
-    last = revision or period.last_revision
+    last = period.last_revision
     is_readable = snapshot.compact_revision <= last <= snapshot.revision
     image = SnapshotFile("", file.fileno()).image
-    with temporary_space(), key_table() as live, key_table() as stored, key_table() as created:
+    with temporary_space(), key_table() as live, key_table() as stored:
         for position, record in chain.from_iterable(dict(image.tables())[KEY.encode()]):
             if not is_readable or main_of(position) <= last:
                 kv = kv_pb2.KeyValue.FromString(record)
                 live.set(kv.key, _summary(position, kv) if kv.create_revision <= last else None)
-                created.set(kv.key, None if is_tombstone(position) else kv.create_revision)
         try:
             with open_state(period.at_revision(last)) as state:
                 revisions = snapshot.revision - state.moment.snapshot.revision
@@ -271,18 +229,12 @@ def compare(
         for key, live_summary in live.items():
             if _contradicts(live_summary, stored.get(key), last):
                 differs = True
-        kept, rewritten, gone = _count_kept_rewritten_gone(stored, created)
-    if kept:
-        remaining = kept + rewritten
-    else:  # applications also write their keys again after the cluster was emptied
-        remaining = 0
-        gone += rewritten
+        lacks_many_keys = _lacks_many_keys(stored, live)
     return Comparison(
         differs=differs or snapshot.revision < last,
         has_new_log=revisions > max(entries, 0),  # with equal revisions, a member may just lag
         is_compacted=snapshot.compact_revision > last,
-        lacks_many_keys=gone > 0 and gone >= remaining,
-        kept_keys=kept,
+        lacks_many_keys=lacks_many_keys,
     )
 
 
@@ -298,26 +250,19 @@ def _contradicts(live_summary: bytes, stored_summary: bytes | None, last_revisio
     return bool(modified <= last_revision or created != stored_created)
 
 
-def _count_kept_rewritten_gone(
-    stored: KeyTable[bytes], created: KeyTable[int]
-) -> tuple[int, int, int]:
-    """Return how many of the backup's keys without a lease were kept, were deleted and written
-    again, and are gone. `created` has the create revision of each key in the cluster."""
+def _lacks_many_keys(stored: KeyTable[bytes], live: KeyTable[bytes]) -> bool:
+    """Whether at least half of the `stored` keys without a lease are missing in `live`."""
     kept = 0
-    rewritten = 0
     gone = 0
     for key, summary in stored.items():
-        stored_created, _, lease, _ = SUMMARY.unpack(summary)
+        _, _, lease, _ = SUMMARY.unpack(summary)
         if lease:
             continue
-        live_created = created.get(key)
-        if live_created == stored_created:
+        if live.get(key):
             kept += 1
-        elif live_created:
-            rewritten += 1
         else:
             gone += 1
-    return kept, rewritten, gone
+    return gone > 0 and gone >= kept
 
 
 def _raft_index(image: Image) -> int:

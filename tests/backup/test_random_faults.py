@@ -358,7 +358,7 @@ def test_cluster_emptied_in_a_gap_is_reported_until_a_person_chooses(world: Worl
         world.catalog().find()
     old, new = (describe_timeline(world.catalog(), number) for number in (1, 2))
     assert (old.keys, new.keys) == (2, 1)
-    assert "half of the keys disappeared" in new.reason
+    assert "half of the keys were deleted" in new.reason
 
     act(world, "stop")
     world.settle()
@@ -453,33 +453,30 @@ def test_cluster_that_began_empty_does_not_pass_for_a_restored_one(world: World,
     act(world, "loss")
     world.cluster.id = 2
     for _ in range(writes):
-        world.cluster.put(b"heartbeat")
-    for restored_from, message in (1, "seems to have started empty"), (0, "--restored-from 1"):
+        world.cluster.put(b"first")
+    for restored_from, message in (1, "may have started empty"), (0, "--restored-from 1"):
         with pytest.raises(ForeignBackup, match=message):
             find_place(world.cluster, world.catalog(), world.cluster.sample(), restored_from)
 
 
-@pytest.mark.parametrize("evidence", ["keys", "short log"])
-def test_restore_of_an_early_state_needs_no_choice(world: World, evidence: str) -> None:
+def test_restore_of_an_early_state_needs_no_choice(world: World) -> None:
     early = world.cluster.data
     for number in range(5):
         world.cluster.put(b"k%d" % number)
     world.stop()
     world.cluster.restore(early)
     world.cluster.id = 2
-    if evidence == "short log":
-        world.cluster.delete(b"first")
-        world.cluster.append_entries(-1 - world.cluster.sample().surplus_max)
+    world.cluster.append_entries(-1 - world.cluster.sample().surplus_max)
     world.policy = replace(POLICY, restored_from=1)
     world.start()
     world.settle()
     assert world.catalog().find().period.cluster_id == 2
 
 
-@pytest.mark.parametrize(("keys", "timelines"), [([b"a", b"b"], 1), ([b"a", b"b", b"first"], 2)])
-def test_keys_written_again_in_a_gap_count_if_another_key_remains(world: World, keys, timelines):
-    for key in keys:
-        world.cluster.put(key)
+@pytest.mark.parametrize(("keys", "timelines"), [([b"a"], 1), ([b"a", b"b"], 2)])
+def test_keys_written_again_in_a_gap_count_as_deleted(world: World, keys, timelines: int) -> None:
+    world.cluster.put(b"a")
+    world.cluster.put(b"b")
     world.stop()
     for key in keys:
         world.cluster.delete(key)
@@ -488,20 +485,13 @@ def test_keys_written_again_in_a_gap_count_if_another_key_remains(world: World, 
     assert len(world.catalog().candidates) == timelines
 
 
-@pytest.mark.parametrize("cut_bytes", [0, 100])
-@pytest.mark.parametrize(("event", "timelines"), [("put", 1), ("loss", 2)])
-def test_damaged_snapshot_after_a_gap_needs_a_choice_only_after_a_loss(
-    world: World, cut_bytes: int, event: str, timelines: int
-) -> None:
-    world.cluster.put(b"second")
+def test_damage_of_the_old_timeline_does_not_choose_the_emptied_cluster(world: World) -> None:
     world.stop()
-    start_after_compaction(world)
-    world.stop()
-    snapshot = world.catalog().snapshots[-1]
-    world.objects[snapshot.name] = bytes(snapshot.size_bytes - cut_bytes)
-    act(world, event)
-    world.cluster.append_entries(5)
-    for _ in range(20):
-        world.cluster.put(b"first")
-    start_after_compaction(world)
-    assert len(world.catalog().candidates) == timelines
+    old_snapshots = world.catalog().snapshots
+    act(world, "loss")
+    world.start()
+    world.settle()
+    for snapshot in old_snapshots:
+        world.objects[snapshot.name] = b"truncated"
+    with pytest.raises(NotRestorable, match="timeline 1 has no usable snapshot"):
+        world.catalog().find()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -59,6 +61,7 @@ from tests.support.members.servers import (
     ETCD,
     KEYDECK,
     ServerProcess,
+    keydeck_server,
     kinds,
     program,
     running,
@@ -415,10 +418,20 @@ def test_restored_cluster_continues_the_backup_of_its_predecessor(
     with pytest.raises(ForeignBackup):
         Runner(Source(client), target, replace(QUICK, restored_from=0xDEF)).run()
 
-    revision = client.put("after", "the restore").header.revision
-    for _ in range(2):  # the setting stays when the backup restarts
-        with backing_up(client, target, restored_from=0xABC):
-            pass
+    with pytest.raises(ForeignBackup, match="may have started empty"):
+        Runner(Source(client), target, replace(QUICK, restored_from=0xABC)).run()
+
+    member = keydeck_server(tmp_path / "restored")
+    peers = f"{member.name}={member.peer_url}"
+    command = [sys.executable, "-m", "kvserver.tools.kvutl", "snapshot", "restore", "--new-cluster"]
+    command += [f"--name={member.name}", f"--data-dir={member.data_dir}"]
+    command += [f"--initial-cluster={peers}", f"--initial-advertise-peer-urls={member.peer_url}"]
+    subprocess.run([*command, tmp_path / "old" / old.name], check=True)
+    with running(member), Client(member.client_url, timeout_seconds=60) as restored:
+        revision = restored.put("after", "the restore").header.revision
+        for _ in range(2):  # the setting stays when the backup restarts
+            with backing_up(restored, target, restored_from=0xABC):
+                pass
 
     catalog = read_catalog(target)
     assert len({period.timeline for period in catalog.periods}) == 2
