@@ -1,8 +1,9 @@
 """Stores the etcd user and password that a person enters to sign in to a cluster.
 
-They are kept encrypted in the database and are deleted with the person's web session. Credentials
-that the console generated for a new account are kept with that account instead. They are never
-updated, because an etcd user of the same name may later be another person's."""
+Entered credentials are stored encrypted until the person's web session ends.
+
+Credentials that the console generated for a new account are stored with that account. The console
+never updates those, because the etcd user may have been deleted and created for another person."""
 
 from __future__ import annotations
 
@@ -68,6 +69,7 @@ def _tls_trust_settings(cluster: Cluster) -> list[str]:
 
 
 def forget(session: Any, cluster: Cluster) -> None:
+    """Sign out. The empty row keeps `recall` from falling back to the account's credentials."""
     _store(session, cluster, "")
 
 

@@ -348,9 +348,10 @@ class Reader:
         read_slot.take()
 
     def _read_values(self, key: bytes, call: Callable[[Client], Response]) -> Response:
-        """Make a read whose response may be very large. A view first takes a read slot, and
-        releases that slot again if the response is small. `key` is the first key that `call`
-        reads."""
+        """Make a read whose response may be very large. `key` is the first key that `call` reads.
+
+        Read slots limit how many views hold large responses at once. In a view, this method waits
+        for a slot, and releases it again if the response is small."""
         was_missing = read_slot.is_missing
         self.take_read_slot(key)
         answer = self._read(call)

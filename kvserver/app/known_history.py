@@ -76,8 +76,10 @@ def history_id(node: RawNode, apply_loop: ApplyLoop) -> int:
 def check_repaired(
     node: RawNode, apply_loop: ApplyLoop, record: MemberRecord, save: Callable[[MemberRecord], None]
 ) -> None:
-    """Raise `FatalError` if a repaired member has received fewer entries than it had, or the
-    entries of another cluster. That happens if the other members were replaced during the repair.
+    """Check that a repaired member has got its data back.
+
+    Raises `FatalError` if the member has fewer entries than before the repair, or if its entries
+    come from another cluster. That happens if the other members were replaced during the repair.
     The failure is recorded with `save`, so that later starts fail too.
 
     The caller must first make a linearizable read, so that this member has caught up."""

@@ -12,7 +12,8 @@ kvctl, kvutl, the console and the operator use it, and a member doesn't.
     verify(moment)
     apply_retention(target, Retention(snapshots=7), now)
 
-Four terms describe what a target holds:
+A `Runner` copies a cluster's changes to a `Target`, which is a directory or an S3 bucket. Four
+terms describe what a target holds:
 
 - A *series* is what a runner records without a break. It ends when the runner stops, can't reach
   the cluster for ten seconds, or sees the revision or the clock jump.
@@ -21,17 +22,17 @@ Four terms describe what a target holds:
 - A *timeline* is all periods of one history of the data. Another one begins if the cluster may have
   lost data; `lineage.py` decides that. A person must then choose which one to restore.
 
-Every restore and every check chooses its state, a `Moment`, with `Catalog.find`. Alerts count
-`Catalog.candidates`, which `find` uses too.
+Every restore and every check chooses its state, a `Moment`, with `Catalog.find`.
+`Catalog.candidates` lists the timelines between which a person must choose; alerts use that list.
 
 Times are Unix seconds. Errors are `BackupError`s with one sentence for the user; `CallFailed` comes
 from the cluster. `format.py` describes the stored objects, and docs/explanations/guarantees.md
 what is guaranteed.
 
 One event loop owns a runner's state. Calls to the cluster and to the target run in threads and
-return values. Nothing is locked: a runner waits while another one is writing, and ends its series
-when it sees a later one. Retention deletes nothing of a timeline in which a missing object makes
-the latest changes unreachable.
+return values. There are no locks: a runner waits while another runner is writing, and ends its
+series if it finds a newer series. If a missing object prevents restoring a timeline's latest
+changes, retention keeps the whole timeline.
 """
 
 from kvserver.backup.catalog import Catalog, Moment, Period, SeveralTimelines, read_catalog

@@ -388,7 +388,8 @@ class _Holder:
             use = self._acquired.pop()
         except IndexError:
             raise RuntimeError(
-                "there is no successful `acquire` to release; a `with` block releases at its end"
+                "`release` was called without a successful `acquire`; "
+                "a `with` block releases automatically"
             ) from None
         return await self._check_and_end(use, self._client._seconds) is None
 

@@ -122,8 +122,8 @@ def _with_working_credentials(backup: Mapping[str, str]) -> dict[str, str]:
             return variables
     advice = "Mount the storage here" if directory_of(backup) else "Set the AWS_* variables"
     raise CommandFailed(
-        f"this machine must continue the cluster's backup, but {problem}. {advice}, or choose a "
-        "place with --backup"
+        f"this machine takes over the cluster's backup, but can't use its location: {problem}. "
+        f"{advice}, or choose another location with --backup"
     )
 
 

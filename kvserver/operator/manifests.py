@@ -78,8 +78,8 @@ CONVERT_SCRIPT = '[ ! -f "$0/member/snap/db" ] || kvutl migrate --to etcd --data
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The options with which a member's pod is started. With the defaults, a member without data
-    fails to start."""
+    """The options with which a member's pod is started. The defaults restart a member from its
+    existing data. A member without data needs `peers` or `is_new_cluster`."""
 
     peers: Iterable[str] = ()
     """The names of the members of the cluster to join."""

@@ -122,14 +122,14 @@ def _day_and_clock(match: re.Match[str], now: datetime, zone: tzinfo | None) -> 
         raise ValueError(OUT_OF_RANGE)
     if fixed_zone := _fixed_zone(zone_text):
         if day != _day(day_text, now.astimezone(fixed_zone).date()):
-            raise ValueError("the date in that zone differs from yours, so it needs a full date")
+            raise ValueError("the given time zone is on another date than yours; add a full date")
         moment = datetime.combine(day, clock, fixed_zone)
     else:
         moment = _local_time(datetime.combine(day, clock), zone, zone_text.upper())
     # Refuse a time later today instead of assuming yesterday. That guess would turn a typo or a
     # wrong zone into an error of a whole day.
     if not day_text and moment.timestamp() > now.timestamp():
-        raise ValueError("it is in the future today; add a date or `yesterday`")
+        raise ValueError("today, that time hasn't come yet; add a date or `yesterday`")
     return moment
 
 

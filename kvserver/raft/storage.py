@@ -1,9 +1,14 @@
 """Stores the raft log in memory: the latest snapshot's position, and the entries after it.
 
-A running member reads its log from here; the write-ahead log has the same entries on the disk. It
-is filled from disk at start, by `RaftLog` afterwards, and shortened by the runtime after a snapshot
-(`create_snapshot`, then `compact`). Invariants: entries are contiguous; the position before the
-first entry is known by index and term; the stored snapshot is not behind it.
+A running member reads its log from here. `MemoryStorage` is loaded from the WAL at the start, and
+`RaftLog` appends to it. After a snapshot, the member calls `create_snapshot` and then `compact`.
+
+Invariants:
+
+- The entries' indexes are contiguous.
+- `offset` and `offset_term` identify the entry before the first stored entry.
+- The snapshot's index is at least `offset`.
+
 A call that would break an invariant, or reads compacted entries, raises `InvariantViolation`.
 
 Used only on the event loop."""

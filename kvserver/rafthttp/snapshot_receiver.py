@@ -3,14 +3,17 @@
 
 The rows of a Keydeck leader are stored as they arrive. etcd's image is first written to a temporary
 file, and its rows are read from there. Either way the result is `<index>.snap.db`: a complete LMDB
-file whose applied index is the snapshot's. Only then is the message passed to raft.
-After raft has persisted it, `SnapshotInstaller` replaces the running database by the file
-and its key index, which is built here in advance to keep that step short. A crash at any time
-leaves a `tmp*` file, which the next start removes, or a complete `.snap.db`, which the next start
-uses if the WAL has a record of that snapshot.
+file whose applied index is the snapshot's.
 
-Used only on the event loop. Files are written in a thread; LMDB's many small calls are made by the
-flush thread, a few at a time, while the event loop pauses (member/disk/flush_thread.py)."""
+When the file is complete, the leader's SNAPSHOT message is passed to raft. Once the WAL has
+recorded the snapshot, `SnapshotInstaller` switches to the new file. The key index is built during
+the transfer, so that switch is fast.
+
+A crash leaves either a `tmp*` file, which the next start removes, or a complete `.snap.db`. The
+next start uses the complete file if the WAL has a record of its snapshot.
+
+Call this module only from the event loop. A worker thread does the file I/O, and the flush thread
+writes to LMDB in short steps (member/disk/flush_thread.py)."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """Sends the whole database to a member that lags too far behind (spec/peer.md §4.2).
 
 Raft's SNAPSHOT message only triggers a transfer. The sender replaces the message's snapshot with
-the state at the last applied entry, because a joining member ignores a snapshot from before it was
-added. The result of each transfer is reported to raft exactly once. The log isn't compacted during
-a transfer, or shortly after it.
+the state at the last applied entry, because a joining member ignores a snapshot that doesn't list
+that member. The result of each transfer is reported to raft exactly once. The log isn't compacted
+during a transfer, or shortly after it.
 
 A Keydeck member gets the rows as they are read (row_frames.py). etcd gets a bbolt image. The first
 pages of an image depend on all later pages, so the image is built twice: once to compute its first
@@ -106,8 +106,9 @@ class SnapshotSender:
         self._failures: Counter[int] = Counter()
         """For each member, the number of transfers that have failed since the last success."""
         self._free_bytes_min = 0
-        """A transfer is aborted if less disk space than this is free. Only a successful transfer
-        resets the value. Otherwise each retry would let the database grow further."""
+        """A transfer is aborted if less disk space than this is free. The limit is kept until a
+        transfer succeeds. If each retry computed it from the remaining space, retries could fill
+        the disk."""
 
     def send(self, peer: Peer, message: Message) -> None:
         """Start to send the database to `peer` in the background. If too many transfers are
@@ -170,9 +171,9 @@ class SnapshotSender:
             await asyncio.sleep(min(2 ** (failures - 1), self._limits.stall_seconds))
 
     async def _send(self, peer: Peer, message: Message) -> None:
-        # Take the snapshot at once, so that an entry is likely to follow it: the entry with which
-        # a restarted peer publishes itself. That matters because, after a snapshot, etcd refuses
-        # proposals until it has applied another entry.
+        # After installing a snapshot, etcd refuses proposals until it has applied one more entry.
+        # A restarted peer soon proposes an entry to publish its attributes. Take the snapshot now,
+        # so that this entry is likely to come after the snapshot.
         snapshot, view = self._state.applied_state()
         with closing(view), peer.urls.attempt() as url:
             started = self._loop.time()

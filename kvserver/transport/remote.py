@@ -31,11 +31,11 @@ class Remote:
     """Whether a call on this connection has had a valid token or a user's certificate."""
     request_bytes: int = 0
     """The number of bytes of this connection's requests that handlers currently keep in memory."""
+    # The memory that this connection uses in each category of memory_budget.py.
     uploads: Account = field(default_factory=Account, compare=False, repr=False)
     requests: Account = field(default_factory=Account, compare=False, repr=False)
     responses: Account = field(default_factory=Account, compare=False, repr=False)
     streams: Account = field(default_factory=Account, compare=False, repr=False)
-    """The connection's accounts in the shares of the memory budget (memory_budget.py)."""
     grew: Callable[[int], None] = field(default=lambda size: None, compare=False, repr=False)
     """A callback that reports to the memory budget how many more bytes this connection holds."""
 

@@ -89,7 +89,7 @@ def test_lock_is_acquired_released_and_used_again(etcd: Client, other: Client, n
     with other.lock(f"{name}-own") as own, pytest.raises(RuntimeError, match="reentrant"), own:
         pass
     assert lock.release()
-    with pytest.raises(RuntimeError, match="no successful `acquire`"):
+    with pytest.raises(RuntimeError, match="without a successful `acquire`"):
         lock.release()
     with lock:
         assert lock.revision > first

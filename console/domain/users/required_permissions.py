@@ -82,8 +82,8 @@ def requirements_of(
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Whether a user may send a request: each permission that it requires, and whether the user has
-    it."""
+    """The result of a permission check. `parts` pairs each permission that the request needs with
+    the decision for the user."""
 
     parts: tuple[tuple[Requirement, Decision], ...]
 

@@ -108,8 +108,8 @@ def move_prefix(reader: Reader, plan: Plan, prefix: str, target: str) -> Differe
         for key, name in zip(block, names, strict=True):
             if taken[name] and name.startswith(source):
                 raise BadPlan(
-                    f"the key {show(name)} would be both moved and replaced: move the keys to a "
-                    "temporary folder first"
+                    f"the source and the destination overlap at the key {show(name)}: move the "
+                    "keys to a temporary folder first"
                 )
             yield move(key, name, taken[name]).under(source)
 

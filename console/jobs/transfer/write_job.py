@@ -243,7 +243,7 @@ class WriteJob(_PlanJob):
         return result
 
     def _record(self, rows: list[Row], revision: int) -> None:
-        """Record that the rows were written at `revision`, or, if that is 0, that they weren't."""
+        """Mark `rows` as written at `revision`. If `revision` is 0, mark them as not written."""
         if revision:
             self.plan.mark(rows, revision - 1, is_written=True)
         else:

@@ -72,7 +72,7 @@ def sso_end(request: HttpRequest) -> HttpResponse:
         account = account_of(claims)
     except (provider.ProviderError, KeyError) as error:
         return _sign_in_error(
-            request, "", f"{settings.OIDC_NAME} rejected the sign-in: {error}", 401
+            request, "", f"Sign-in with {settings.OIDC_NAME} failed: {error}", 401
         )
     except NotAllowed as error:
         return _sign_in_error(request, name_of(claims), str(error), 403)

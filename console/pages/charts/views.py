@@ -190,7 +190,7 @@ def _sample_rows(cluster: Cluster) -> QuerySet[Sample]:
 
 
 def samples(cluster: Cluster, span: Span) -> list[SlotSample]:
-    """Return the worst values of each member in each time slot."""
+    """Return one sample for each member and time slot, with the maximum of each metric."""
     rows = _sample_rows(cluster).filter(second__gte=span.first, second__lt=span.until)
     return [
         SlotSample(

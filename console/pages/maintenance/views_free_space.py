@@ -56,7 +56,7 @@ def free_space(request: WriteRequest) -> HttpResponse:
 
 
 def _nothing_to_do(request: WriteRequest) -> HttpResponse:
-    text = "No step was chosen, or the members are learners, have no leader or don't respond."
+    text = "Select a step. Only voters that respond and have a leader can be defragmented."
     return plain(request, "Nothing to do", text, 409, back=page_url(request.cluster, "maintenance"))
 
 

@@ -178,8 +178,8 @@ def _apply(request: WriteRequest, plan: Plan) -> HttpResponse:
 def _create_write_job(request: WriteRequest, plan: Plan, selection: dict[str, Any]) -> Job | None:
     """Mark the plan as applied, and create the job that writes it.
 
-    Return None if the plan is already applied, or if the job could write keys that the label of
-    the Apply button didn't count. For example, another tab may have changed the selection."""
+    Return None if the plan is already applied, or if the job could write keys that the user
+    didn't confirm. For example, another tab may have changed the selection."""
     ticked = selection["ticked"]
     if not set(ticked).issubset(selection["counted"]):
         return None

@@ -261,7 +261,7 @@ spec:
                       type: array
                       items: {type: object, x-kubernetes-preserve-unknown-fields: true}
                 replaceAfterSeconds:
-                  description: How long the operator waits before it replaces a member whose volume is gone or retired, or whose pod doesn't end.
+                  description: How long the operator waits before it replaces a member whose volume is gone or retired, or whose pod is stuck terminating.
                   type: integer
                   minimum: 0
                   default: 300

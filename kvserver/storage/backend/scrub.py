@@ -1,8 +1,11 @@
 """Verifies all rows of the database in one pass of short steps, while flushes continue.
 
+A pass checks each row's CRC. It also compares each table's row count and sum of CRCs with the
+stored totals (checksums.py).
+
 A pass holds no transaction between its steps, because that would keep LMDB from reusing pages. So
-it starts with the totals of that moment, and adjusts them for each change to a row that it hasn't
-read yet. Records that are appended meanwhile are left to the next pass."""
+it copies the totals when it starts, and adjusts the copy whenever a flush changes a row that the
+pass hasn't read yet. Revisions that are appended meanwhile are left to the next pass."""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
 """Runs Txn requests against the MVCC store (spec/kv.md §8.3).
 
-A transaction runs in four passes, so that it can only fail before its first change. `Choice`
-evaluates the compares and chooses the branches (T9). `execute` checks the chosen operations (T10),
-and makes their changes at one revision (T11). `TxnResponse` then reads what the operations return
-from the store's history, only if a client waits for it."""
+A transaction runs in four passes, so that it can only fail before its first change:
+
+1. `Choice` evaluates the compares and chooses the branches (T9).
+2. `execute` checks the chosen operations (T10).
+3. `execute` makes their changes at one revision (T11).
+4. If a client is waiting, `TxnResponse` builds the response from the store's history."""
 
 from __future__ import annotations
 
