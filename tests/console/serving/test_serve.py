@@ -264,7 +264,7 @@ def test_cluster_starts_although_one_member_ends_at_its_start(tmp_path: Path) ->
     process.client_port, process.peer_port = ports_ten_apart(3)
     try:
         process.start()
-        assert process.output().count("keydeck-1 ended") == 1
+        assert process.output().count("keydeck-1 exited") == 1
     finally:
         assert process.stop() == 0
 

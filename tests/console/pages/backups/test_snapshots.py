@@ -18,7 +18,7 @@ from django.utils.timezone import now
 from console.cluster_api import ClusterError, Reader
 from console.cluster_api.personal_credentials import remember
 from console.cluster_api.snapshots import SnapshotStream, backup_status
-from console.domain.backups.archive import Archive, ArchiveError
+from console.domain.backups.archive import SPARE_BYTES, Archive, ArchiveError
 from console.domain.roles import Role
 from console.jobs import runner as work
 from console.jobs import scheduler
@@ -270,7 +270,7 @@ def test_snapshot_job_reports_missing_disk_space_before_writing(
 ) -> None:
     monkeypatch.setattr(Archive, "free_bytes", lambda self: 1000)
     job = save(cluster, olga, FakeStream([b"a" * 132]))
-    assert (job.state, numbers(job.detail)) == ("stopped", [2 * 132, 1000])
+    assert (job.state, numbers(job.detail)) == ("stopped", [2 * 132, SPARE_BYTES, 1000])
     assert files(directory) == []
 
 
