@@ -76,7 +76,7 @@ class TlsSettings(NamedTuple):
         context = self._context(ssl.PROTOCOL_TLS_SERVER)
         context.set_alpn_protocols(protocols)
         load_pair(context, self.cert_file, self.key_file)
-        if self.is_self_signed and not self.version_max and self.version_min == "TLS1.2":
+        if self.is_self_signed and not self.version_max and self.version_min != "TLS1.3":
             # Like etcd's, the certificate uses P-521, whose TLS 1.3 signatures gRPC clients reject.
             # TLS 1.2 allows SHA-256 with that curve.
             context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -115,7 +115,7 @@ class TlsSettings(NamedTuple):
 
     def _context(self, protocol: int) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
-        context.minimum_version = VERSIONS[self.version_min]
+        context.minimum_version = VERSIONS[self.version_min or "TLS1.2"]
         if self.version_max:
             context.maximum_version = VERSIONS[self.version_max]
         if self.cipher_suites:

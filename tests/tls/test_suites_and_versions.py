@@ -43,6 +43,7 @@ def test_configured_cipher_suite_is_used(files: Files) -> None:
     ("version_min", "version_max", "accepted"),
     [
         ("TLS1.2", "", ("TLSv1.2", "TLSv1.3")),
+        ("", "", ("TLSv1.2", "TLSv1.3")),
         ("TLS1.3", "", ("TLSv1.3",)),
         ("TLS1.2", "TLS1.2", ("TLSv1.2",)),
     ],
