@@ -348,8 +348,12 @@ def _parse_bytes(fields: dict[str, Any], name: str, line: int) -> bytes:
 
 
 def _parse_lease(text: Any, line: int) -> int:
+    if not text:
+        return 0
+    if not isinstance(text, str):
+        raise KeyFileError(f"line {line}: lease must be a quoted string with the ID in hexadecimal")
     try:
-        lease = int(str(text), 16) if text else 0
+        lease = int(text, 16)
     except ValueError:
         lease = None
     if lease is None or not -INT64_MAX - 1 <= lease <= INT64_MAX:

@@ -63,6 +63,7 @@ BAD = [
     ("ndjson", b'{"key": 5, "value": "v"}', "key must be a quoted string"),
     ("ndjson", b'{"key": "\\ud800", "value": "v"}', "key is not valid UTF-8"),
     ("ndjson", b'{"key": "a", "value": "v", "lease": "xyz"}', "ID in hexadecimal"),
+    ("ndjson", b'{"key": "a", "value": "v", "lease": 255}', "lease must be a quoted string"),
     ("ndjson", b'{"key": "a", "value": "v", "ttl": 5}', "unknown field 'ttl'"),
     ("ndjson", b"[" * 100_000, "line 1: too many fields"),
     ("ndjson", b'{"ttl": "5", "key": "a", "value": "v"}', "unknown field 'ttl'"),
