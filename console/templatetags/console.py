@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Mapping
 from datetime import UTC, datetime
 from hashlib import blake2s
 from typing import Any
@@ -30,7 +29,7 @@ from console.domain.values.invisible import mark_invisible
 from console.domain.values.value_summary import Summary, summary_of
 from console.models import Cluster
 from console.monitoring.alerts import console_verdict
-from console.monitoring.authors import Change, changes_of
+from console.monitoring.authors import changes_of
 from console.monitoring.recorder import leader_tenure
 from console.monitoring.summary import endpoints_to_add, last_poll, verdict_of
 from console.web import key_urls
@@ -167,12 +166,6 @@ def reveal_bar(context: Context) -> dict[str, Any]:
         query["reveal"] = "1"
     url = f"{request.path}?{query.urlencode(safe='/')}"
     return {"url": url, "is_revealed": is_revealed, "has_masked": state.has_masked}
-
-
-@register.filter
-def known_of(changes: Mapping[int, Change], revision: int) -> Change | None:
-    """Look up a revision's time and author in `changes`; None if they are unknown."""
-    return changes.get(revision)
 
 
 @register.filter

@@ -86,16 +86,6 @@ STATES: dict[type[ClusterError], tuple[str, int, str]] = {
     ),
 }
 
-REJECTIONS = {
-    "space exceeded": (
-        "The database is full",
-        507,
-        "Until space is freed, keys can only be read and deleted.",
-    ),
-    "is a future revision": ("This revision doesn't exist yet", 404, "Enter an earlier revision."),
-}
-"""The headline, HTTP status and explanation of some errors, by the end of etcd's message."""
-
 OUTCOMES = {
     "applied": "The change was applied before this error occurred.",
     "partly-applied": "Only the earlier steps of the change were applied.",
@@ -122,12 +112,15 @@ def _outcome(request: HttpRequest) -> str:
 
 def _state(request: HttpRequest, error: ClusterError) -> tuple[dict[str, str], int]:
     """The texts and the status of an error page."""
-    known = (state for end, state in REJECTIONS.items() if error.message.endswith(end))
-    headline, status, explanation = next(known, STATES[type(error)])
+    headline, status, explanation = STATES[type(error)]
     if error.is_database_full:
         headline = "The database is full"
         status = 507
         explanation = "The cluster accepts no new data until you free up space."
+    elif error.message.endswith("is a future revision"):
+        headline = "This revision doesn't exist yet"
+        status = 404
+        explanation = "Enter an earlier revision."
     outcome = "unknown" if isinstance(error, OutcomeUnknown) else _outcome(request)
     if outcome == "applied":
         headline = "Saved, but the result can't be shown"
