@@ -1,13 +1,16 @@
-"""Restores the state of a member from its data directory (spec/storage.md §6).
+"""Loads a member's state from its data directory at every start (spec/storage.md §6).
 
-The state is loaded in this order:
+A member without data creates a cluster or joins one. Any other member loads, in this order:
 
-1. the backend and its applied index;
+1. the backend (the LMDB database) and its applied index;
 2. the newest valid snapshot;
-3. the WAL, without an incomplete record at its end, and from it raft's log;
+3. raft's log, from the WAL; an incomplete last entry is cut off;
 4. the leases, alarms, membership and key index, from the backend.
 
 The member then applies the committed entries after the applied index again.
+
+A start also continues a repair (`repair.py`). The member record, a small file with the member's IDs
+and peers, then has a lost term: the raft term in which the member discarded its damaged log.
 """
 
 from __future__ import annotations
@@ -180,7 +183,8 @@ def refuse_unmounted(fs: FileSystem, directory: str, record: MemberRecord, wal_d
     for name in record.volumes:
         path = os.path.normpath(os.path.join(directory, name))
         if name == record.wal_dir and os.path.abspath(path) != os.path.abspath(wal_dir):
-            # --wal-dir has changed. Either the log was moved, or the repair reports the wrong flag.
+            # --wal-dir has changed, so the old directory may be empty because the log was moved. If
+            # the flag is wrong instead, `SelfRepair` reports that.
             continue
         files = fs.listdir(path) if fs.is_dir(path) else []
         if not any(file.endswith((".wal", ".snap", "db", DAMAGED_SUFFIX)) for file in files):
@@ -198,20 +202,21 @@ def _refuse_log_from_before_restore(
     `directory`.
 
     Comparing IDs can't detect this, because a restore with the same token creates the same IDs. The
-    check runs only if the database has no client URLs, which means that it hasn't been used since
-    its restore. Otherwise the check would also refuse a migrated member that has an outdated WAL in
-    `directory`."""
+    check runs only if the database hasn't been used since its restore, so that it has no client
+    URLs yet. A migrated member may have an outdated WAL in `directory`, and must still start."""
     members = [decode_member(row) for _, row in backend.items("members")]
     if not members or any(member.client_urls for member in members):
         return
-    own_dir = os.path.join(directory, "wal")
+    restored_dir = os.path.join(directory, "wal")
     first_segment = str(SegmentName(0, 0))
-    own = read_or_empty(fs, os.path.join(own_dir, first_segment), RESTORED_LOG_BYTES_MAX)
-    given = read_or_empty(fs, os.path.join(wal_dir, first_segment), RESTORED_LOG_BYTES_MAX)
-    if own and own != given:
+    restored_log = read_or_empty(
+        fs, os.path.join(restored_dir, first_segment), RESTORED_LOG_BYTES_MAX
+    )
+    given_log = read_or_empty(fs, os.path.join(wal_dir, first_segment), RESTORED_LOG_BYTES_MAX)
+    if restored_log and restored_log != given_log:
         backend.close()
         raise FatalError(
-            f"this member was restored with the log in {own_dir!r}, but --wal-dir {wal_dir!r} "
+            f"this member was restored with the log in {restored_dir!r}, but --wal-dir {wal_dir!r} "
             "holds another log. Move that log away and put the restored log in its place, or start "
             "without --wal-dir"
         )
@@ -231,7 +236,7 @@ def _create(
     log: Logger,
     segment_bytes: int,
 ) -> Recovered:
-    own_id, cluster, known = _choose_ids(new_cluster)
+    own_id, cluster, known_members = _choose_ids(new_cluster)
     metadata = encode_metadata(WalMetadata(own_id, cluster))
     wal = Wal.create(fs, wal_dir, metadata, segment_bytes=segment_bytes, log=log)
     ids = {"cluster_id": f"{cluster:x}", "local_member_id": f"{own_id:x}"}
@@ -243,8 +248,8 @@ def _create(
         wal.save(hard_state, entries)
         storage = MemoryStorage(hard_state=hard_state, entries=entries)
         log.info("created a new cluster", **ids)
-    record = with_members(MemberRecord(own_id, cluster), known or new_cluster.members())
-    return Recovered(record, wal, snapshotter, backend, storage, 0, 0, known)
+    record = with_members(MemberRecord(own_id, cluster), known_members or new_cluster.members())
+    return Recovered(record, wal, snapshotter, backend, storage, 0, 0, known_members)
 
 
 def defragment_above_threshold(backend: FileBackend, threshold_bytes: int, log: Logger) -> None:
@@ -305,9 +310,9 @@ def _reopen(
 ) -> Recovered:
     record = check_and_adopt_wal_ids(record, point.contents.metadata)
     if record.lost_term:
-        known = _resume_repair(point, record, new_cluster, log)
+        known_members = _resume_repair(point, record, new_cluster, log)
     else:
-        known = _finish_bootstrap(point, record.member_id, new_cluster)
+        known_members = _finish_bootstrap(point, record.member_id, new_cluster)
     snapshot_index = point.snapshot_index
     _finish_snapshot_install(fs, snapshotter, backend, snapshot_index, log)
     applied = backend.applied_position.consistent_index
@@ -315,9 +320,9 @@ def _reopen(
     members = [decode_member(row) for _, row in backend.items("members")]
     if not record.peers:
         record = with_members(record, members)
-    if not known and record.member_id not in [member.id for member in members]:
+    if not known_members and record.member_id not in [member.id for member in members]:
         # The member was stopped while it was joining, so use the list that it got then.
-        known = _recorded_members(record)
+        known_members = _recorded_members(record)
     storage = _raft_storage(point, backend, record.member_id, new_cluster, log)
     log.info("the server is already initialized as member before, starting as etcd member...")
     log.info(
@@ -329,7 +334,7 @@ def _reopen(
         snapshot_index=snapshot_index,
     )
     return Recovered(
-        record, point.wal, snapshotter, backend, storage, applied, snapshot_index, known
+        record, point.wal, snapshotter, backend, storage, applied, snapshot_index, known_members
     )
 
 
@@ -359,7 +364,7 @@ def _finish_snapshot_install(
 
 def check_indexes(point: StoredLog, applied: int) -> None:
     """Raise `DamagedDatabase` if the backend is behind the snapshot, and `DamagedLog` if the log
-    lacks an applied or committed entry."""
+    lacks an applied or committed entry. `applied` is the backend's applied index."""
     snapshot_index = point.snapshot_index
     last = point.last_index
     if applied < snapshot_index:
@@ -392,10 +397,10 @@ def _raft_storage(
     conf_state = _conf_state(backend, point.snapshot)
     if new_cluster.is_forced:
         log.warn("forcing a new cluster with only this member", commit_index=hard_state.commit)
-        hard_state, entries, new = rewrite_for_new_cluster(
+        hard_state, entries, added_entries = rewrite_for_new_cluster(
             own_id, hard_state, entries, conf_state, applied
         )
-        point.wal.save(hard_state, new)
+        point.wal.save(hard_state, added_entries)
     return MemoryStorage(
         snapshot=point.snapshot or Snapshot(0, 0, ConfState()),
         hard_state=hard_state,
@@ -408,8 +413,8 @@ def _resume_repair(
     point: StartingPoint, record: MemberRecord, new_cluster: NewCluster, log: Logger
 ) -> tuple[Member, ...]:
     """Continue a repair that has discarded this member's log, and move the member to a term after
-    the lost term. Return the members from which it can get the log again, or no members if the
-    repair is complete."""
+    the lost term. Return the members that can send the log again, or no members if the repair is
+    complete."""
     contents = point.contents
     if point.committed_term > record.lost_term:
         return ()

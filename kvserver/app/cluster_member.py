@@ -1,5 +1,9 @@
-"""The cluster duties of a member: it publishes its name and URLs, confirms its member list, and
-monitors the other members' versions while it leads."""
+"""The background tasks with which a member takes part in its cluster.
+
+- After its start, the member publishes its name and client URLs by proposing them through raft.
+- If its member list may differ from the cluster's, it confirms the list by adopting a peer's list.
+- While it leads, it fetches the members' server versions, and sets the cluster version from them.
+- It checks for keys of etcd's old v2 API, which Keydeck would lose."""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ from kvserver.storage.member_record import MemberRecord
 CONFIRM_RETRY_SECONDS = 0.5
 FAST_FORWARD_PEERS_MIN = 2
 FAST_FORWARD_SECONDS_MAX = 5.0
+FAST_FORWARD_TICKS_LEFT = 2
 PROPOSE_RETRY_SECONDS = 0.2
 VERSION_GRACE_SECONDS = 2.0
 VERSION_RETRY_SECONDS = 0.1
@@ -125,7 +130,7 @@ class ClusterMember:
             with suppress(TimeoutError):
                 async with asyncio.timeout(FAST_FORWARD_SECONDS_MAX):
                     await self._network.connected(FAST_FORWARD_PEERS_MIN)
-                    self._ticker.fast_forward(self._config.election_ticks - 2)
+                    self._ticker.fast_forward(self._config.election_ticks - FAST_FORWARD_TICKS_LEFT)
 
     # -- confirming the member list (spec/raft-wire.md §4)
 
@@ -143,12 +148,13 @@ class ClusterMember:
         self._is_confirming = False
 
     async def _confirm_with_any(self) -> bool:
+        """Ask one peer after another for its member list. Return whether the list is confirmed."""
         await self._leadership.leader_known()
-        others = [m for m in self._membership.known_members() if m.id != self._node.id]
+        peers = [m for m in self._membership.known_members() if m.id != self._node.id]
         # Ask the leader first, and members that have never started last.
-        others.sort(key=lambda other: (other.id != self._leadership.leader, not other.is_started))
-        for other in others:
-            for url in other.peer_urls:
+        peers.sort(key=lambda peer: (peer.id != self._leadership.leader, not peer.is_started))
+        for peer in peers:
+            for url in peer.peer_urls:
                 with suppress(errors.RequestError, PeerUnreachable):
                     await self._confirm_with(url)
                 if not self._membership.is_unconfirmed:
@@ -162,7 +168,7 @@ class ClusterMember:
         between the reads, both members have applied the same conf changes."""
         client = self._network.client
         await self._reads.readable()
-        updates = self._membership_tracker.updates
+        updates_before = self._membership_tracker.updates
         if not await has_quorum(client, url):
             return
         response = await client.request(url, "GET", "/members")
@@ -174,7 +180,7 @@ class ClusterMember:
             return
         await self._reads.readable()
         awaits_snapshot = self._node.term_at(self._apply_loop.applied_index) is None
-        is_current = self._membership_tracker.updates == updates and not awaits_snapshot
+        is_current = self._membership_tracker.updates == updates_before and not awaits_snapshot
         if is_current and UNCONFIRMED_HEADER not in response.headers:
             self._main_loop.confirm_members(members)
 
@@ -244,12 +250,12 @@ class ClusterMember:
         if forms.cluster_version >= NEW_FORMS_SINCE and len(self._membership.members()) > 1:
             forms.servers = {}
             return
-        end = self._loop.time() + VERSION_GRACE_SECONDS
+        deadline = self._loop.time() + VERSION_GRACE_SECONDS
         versions = await self._versions.fetch_versions()
         while (
             None in versions.values()
             and forms.cluster_version == UNDECIDED
-            and self._loop.time() < end
+            and self._loop.time() < deadline
         ):
             await asyncio.sleep(VERSION_RETRY_SECONDS)
             versions = await self._versions.fetch_versions()

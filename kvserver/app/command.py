@@ -1,5 +1,7 @@
-"""The `kvserver` command: parses the flags and runs one member until it gets a signal
-(spec/config.md §1, §7)."""
+"""The `kvserver` command: parses the flags and runs one member until it gets a signal.
+
+If the member finds that its files are damaged, the command prepares a repair (`repair.py`) and
+restarts the process. See spec/config.md §1 and §7 for the flags and signals."""
 
 from __future__ import annotations
 
@@ -50,7 +52,7 @@ GUIDES = {
     NotConverted: "migration#if-the-conversion-is-refused",
     FatalError: "recovery#a-member-doesnt-start",
 }
-"""The guide for each kind of fatal error. The first match counts."""
+"""The section of the documentation that is logged with a fatal error. The first match counts."""
 
 
 def main() -> None:
@@ -81,7 +83,7 @@ def restart_process() -> NoReturn:
     # its file as inheritable.
     for name in os.listdir(system.OPEN_FILES_DIRECTORY):
         if int(name) > 2:
-            with suppress(OSError):  # the listing's own descriptor is closed by now
+            with suppress(OSError):  # the descriptor that `listdir` used is closed by now
                 os.set_inheritable(int(name), False)
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
@@ -172,6 +174,7 @@ def _log_failure(log: Logger, error: Exception) -> int:
 
 
 async def _repair(config: Config, log: Logger, damage: FatalError) -> None:
+    """Prepare the data directory for a repair, and answer health checks meanwhile."""
     fs = RealFileSystem()
     clock = SystemClock()
     layout = DataDir.at(config.data_dir, config.wal_dir)

@@ -7,8 +7,11 @@ and data stay, and the member continues with the log entries after the applied i
 The converted database is complete and on disk before it replaces the old one in one rename. After a
 refusal, an error or a crash before that, the old program still starts on the directory.
 
-Up to 3.5, etcd reads the membership from the newest snapshot file and the log after it. It also
-writes a table of the members, but doesn't read it, and the table is often outdated.
+A database of etcd 3.5 or older often has an outdated member table, because those versions never
+read the table. The conversion then gets the members as etcd does: from the newest snapshot file
+and the log entries after that snapshot.
+
+In this module, `image` is a bbolt file, and `point` is the newest raft snapshot with the WAL.
 """
 
 from __future__ import annotations
@@ -99,7 +102,8 @@ def from_etcd(
     """Convert a data directory of etcd 3.4 to 3.7 to Keydeck's format. The caller must hold its
     `DataDirLock`.
 
-    Raises `FatalError`, or `ImageError` for a damaged database.
+    Raises `ImageError` for a damaged database, and `FatalError` if the directory can't be
+    converted, for example because the result would exceed the quota.
     """
     log.info("converting the data directory of etcd", data_dir=layout.root)
     began = monotonic()
@@ -126,8 +130,8 @@ def reconstruct_record(fs: FileSystem, layout: DataDir) -> MemberRecord | None:
     """Build the member record (IDs and peers) from the WAL and the database, without changing them.
     etcd's data directories and newly restored ones have no stored record.
 
-    Returns None if the directory has no data. Raises `FatalError`, or `ImageError` for a damaged
-    database."""
+    Returns None if the directory has no data. Raises `FatalError` for a damaged WAL, and
+    `ImageError` for a damaged database."""
     if not (has_segments(fs, layout.wal) and fs.exists(layout.database)):
         return None
     log = read_stored_log(fs, layout.wal, Snapshotter(fs, layout.snap), None)
@@ -252,16 +256,16 @@ class _Progress:
         self.revisions = 0
         self._monotonic = monotonic
         self._log = log
-        self._next = monotonic() + PROGRESS_SECONDS
+        self._next_log_time = monotonic() + PROGRESS_SECONDS
 
-    def add(self, revisions: int, used: PageMap) -> None:
+    def add(self, revisions: int, page_map: PageMap) -> None:
         self.revisions += revisions
-        if self._monotonic() >= self._next:
-            self._next += PROGRESS_SECONDS
+        if self._monotonic() >= self._next_log_time:
+            self._next_log_time += PROGRESS_SECONDS
             self._log.info(
                 "database conversion in progress",
                 revisions=self.revisions,
-                percent=round(100 * used.fraction_read()),
+                percent=round(100 * page_map.fraction_read()),
             )
 
 
@@ -279,12 +283,12 @@ def _import(
     importer = Importer(
         backend, extra_tables=(MEMBERS, MEMBERS_REMOVED) if is_member_table_reliable else ()
     )
-    used = PageMap(image.meta.high_water)
-    for name, slices in image.tables(used):
+    page_map = PageMap(image.meta.high_water)
+    for name, slices in image.tables(page_map):
         for rows in slices:
             importer.add(name, rows)
             if name == KEY.encode():
-                progress.add(len(rows), used)
+                progress.add(len(rows), page_map)
             if importer.is_flush_due:
                 importer.flush()
     index = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
@@ -306,10 +310,13 @@ def _import(
 def _refuse_log_of_other_cluster(image: Image, point: StartingPoint) -> None:
     """Raise `FatalError` if the WAL belongs to another cluster than the database.
 
-    The WAL is accepted if any member that it mentions is also in the database or in the snapshot
-    file. Checking only the WAL's owner would refuse a new member, which isn't in its own database
-    until it has caught up. The snapshot file counts because the database's member table may be
-    outdated before etcd 3.6."""
+    The WAL is accepted if it mentions any member that is also
+
+    - in the database's member table, or
+    - in the snapshot file, because that table may be outdated before etcd 3.6.
+
+    Looking only for the WAL's owner would refuse a new member, which isn't in its own database
+    until it has caught up."""
     ids_in_log = {decode_metadata(point.contents.metadata).node_id}
     for record in point.contents.snapshots:
         ids_in_log.update(record.conf_state.voters if record.conf_state else ())
@@ -363,8 +370,10 @@ def _check_quota(backend: LmdbBackend, point: StartingPoint, quota_bytes: int) -
     """Raise an error if the converted database is too large for the quota. Such a database would
     block writes in the whole cluster. The same data can need more space in LMDB than in bbolt."""
     applied = backend.applied_position.consistent_index
-    unapplied = sum(len(entry.data) for entry in point.contents.entries if entry.index > applied)
-    size = backend.size_bytes + unapplied
+    unapplied_bytes = sum(
+        len(entry.data) for entry in point.contents.entries if entry.index > applied
+    )
+    size = backend.size_bytes + unapplied_bytes
     if quota_bytes >= 0 and size > QUOTA_SHARE_MAX * quota_bytes:
         raise FatalError(
             f"the converted database would take {size} bytes of a quota of {quota_bytes}. Raise "

@@ -72,12 +72,13 @@ class Dependencies(NamedTuple):
     """Hashes a password with the given bcrypt cost."""
     log: Logger
     save_record: Callable[[MemberRecord], None]
-    """Writes the member's record, without blocking the event loop."""
+    """Writes the file `keydeck.member` (IDs and peers), without blocking the event loop."""
     raft_limits: RaftLimits = RaftLimits()
     work_limits: WorkLimits = WORK_LIMITS
     authors: AuthorLog = DISABLED
     lag_probe_seconds: float = PROBE_SECONDS
     plan: Plan = plan_ready
+    """Puts the steps of a raft `Ready` in a safe order."""
 
 
 class Core:
@@ -143,9 +144,9 @@ class Core:
         self._record_members()
 
     def _record_members(self) -> None:
-        """Store the member list in the member record, where a repair finds it even if the database
-        is damaged. Nothing is stored until this member has caught up, because its list may be older
-        than the stored list."""
+        """Store the member list in the file `keydeck.member`, so that a repair can find the peers
+        even if the database is damaged. Nothing is stored until this member has caught up with the
+        leader, because its list may be older than the stored list."""
         record = with_members(self.recovered.record, self.state.membership.members())
         history = record.history_id or history_id(self.member.node, self.member.apply_loop)
         record = record._replace(history_id=history, lost_index=0)

@@ -15,7 +15,7 @@ from kvserver.raft.types import ConfChange, ConfChangeType, ConfState, Entry, En
 
 PLACEHOLDER_PEER_URL = "http://localhost:2380"
 """The placeholder peer URL that `--force-new-cluster` gives this member if its raft log doesn't
-list it. The operator corrects the URL with MemberUpdate."""
+list it. The administrator corrects the URL with MemberUpdate."""
 
 
 def committed_members(conf_state: ConfState, entries: Iterable[Entry]) -> tuple[set[int], set[int]]:
@@ -48,6 +48,7 @@ def rewrite_for_new_cluster(
 ) -> tuple[HardState, list[Entry], list[Entry]]:
     """Return the hard state, the log and the added entries for a cluster of only this member.
 
+    The returned log already ends with the added entries, which the caller must write to the WAL.
     `conf_state` is the configuration at `applied_index`.
     """
     commit = hard_state.commit
@@ -60,7 +61,7 @@ def rewrite_for_new_cluster(
         # acknowledged writes.
         commit = unapplied[-1].index
         voters, learners = committed_members(conf_state, unapplied)
-    kept = [entry for entry in entries if entry.index <= commit]
+    kept_entries = [entry for entry in entries if entry.index <= commit]
     changes = []
     if member_id not in voters:
         # Add this member before the others are removed: a configuration needs a voter.
@@ -74,9 +75,9 @@ def rewrite_for_new_cluster(
         ConfChange(0, ConfChangeType.REMOVE_NODE, other, b"")
         for other in sorted((voters | learners) - {member_id})
     ]
-    new = [
+    added_entries = [
         Entry(index, hard_state.term, EntryType.CONF_CHANGE, encode_conf_change(change))
         for index, change in enumerate(changes, commit + 1)
     ]
-    new_hard_state = HardState(hard_state.term, hard_state.vote, commit + len(new))
-    return new_hard_state, kept + new, new
+    new_hard_state = HardState(hard_state.term, hard_state.vote, commit + len(added_entries))
+    return new_hard_state, kept_entries + added_entries, added_entries

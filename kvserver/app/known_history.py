@@ -1,12 +1,17 @@
 """Checks before a repair that the other members have all committed data of the damaged member.
 
-The cluster ID doesn't prove that: members that lost their directories, or were restored from a
-backup, create a cluster with the same IDs. So a peer that has just made a linearizable read must
+A repair replaces the member's data with the leader's, so data that only this member has would be
+lost. The known history is the committed data that can still be read from the damaged files.
+
+An equal cluster ID proves nothing: members that lost their directories, or were restored from a
+backup, create a cluster with the same IDs. So the member compares its known history with a peer
+that has just made a linearizable read. The peer must
 
 - list this member with client URLs, which only the member itself publishes;
 - have at least this member's revision;
-- if it is Keydeck, have the same `history_id` and at least this member's commit index;
-- if it is Keydeck, have this member's last intact record, unless that record is compacted;
+- have at least this member's commit index, and the same `history_id`, which is a checksum of the
+  cluster's first request (Keydeck only);
+- have this member's last intact key-value record, unless that record is compacted (Keydeck only);
 - have the same HashKV at the last revision before the damage, unless that revision is compacted."""
 
 from __future__ import annotations
@@ -45,8 +50,8 @@ from kvserver.wire.key_value import key_of
 
 HASH_TIMEOUT_SECONDS = 600.0
 UNREACHABLE_INDEX = 2**64
-"""A `lost_index` that no cluster reaches, so that `check_repaired` keeps failing. With the real
-index, the check could pass once the other members' log has grown long enough."""
+"""The value of `MemberRecord.lost_index` after `check_repaired` has failed. No cluster reaches this
+index, so the check keeps failing, however long the other members' log grows."""
 ReadTable = Callable[[str, str], Iterator[Pair | None]]
 """A function that yields the intact rows of a table, and None where it finds damage. See
 `storage.backend.intact_rows.scan_table`."""
@@ -120,22 +125,22 @@ class KnownHistory:
         meta = dict(filter(None, read_table(layout.database, META)))
         applied = int.from_bytes(meta.get(CONSISTENT_INDEX, b""))
         revision = 0
-        intact: int | None = None
+        intact_revision: int | None = None
         last = (b"", b"")
         for record in read_table(layout.database, KEY):
             if record == ANYWHERE:
-                intact = 0
+                intact_revision = 0  # the position of the damage is unknown
             elif record is not None:
                 last = max(last, record)
                 last_key, _ = last
                 revision = main_of(last_key)
-            elif intact is None:
-                intact = revision - 1  # the damage may be in the same transaction
+            elif intact_revision is None:
+                intact_revision = revision - 1  # the damage may be in the same transaction
         return cls(
             lambda: read_table(layout.database, KEY),
             max(applied, log.contents.hard_state.commit),
             revision,
-            revision if intact is None else intact,
+            revision if intact_revision is None else intact_revision,
             last,
         )
 
@@ -146,20 +151,21 @@ class KnownHistory:
         member's entry in the peer's member list.
 
         Returns the sizes in bytes of the peer's database and of the log that it would send. Both
-        are 0 if the peer is etcd. Raises `HistoryMismatch` or `PeerUnreachable`."""
+        are 0 if the peer is etcd. Raises `HistoryMismatch` if the peer lacks data, and
+        `PeerUnreachable` if it gives no usable response."""
         if not own.client_urls:
             raise HistoryMismatch("this member has never run in their cluster")
         cluster_id = record.cluster_id
         last_key, last_value = self.last_record
         last_crc = extend_crc(0, last_value)
         # Ask for the revision -1, so that the peer reports its state without computing a hash.
-        answer = await request_hash(client, url, cluster_id, -1, revision_key=last_key)
+        response = await request_hash(client, url, cluster_id, -1, revision_key=last_key)
         try:
-            peer = decode_hash(answer)
-            applied = int(answer.headers.get(APPLIED_HEADER, self.commit_index))
-            size_bytes = int(answer.headers.get(SIZE_HEADER, 0))
-            log_bytes = int(answer.headers.get(LOG_HEADER, 0))
-            history = int(answer.headers.get(HISTORY_HEADER, 0))
+            peer = decode_hash(response)
+            applied = int(response.headers.get(APPLIED_HEADER, self.commit_index))
+            size_bytes = int(response.headers.get(SIZE_HEADER, 0))
+            log_bytes = int(response.headers.get(LOG_HEADER, 0))
+            history = int(response.headers.get(HISTORY_HEADER, 0))
             if history and record.history_id not in (0, history):
                 raise HistoryMismatch(
                     "their cluster was founded again, with the same IDs but new data"
@@ -172,8 +178,8 @@ class KnownHistory:
                 raise HistoryMismatch(
                     f"their raft index is {applied}, expected at least {self.commit_index}"
                 )
-            is_same = int(answer.headers.get(RECORD_HEADER, last_crc)) == last_crc
-            if peer.compact_revision < self.revision and not is_same:
+            has_same_record = int(response.headers.get(RECORD_HEADER, last_crc)) == last_crc
+            if peer.compact_revision < self.revision and not has_same_record:
                 raise HistoryMismatch(f"their keys differ at revision {self.revision}")
             revision = self.intact_revision
             if max(peer.compact_revision, 1) < revision:
@@ -191,17 +197,19 @@ class KnownHistory:
         """Compute the HashKV at `intact_revision` that a peer must report if it has compacted at
         `compact_revision`. Return None if the hash can't be predicted, because etcd's releases may
         compute it differently."""
-        newest: dict[bytes, bytes] = {}
+        newest_by_key: dict[bytes, bytes] = {}
         for revision_key, record in self._intact_records():
             if not record:  # left by a restore with --bump-revision
                 return None
-            newest[key_of(record)] = revision_key
-        live = {key for key in newest.values() if not is_tombstone(key)}
-        if compact_revision >= self.intact_revision or (compact_revision > 0 and not live):
+            newest_by_key[key_of(record)] = revision_key
+        live_revision_keys = {key for key in newest_by_key.values() if not is_tombstone(key)}
+        if compact_revision >= self.intact_revision or (
+            compact_revision > 0 and not live_revision_keys
+        ):
             return None
         value: int = SEED
         for revision_key, record in self._intact_records():
-            if revision_key in live or main_of(revision_key) > compact_revision:
+            if revision_key in live_revision_keys or main_of(revision_key) > compact_revision:
                 value = extend_crc(value, revision_key + record)
         return value
 

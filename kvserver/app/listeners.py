@@ -1,7 +1,7 @@
-"""Listeners and outgoing connections of a member: sockets and TLS contexts from URLs and flags.
+"""Opens a member's client, peer and metrics ports, and builds its TLS settings from the flags.
 
-All listeners and all connections to members get their TLS settings from here, so that every flag
-applies to all of them.
+Outgoing connections to other members get their TLS settings from here too, so that no connection
+misses a TLS flag.
 """
 
 from __future__ import annotations
@@ -40,28 +40,28 @@ class Listeners:
         self._config = config
         self._clock = clock
         self._log = log
-        self._clients = self._server_tls(self._client_settings(), is_peer=False)
-        peers = self._peer_settings()
-        self._peers = self._server_tls(peers, is_peer=True)
+        self._client_port_tls = self._server_tls(self._client_settings(), is_peer=False)
+        peer_settings = self._peer_settings()
+        self._peer_port_tls = self._server_tls(peer_settings, is_peer=True)
         # With DNS discovery, require peers to have a certificate for the discovery domain
         # (spec/cluster.md §8.1). Otherwise an attacker who answers DNS queries could name their own
-        # host, and present a public certificate for it. With a private CA, the host name is
-        # sufficient, as in etcd, because that CA signs certificates only for members.
-        name = "" if config.peer_trusted_ca_file else config.discovery_srv
-        self.peer_client = ClientTls(peers, log.warn, name)
+        # host, and present a public certificate for it. With a private CA, a certificate for the
+        # host name is enough, as in etcd, because that CA signs certificates only for members.
+        server_name = "" if config.peer_trusted_ca_file else config.discovery_srv
+        self.peer_client = ClientTls(peer_settings, log.warn, server_name)
         """The TLS settings for connections to other members."""
         self._warn_of_expiry()
 
     # -- listening
 
     async def listen_to_peers(self, transport: Transport) -> None:
-        await self._listen(transport, self._config.listen_peer_urls, self._peers, "peer")
+        await self._listen(transport, self._config.listen_peer_urls, self._peer_port_tls, "peer")
 
     async def listen_to_clients(self, transport: Transport) -> None:
         """Serve gRPC on the client URLs, and also HTTP unless `--listen-client-http-urls` is
         set."""
         config = self._config
-        tls = self._clients
+        tls = self._client_port_tls
         http_urls = config.listen_client_http_urls
         await self._listen(
             transport, config.listen_client_urls, tls, "client", serve_http=not http_urls
@@ -70,16 +70,16 @@ class Listeners:
 
     async def listen_to_monitoring(self, transport: Transport) -> None:
         urls = self._config.listen_metrics_urls
-        await self._listen(transport, urls, self._clients, "metrics", serve_grpc=False)
+        await self._listen(transport, urls, self._client_port_tls, "metrics", serve_grpc=False)
 
     @asynccontextmanager
     async def repairing(self, app: RepairApp) -> AsyncIterator[None]:
-        """Serve `app` on the client and metrics URLs. Only HTTP/1 is offered, so a gRPC client
-        can't connect, and uses another member."""
+        """Serve `app`, the status of a repair, on the client and metrics URLs until the block ends.
+        Only HTTP/1 is offered, so gRPC clients fail to connect and use another member."""
         config = self._config
         settings = self._client_settings()
         tls: ServerTls | None = None
-        if self._clients is not None:
+        if self._client_port_tls is not None:
             tls = ServerTls(settings, self._log.warn, protocols=["http/1.1"])
         transport = Transport((), app, TransportLimits(connections_max=REPAIR_CONNECTIONS_MAX))
         urls = (
@@ -105,9 +105,9 @@ class Listeners:
     ) -> None:
         """Listen on the URLs. An http and an https URL with the same address share one socket."""
         for socket_address, socket_urls in (await _group_by_address(urls)).items():
-            secure = [url for url in socket_urls if urlsplit(url).scheme in SECURE_SCHEMES]
-            accept_plain = len(secure) < len(socket_urls)
-            source = tls if secure else None
+            secure_urls = [url for url in socket_urls if urlsplit(url).scheme in SECURE_SCHEMES]
+            accept_plain = len(secure_urls) < len(socket_urls)
+            source = tls if secure_urls else None
             try:
                 if isinstance(socket_address, str):
                     address = await transport.listen_unix(
@@ -126,7 +126,7 @@ class Listeners:
             except OSError as error:
                 raise _cannot_listen(socket_urls[0], error) from None
             for url in socket_urls:
-                self._log_listener(kind, url, address, is_secure=url in secure)
+                self._log_listener(kind, url, address, is_secure=url in secure_urls)
 
     def _log_listener(self, kind: str, url: str, address: str, *, is_secure: bool) -> None:
         message = f"serving {kind} traffic"
@@ -139,7 +139,7 @@ class Listeners:
     def certificate_ends(self) -> dict[str, float]:
         """Return the Unix time at which each certificate or CA expires, by the name of its flag."""
         ends: dict[str, float] = {}
-        for prefix, tls in ("", self._clients), ("peer-", self._peers):
+        for prefix, tls in ("", self._client_port_tls), ("peer-", self._peer_port_tls):
             if tls is not None:
                 ends |= {prefix + flag: end for flag, end in tls.certificate_ends().items()}
         return ends
@@ -237,14 +237,14 @@ class Listeners:
         if cert or key:
             self._log.warn(f"ignoring {kind} auto TLS since certs given")
             return cert, key, False
-        secure = [urlsplit(url) for url in urls if urlsplit(url).scheme in SECURE_SCHEMES]
-        if not secure:
+        secure_urls = [urlsplit(url) for url in urls if urlsplit(url).scheme in SECURE_SCHEMES]
+        if not secure_urls:
             return cert, key, False
         from kvserver.tls.self_signed import self_signed_pair  # slow to import, and rarely needed
 
         key_pair = self_signed_pair(
             os.path.join(self._config.data_dir, "fixtures", kind),
-            [parts.hostname or "localhost" for parts in secure],
+            [parts.hostname or "localhost" for parts in secure_urls],
             self._config.self_signed_cert_validity,
             self._clock.wall(),
             is_for_clients_too=kind == "peer",

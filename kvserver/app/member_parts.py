@@ -40,8 +40,10 @@ from kvserver.wire.response_header import ResponseHeaderEncoder
 
 
 class MemberParts:
-    """The parts of one member. Only `app/` sees all of them: the main loop and each service get
-    those that they use."""
+    """The parts of one member. Only `app/` has access to all parts. The main loop and each
+    service get only the parts that they use.
+
+    `on_membership` is called when the member list has changed."""
 
     def __init__(
         self,

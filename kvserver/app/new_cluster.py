@@ -19,7 +19,7 @@ def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
     contact other members."""
     cluster = {name: tuple(urls) for name, urls in config.initial_cluster.items()}
     urls = tuple(config.initial_cluster.get(config.name, config.initial_advertise_peer_urls))
-    others = other_peer_urls(config)
+    other_urls = other_peer_urls(config)
     joins = config.initial_cluster_state == "existing"
 
     return NewCluster(
@@ -28,7 +28,7 @@ def new_cluster_from(config: Config, tls: ClientTls | None) -> NewCluster:
         config.initial_cluster_token,
         cluster,
         join=(lambda: join(config.name, cluster, tls, config.max_learners)) if joins else None,
-        check=partial(refuse_if_bootstrapped, urls=others, tls=tls) if others else None,
+        check=partial(refuse_if_bootstrapped, urls=other_urls, tls=tls) if other_urls else None,
         validate=lambda: refuse_contradictions(config),
         is_forced=config.force_new_cluster,
     )
@@ -63,22 +63,22 @@ def refuse_contradictions(config: Config, resolve: Resolve = resolve_host) -> No
 def _check_urls_match(
     name: str, listed: Iterable[str], advertised: Iterable[str], resolve: Resolve
 ) -> None:
-    """Raise an error unless the `listed` and `advertised` URLs are equal, as text or as
-    addresses."""
+    """Raise `FatalError` unless the URLs `listed` in `--initial-cluster` equal the `advertised`
+    peer URLs, either as text or after their host names are resolved."""
     listed_urls = sorted(listed)
     own_urls = sorted(advertised)
     if listed_urls == own_urls:
         return
-    resolved = sorted(resolved_url(url, resolve) for url in listed_urls)
+    resolved_listed = sorted(resolved_url(url, resolve) for url in listed_urls)
     resolved_own = sorted(resolved_url(url, resolve) for url in own_urls)
-    if resolved == resolved_own:
+    if resolved_listed == resolved_own:
         return
     missing = [f"{name}={url}" for url in listed_urls if url not in own_urls]
     if missing:
         raise FatalError(
             f"--initial-cluster has {','.join(missing)} but missing from "
             f"--initial-advertise-peer-urls={','.join(own_urls)} "
-            f"({_difference(own_urls, listed_urls, resolved_own, resolved)})"
+            f"({_difference(own_urls, listed_urls, resolved_own, resolved_listed)})"
         )
     unlisted = ",".join(url for url in own_urls if url not in listed_urls)
     flag_value = ",".join(f"{name}={url}" for url in listed_urls)
@@ -89,12 +89,12 @@ def _check_urls_match(
 
 
 def _difference(
-    own_urls: list[str], listed_urls: list[str], resolved_own: list[str], resolved: list[str]
+    own_urls: list[str], listed_urls: list[str], resolved_own: list[str], resolved_listed: list[str]
 ) -> str:
     """Describe how the advertised peer URLs differ from those in `--initial-cluster`."""
     if len(own_urls) != len(listed_urls):
         return f"len([{_quoted(own_urls)}]) != len([{_quoted(listed_urls)}])"
-    for own, listed in zip(resolved_own, resolved, strict=True):
+    for own, listed in zip(resolved_own, resolved_listed, strict=True):
         if own != listed:
             return f'resolved urls: "{own}" != "{listed}"'
     raise AssertionError("expected the resolved URLs to differ, but they are equal")

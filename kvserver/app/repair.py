@@ -1,10 +1,16 @@
 """Repairs a member whose files are damaged, from the other members (docs/explanations/repair.md).
 
-Every kind of damage has the same remedy. The member checks that the others have a quorum and its
-history, and that its disks are writable and have room. Only then does it set its log and database
-aside, and start with an empty log under its old ID. The leader then sends it everything, as to a
-new member. See `raft.Config.lost_term` for how raft stays safe although the member has lost its
-votes and entries."""
+Every kind of damage is repaired in the same way:
+
+1. The member waits until the other members have a quorum without it.
+2. It checks that they have all of its committed data, and that its own disks are writable and have
+   enough free space.
+3. It sets its log and database aside by renaming them to *.damaged.
+4. It starts again with an empty log and its old ID. The leader sends it all data, as it would to a
+   new member.
+
+`raft.Config.lost_term` explains how raft stays safe although the member has lost its votes and
+entries."""
 
 from __future__ import annotations
 
@@ -43,12 +49,12 @@ from kvserver.storage.wal.segment import DAMAGED_SUFFIX, NEXT_NAMES
 from kvserver.storage.wal.wal import Wal
 
 DAMAGE = (DamagedDatabase, DamagedLog)
-"""The errors that a repair can remove."""
+"""The errors that start a repair."""
 REPAIRS_MAX = 3
 REPAIR_PERIOD_DAYS = 7
 """A member repairs itself at most `REPAIRS_MAX` times in this many days."""
 RETRY_SECONDS = 0.5
-ATTEMPTS_PER_MESSAGE = 60
+ATTEMPTS_PER_LOG_MESSAGE = 60
 DISCARDING = 2**64 - 1
 """The segment number that is recorded as the WAL's end while files are set aside. No WAL reaches
 it, so a start after a crash finds the log damaged, and continues the repair."""
@@ -128,13 +134,14 @@ class SelfRepair:
         damage: FatalError,
         reason: str,
     ) -> tuple[Member, ...]:
-        """Return the member list as soon as the others have committed an entry after `term`."""
+        """Wait until the other members have committed an entry in a later term than `term`, and
+        return their member list. `reason` is the first sentence of the message of `damage`."""
         identity = Identity(record.member_id, record.cluster_id)
-        others = [peer for peer in record.peers if peer.id != record.member_id]
+        other_peers = [peer for peer in record.peers if peer.id != record.member_id]
         voters = [peer for peer in record.peers if not peer.is_learner]
-        other_voters = [peer for peer in others if not peer.is_learner]
+        other_voters = [peer for peer in other_peers if not peer.is_learner]
         attempts = count()
-        urls = [url for peer in others for url in peer.peer_urls]
+        urls = [url for peer in other_peers for url in peer.peer_urls]
         # Also try the URLs in --initial-cluster, because the other members may have moved while
         # this member was down.
         urls += other_peer_urls(self.config)
@@ -148,7 +155,7 @@ class SelfRepair:
                     f"{str(damage).rstrip('.')}. This member can't be repaired from others, "
                     f"because its cluster has no majority without it. {NO_MAJORITY_ADVICE}"
                 )
-            if next(attempts) % ATTEMPTS_PER_MESSAGE == 0:
+            if next(attempts) % ATTEMPTS_PER_LOG_MESSAGE == 0:
                 self.log.error(
                     "this member is damaged, and waits for a healthy majority to repair it",
                     damage=reason,
@@ -160,8 +167,8 @@ class SelfRepair:
     async def _checked_members(
         self, url: str, record: MemberRecord, history: KnownHistory, reason: str
     ) -> tuple[Member, ...]:
-        """Return the current members if the peer at `url` belongs to this cluster and has a quorum.
-        Raises `FatalError` if this member must not discard its data."""
+        """Return the current members if the peer at `url` belongs to this cluster and has a quorum,
+        and otherwise no members. Raises `FatalError` if this member must not discard its data."""
         try:
             if not await has_quorum(self.client, url):
                 return ()
@@ -191,8 +198,8 @@ class SelfRepair:
     # -- the files
 
     def _check_disks(self, database_bytes: int, log_bytes: int, reason: str) -> None:
-        """Raise `FatalError` unless all files of a repair can be written. The sizes are those of
-        the others' database and of the log that they would send. Both are 0 if unknown."""
+        """Raise `FatalError` unless all files of a repair can be written. The arguments are the
+        sizes of a peer's database and of the log that the peer would send, or 0 if unknown."""
         fs = self.fs
         layout = self.layout
         wal = layout.wal if fs.is_dir(layout.wal) else os.path.dirname(os.path.abspath(layout.wal))
@@ -213,19 +220,23 @@ class SelfRepair:
         # the file system can shrink the first file meanwhile.
         if not can_shrink:
             database_bytes *= 2
-        # Add the log's size, because a replay writes values faster than compactions remove them.
+        # Add the log's size, because the database grows while the received log is applied: values
+        # are written faster than compactions remove them.
         database_bytes += log_bytes
-        needed = Counter({fs.volume(wal): log_bytes + 2 * self.segment_bytes})
-        needed[fs.volume(layout.snap)] += database_bytes * 9 // 8 + SNAPSHOT_DISK_RESERVE_BYTES
+        needed_by_volume = Counter({fs.volume(wal): log_bytes + 2 * self.segment_bytes})
+        margin_bytes = database_bytes // 8
+        needed_by_volume[fs.volume(layout.snap)] += (
+            database_bytes + margin_bytes + SNAPSHOT_DISK_RESERVE_BYTES
+        )
         for path, size in sizes.items():
             if path.endswith(DAMAGED_SUFFIX):  # `_record_repair_start` deletes it
-                needed[fs.volume(os.path.dirname(path))] -= size
+                needed_by_volume[fs.volume(os.path.dirname(path))] -= size
         for directory in (layout.snap, wal):
-            need = needed[fs.volume(directory)]
+            needed = needed_by_volume[fs.volume(directory)]
             free = fs.free_bytes(directory)
-            if need > free:
+            if needed > free:
                 raise FatalError(
-                    f"{reason}. A repair needs {need} bytes of free space in {directory!r}, but "
+                    f"{reason}. A repair needs {needed} bytes of free space in {directory!r}, but "
                     f"there are {free}. Nothing was changed. Make room and start again, or remove "
                     "this member and add it again with an empty data directory"
                 )

@@ -1,4 +1,8 @@
-"""Builds a server for one member from its configuration, and starts and stops it."""
+"""Builds a server for one member from its configuration, and starts and stops it.
+
+`MemberServer` locks and loads the data directory. It then combines the `Core` (raft, storage and
+state machines) with real threads, the services and the listeners. The peer port opens first.
+Clients are served only after the member has published its name and URLs, which needs a quorum."""
 
 from __future__ import annotations
 
@@ -80,9 +84,9 @@ class MemberServer:
         self._fatal: asyncio.Future[None] = loop.create_future()
         self._layout = DataDir.at(config.data_dir, config.wal_dir)
         directories = (self._layout.root, self._layout.member)
-        created = [path for path in directories if not self._fs.exists(path)]
+        new_directories = [path for path in directories if not self._fs.exists(path)]
         self._lock = prepare(self._fs, self._layout, log)
-        gc.disable()
+        gc.disable()  # until `freeze_gc`
         try:
             self._listeners = Listeners(config, self._clock, log)
             self._recovered = self._recover()
@@ -90,19 +94,19 @@ class MemberServer:
         except BaseException as error:
             gc.enable()
             if isinstance(error, FoundingRefused):
-                self._remove_created(created)
+                self._remove_new_directories(new_directories)
             self._lock.release()
             raise
 
     # -- building
 
-    def _remove_created(self, created: list[str]) -> None:
-        """Remove the directories that a refused start has created, because a later restore would
-        refuse to write into them."""
+    def _remove_new_directories(self, new_directories: list[str]) -> None:
+        """Remove the directories that this start created before it refused to create a cluster. A
+        later restore would refuse to write into existing directories."""
         with suppress(OSError):
-            if self._layout.member in created:
+            if self._layout.member in new_directories:
                 self._fs.remove_tree(self._layout.member)
-            if self._layout.root in created:
+            if self._layout.root in new_directories:
                 os.rmdir(self._layout.root)
 
     def _recover(self) -> Recovered:
@@ -125,8 +129,8 @@ class MemberServer:
             config.quota_bytes,
             self._log,
         )
-        # After --force-new-cluster, no other member can overwrite this member's entries, so remove
-        # the file that has kept it stopped.
+        # The file `diverged` keeps a member stopped, so that no leader overwrites entries that only
+        # this member has. After --force-new-cluster there is no other member, so remove the file.
         if self._fs.exists(self._layout.diverged):
             self._fs.unlink(self._layout.diverged)
         threshold = config.bootstrap_defrag_threshold_megabytes * MEGABYTE
@@ -214,8 +218,8 @@ class MemberServer:
         )
 
     def _local_host(self) -> str:
-        """Return the source address for connections to peers: the advertised one if the feature
-        gate SetMemberLocalAddr is on (spec/config.md §2.8)."""
+        """Return the source address for connections to peers: the advertised peer address if the
+        feature gate SetMemberLocalAddr is on (spec/config.md §2.8). "" lets the system choose."""
         if not self._config.has_feature("SetMemberLocalAddr"):
             return ""
         urls = self._config.initial_advertise_peer_urls
@@ -298,7 +302,8 @@ class MemberServer:
         )
 
     def _start_maintenance(self) -> None:
-        """Start the scrubber and the automatic defragmentation. Both stop with the scheduler."""
+        """Start the periodic search for damaged data and the automatic defragmentation. Both stop
+        with the scheduler."""
         config = self._config
         storage = self._core.storage
         Scrubber(self._scheduler, storage, config.scrub_interval).start()
@@ -322,10 +327,10 @@ class MemberServer:
             host, _, port = address.rpartition(":")
             await self._failpoints.listen_tcp(host or "127.0.0.1", int(port), serve_grpc=False)
 
-    async def wait(self, *others: asyncio.Future[None]) -> None:
-        """Wait until this member is removed or fails, or one of the futures passed in completes.
+    async def wait(self, *other_futures: asyncio.Future[None]) -> None:
+        """Wait until this member is removed or fails, or one of `other_futures` completes.
         Raises the member's fatal error, if it has one."""
-        futures = (self._fatal, self._removed, *others)
+        futures = (self._fatal, self._removed, *other_futures)
         await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         if self._fatal.done():
             self._fatal.result()

@@ -1,6 +1,7 @@
-"""Everything that a member serves: gRPC services, plain HTTP, the peer port and the metrics.
+"""Builds a member's gRPC services and HTTP handlers, and registers its metrics.
 
-The transports are started by app/server.py. Used only on the event loop."""
+They are served by three transports (servers for HTTP and gRPC): one each for the client, peer and
+metrics ports. `app/server.py` opens those ports. Used only on the event loop."""
 
 from __future__ import annotations
 
@@ -85,8 +86,8 @@ from kvserver.transport.turns import Turns
 SLOW_CALLS_KEPT = 50
 SENDING_THREADS_MAX = 4
 TIMED_SECONDS_MIN = 0.1
-"""The age at which the transport starts to time a running call, unless the threshold for slow calls
-is lower. A higher value would make the reported durations less precise."""
+"""The transport starts to time a call once the call has run this long, or sooner if
+`--warning-unary-request-duration` is lower. A higher value would make durations less precise."""
 
 
 def client_traffic(
@@ -110,7 +111,7 @@ def call_reporter(
 
 
 def client_limits(limits: TransportLimits, config: Config) -> TransportLimits:
-    """Return the limits of the client port, given those that all ports share."""
+    """Return the limits of the client port, based on the `limits` that all ports share."""
     affordable_bytes = int(available_memory_bytes() * MEMORY_BUDGET_SHARE)
     default_bytes = min(affordable_bytes, MEMORY_BUDGET_BYTES_DEFAULT_MAX)
     budget_bytes = config.memory_budget_bytes or default_bytes
@@ -118,8 +119,8 @@ def client_limits(limits: TransportLimits, config: Config) -> TransportLimits:
         limits,
         http_body_bytes_max=4 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES),
         memory_budget_bytes=budget_bytes,
-        # Connections are closed above the ceiling. Keep it high even if the configured budget is
-        # low, because a low budget should only make requests wait.
+        # Above the budget, requests wait. Above the ceiling, connections are closed. A low
+        # --memory-budget-bytes should only cause waiting, so it doesn't lower the ceiling.
         memory_ceiling_bytes=2 * max(budget_bytes, default_bytes),
         memory_advice="check that client, or raise --memory-budget-bytes",
     )
@@ -164,9 +165,9 @@ class Services:
     def start(self) -> None:
         """Start the periodic tasks of the client and peer services."""
         config = self._config
-        is_comparing = config.has_feature("CompactHashCheck")
+        checks_compact_hash = config.has_feature("CompactHashCheck")
         self.corruption.start(
-            config.corrupt_check_time, config.compact_hash_check_time if is_comparing else 0
+            config.corrupt_check_time, config.compact_hash_check_time if checks_compact_hash else 0
         )
 
     def stop_peers(self) -> None:
