@@ -46,18 +46,18 @@ def _advertise_default_host(
 ) -> None:
     """Advertise the address of the default route instead of localhost if the server listens on
     all addresses (spec/config.md §4)."""
-    for advertised, listen_flag in (
+    for advertise_flag, listen_flag in (
         ("initial-advertise-peer-urls", "listen-peer-urls"),
         ("advertise-client-urls", "listen-client-urls"),
     ):
-        unspecified = [url for url in values[listen_flag] if urlsplit(url).hostname in ANY_HOSTS]
-        if advertised in given or not unspecified:
+        wildcard_urls = [url for url in values[listen_flag] if urlsplit(url).hostname in ANY_HOSTS]
+        if advertise_flag in given or not wildcard_urls:
             continue
         host = default_host()
         if host:
             url_host = f"[{host}]" if ":" in host else host
-            parts = urlsplit(unspecified[0])
-            values[advertised] = (f"{parts.scheme}://{url_host}:{parts.port}",)
+            parts = urlsplit(wildcard_urls[0])
+            values[advertise_flag] = (f"{parts.scheme}://{url_host}:{parts.port}",)
 
 
 def _initial_cluster(
@@ -88,8 +88,8 @@ def parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
 
 
 def _parse_auto_compaction(mode: str, retention: str) -> tuple[float, int]:
-    """Parse the auto-compaction flags. Return how much history to keep, as (seconds, number of
-    revisions) (spec/config.md §2.7)."""
+    """Parse the auto-compaction flags (spec/config.md §2.7). Return how much history to keep, as
+    (seconds, 0) or (0, revisions). In the periodic mode, a number without a unit means hours."""
     if mode not in ("periodic", "revision"):
         raise ConfigError(
             f'unknown auto-compaction-mode "{mode}"' if mode else "undefined auto-compaction-mode"

@@ -30,6 +30,7 @@ from kvserver.config.values import (
 
 ENVIRONMENT_PREFIX = "ETCD_"
 NO_FILE_KEY = "-"
+"""The `Flag.key` of a flag that a config file can't set."""
 NO_EFFECT = "accepted for compatibility, without effect in Keydeck"
 
 MEMBER = "Member"
@@ -77,7 +78,8 @@ def _define_flags(
     group: str, *rows: tuple[str, Kind, str, str] | tuple[str, Kind, str, str, str]
 ) -> None:
     """Add flags to `FLAGS`. A row has the name, the type, the default, the help text and,
-    optionally, the key in the config file."""
+    optionally, the key in the config file. If the help text ends with "(no effect)", `--help` omits
+    the flag, and setting the flag logs a warning."""
     for name, kind, default, text, *key in rows:
         warning = NO_EFFECT if text.endswith(" (no effect)") else ""
         flag = Flag(name, group, kind, default, text, key[0] if key else "", warning)

@@ -72,18 +72,21 @@ def load(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[Conf
 
 def add_other_sources(options: Options, environment: Mapping[str, str]) -> Options:
     """Add the environment variables' values to the command-line `options`. If a config file is
-    specified, return only that file's options instead. Raises `ConfigError`."""
+    specified, return only that file's options instead.
+
+    Raises `ConfigError` for an invalid value, an unreadable file, or a flag that is set both on the
+    command line and by a variable."""
     path = options.values.get("config-file") or environment.get("ETCD_CONFIG_FILE", "")
     if not path:
         add_environment(options, environment)
         return options
-    others = sorted(set(options.values) - {"config-file"})
+    ignored_flags = sorted(set(options.values) - {"config-file"})
     options = read_file(path)
     options.values["config-file"] = path
     options.log("info", "loaded server configuration, other configuration command line flags and "
                 "environment variables will be ignored if provided", path=path)  # fmt: skip
-    if others:
-        options.log("warn", "flags are ignored because of --config-file", flags=others)
+    if ignored_flags:
+        options.log("warn", "flags are ignored because of --config-file", flags=ignored_flags)
     return options
 
 
@@ -96,7 +99,7 @@ def default_route_host() -> str:
     """Return this machine's IP address on its default route, or "". No packet is sent."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect(("192.0.2.1", 9))
+            probe.connect(("192.0.2.1", 9))  # any address outside the local network would do
         except OSError:
             return ""
         return str(probe.getsockname()[0])
@@ -134,6 +137,7 @@ def _flag_usage(flag: Flag) -> str:
     text = flag.help or flag.name.replace("-", " ").capitalize() + "."
     value = f" {flag.kind.name}" if flag.kind.name else ""
     default = "" if flag.kind is BOOL and flag.default == "false" else flag.default
+    # A help text that ends in brackets already states its default.
     default_text = f" [{default}]" if default and not text.endswith("]") else ""
     body = textwrap.fill(
         text + default_text,

@@ -83,8 +83,8 @@ def read_arguments(arguments: Sequence[str]) -> Options:
 
 
 def _take_value(flag: Flag, rest: list[str]) -> str:
-    """Return the value of a flag that was written without `=`. A switch means "true". For other
-    flags, remove the next argument from `rest` and return it."""
+    """Return the value of a flag that was written without `=`. For a boolean flag, that is "true".
+    For other flags, remove the next argument from `rest` and return it."""
     if flag.kind.is_switch:
         return "true"
     if not rest:
@@ -229,7 +229,7 @@ def _file_value(flag: Flag, value: Any) -> Any:
         return tuple(str(item) for item in value)
     try:
         if kind is DURATION and isinstance(value, int):
-            return INT.parse(str(value)) / 1e9
+            return INT.parse(str(value)) / 1e9  # as in Go, a plain number means nanoseconds
         return kind.parse(str(value))
     except ValueError as error:
         raise ConfigError(_invalid_value_message(flag, str(value), error)) from None

@@ -1,4 +1,6 @@
-"""Checks that the values of a configuration fit together. The messages are etcd's where it has one
+"""Checks that the values of a configuration fit together.
+
+If etcd has the same check, the message is copied from etcd, including its spelling mistakes
 (spec/config.md §4)."""
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from kvserver.platform.durations import format_duration
 from kvserver.tls.ciphers import CIPHER_SUITES, HTTP2_REQUIRED
 
 ELECTION_MILLISECONDS_MAX = 50_000
+RECOMMENDED_REQUEST_BYTES_MAX = 10 * 1024 * 1024
 BCRYPT_COSTS = range(4, 32)
 TRACING_SAMPLES_PER_MILLION_MAX = 1_000_000
 TLS_VERSIONS = ("TLS1.2", "TLS1.3")
@@ -72,7 +75,7 @@ def _check_urls(config: Config) -> None:
             f'--advertise-client-urls "{url}" must be in the format "host:port", '
             f'"unix:/path/to/socket" or "unixs:/path/to/socket" ({reason})',
         )
-    # This rule has an exception, as in etcd: a config file may omit the advertised URLs.
+    # As in etcd, only a config file may set the listen URLs without the advertised URLs.
     _reject_if(
         config.is_explicit("listen-client-urls")
         and not config.config_file
@@ -185,20 +188,20 @@ def _is_tls(url: str) -> bool:
 
 
 def _check_certificates(config: Config) -> None:
-    has_client = bool(config.cert_file or config.key_file) or config.auto_tls
-    has_peer = bool(config.peer_cert_file or config.peer_key_file) or config.peer_auto_tls
+    has_client_key_pair = bool(config.cert_file or config.key_file) or config.auto_tls
+    has_peer_key_pair = bool(config.peer_cert_file or config.peer_key_file) or config.peer_auto_tls
     client_urls = (
         *config.listen_client_urls,
         *config.listen_client_http_urls,
         *config.listen_metrics_urls,
     )
-    for urls, has_pair, kind, prefix in (
-        (config.listen_peer_urls, has_peer, "peer", "peer-"),
-        (client_urls, has_client, "client", ""),
+    for urls, has_key_pair, kind, prefix in (
+        (config.listen_peer_urls, has_peer_key_pair, "peer", "peer-"),
+        (client_urls, has_client_key_pair, "client", ""),
     ):
         for url in urls:
             _reject_if(
-                _is_tls(url) and not has_pair,
+                _is_tls(url) and not has_key_pair,
                 f"TLS key/cert (--{prefix}cert-file, --{prefix}key-file) must be provided for "
                 f"{kind} url {url} with HTTPS scheme",
             )
@@ -246,7 +249,7 @@ def _check_tracing(config: Config) -> None:
 def warnings(config: Config) -> Iterator[tuple[str, dict[str, object]]]:
     """Yield a warning for each value that is valid but probably unintended. A warning consists of a
     log message and its fields."""
-    if config.max_request_bytes > 10 * 1024 * 1024:
+    if config.max_request_bytes > RECOMMENDED_REQUEST_BYTES_MAX:
         yield "exceeded recommended request limit", {"max_request_bytes": config.max_request_bytes}
     if config.bcrypt_cost not in BCRYPT_COSTS:
         fields: dict[str, object] = {"given_cost": config.bcrypt_cost}
@@ -266,12 +269,14 @@ def warnings(config: Config) -> Iterator[tuple[str, dict[str, object]]]:
 
 
 def _ignored_tls_warnings(
-    urls: tuple[str, ...], has_files: bool, auth_flag: str
+    urls: tuple[str, ...], has_tls_files: bool, auth_flag: str
 ) -> Iterator[tuple[str, dict[str, object]]]:
+    """Yield warnings for TLS settings that have no effect on a URL without TLS. `auth_flag` names
+    the flag that requires client certificates, or is "" if that flag is off."""
     for url in urls:
         if urlsplit(url).scheme not in ("http", "unix"):
             continue
-        if has_files:
+        if has_tls_files:
             message = "scheme is HTTP while key and cert files are present; ignoring them"
             yield message, {"url": url}
         if auth_flag:

@@ -1,4 +1,7 @@
-"""Types of flag values. Each parses text and raises ValueError with etcd's message."""
+"""The types of flag values, such as `BOOL`, `DURATION` and `URLS`.
+
+Each type is a `Kind`. Its `parse` converts the user's text to a value, or raises `ValueError`. The
+messages are etcd's, even where they are as short as "parse error"."""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ GATES = {
     "FastLeaseKeepAlive": True,
     "PriorityRequest": False,
 }
-"""Feature gates and their defaults: alpha off, beta on (spec/config.md §2.8)."""
+"""The feature gates and their defaults (spec/config.md §2.8). A gate that is off by default is
+called alpha, and a gate that is on is called beta."""
 META_GATES = {"AllAlpha": False, "AllBeta": True}
 """Feature gates that switch all alpha (default False) or all beta (default True) gates at once."""
 
@@ -53,7 +57,8 @@ _INTEGER = re.compile(r"(?P<sign>[+-]?)(?:(?P<octal>0_?[0-7][0-7_]*)|(?P<other>\
 
 
 def _integer(text: str, minimum: int, limit: int) -> int:
-    """Parse a number like Go: a leading 0 means octal, 0x hexadecimal."""
+    """Parse an integer in `range(minimum, limit)`. As in Go, a leading 0 means octal, and 0x means
+    hexadecimal."""
     match = _INTEGER.fullmatch(text)
     is_unsigned = minimum == 0
     if match is None or (match["sign"] and is_unsigned):
@@ -148,9 +153,15 @@ def _gates(text: str) -> dict[str, bool]:
 def resolve_gates(given: dict[str, bool]) -> dict[str, bool]:
     """Return whether each feature gate is on: as set in `given`, else by default."""
     gates = dict(GATES)
-    for meta, default in META_GATES.items():
-        if meta in given:
-            gates.update({name: given[meta] for name, state in GATES.items() if state is default})
+    for meta_gate, default in META_GATES.items():
+        if meta_gate in given:
+            gates.update(
+                {
+                    name: given[meta_gate]
+                    for name, gate_default in GATES.items()
+                    if gate_default is default
+                }
+            )
     gates.update({name: value for name, value in given.items() if name in GATES})
     return gates
 
@@ -180,7 +191,7 @@ def list_of(*choices: str) -> Kind:
 
 def removed(disabled: str, reason: str, *, is_switch: bool = False) -> Kind:
     """Build the value type for the flag of a removed feature. The type accepts only `disabled`, the
-    value that turns the feature off."""
+    value that turns the feature off. `reason` is the error message for all other values."""
 
     def parse(text: str) -> str:
         value = str(_bool(text)).lower() if is_switch else text
